@@ -223,16 +223,17 @@ def test_a_start_that_has_to_wait_waits_and_says_for_what(
     # systemd would give them by itself.
     proxy.mode = "refuse"
     one = service()
-    one.drop_in("impatient", "TimeoutStartSec=3", "WatchdogSec=3")
+    # The supervisor can ask for more time only after Python has imported it: seconds on a busy machine.
+    limit_s = round(at_most(3))
+    one.drop_in("impatient", f"TimeoutStartSec={limit_s}", f"WatchdogSec={limit_s}")
     one.write_config(handlers={"count": "handlers:count"})
     one.write_handlers("import time\ntime.sleep(4)\nfrom tests.support.jobs import count")
     ids = enqueue(client, 4)
-    began = time.monotonic()
     one.systemctl("start", "--no-block")
     wait_until(lambda: "redis unavailable" in one.show("StatusText")[0], what="the reason in the status")
     assert one.show("StatusText")[0].startswith("starting: 0 of 2 workers")
-    wait_until(lambda: time.monotonic() - began > 5, what="more than the time for a start")
-    assert one.show("ActiveState", "NRestarts") == ("activating", "0")
+    time.sleep(limit_s + 1)
+    assert one.show("SubState", "NRestarts") == ("start", "0"), one.journal_tail()
     proxy.mode = "pass"
     one.wait_show(ActiveState="active", NRestarts="0", StatusText="2 of 2 workers running")
     wait_ended(one, ids)
