@@ -135,6 +135,9 @@ class Cluster:
             after_each_key()
         for node in (to, source):
             node.redis.execute_command("CLUSTER", "SETSLOT", slot, "NODE", to.id)
+        # The claim with the higher epoch wins. A node that gets the slot back before it has heard of this
+        # one loses the slot again, and then each of the two nodes sends clients to the other.
+        wait_until(lambda: _epoch(to, source) == _epoch(to, to), what="the new epoch at the previous owner")
 
     def owner_of(self, key: str) -> Node:
         """The node that has a key now, as the first primary knows it."""
@@ -147,6 +150,12 @@ class Cluster:
 
 def _slot(key: str) -> int:
     return int(key_slot(key.encode()))
+
+
+def _epoch(node: Node, asked: Node) -> int:
+    """The epoch with which a node claims its slots, as the node ``asked`` knows it."""
+    lines = asked.redis.execute_command("CLUSTER", "NODES").decode().splitlines()
+    return next(int(line.split()[6]) for line in lines if line.startswith(node.id))
 
 
 def _is_up(node: Node) -> bool:
