@@ -86,15 +86,16 @@ def test_signals_before_the_start_is_over_are_obeyed_when_it_is(
 def test_a_hup_during_a_reload_is_remembered_and_the_pairs_never_interleave(daemon: MakeDaemon) -> None:
     one = daemon(workers=1, config={"handlers": KIND})
     write_version(one, 0)
-    slow = "import time\ntime.sleep(0.7)\n"
+    go = one.directory / "go"
+    slow = f"import os, time\nwhile not os.path.exists({str(go)!r}): time.sleep(0.01)\n"
     one.start()
     (one.directory / "handlers.py").write_text(slow + (one.directory / "handlers.py").read_text())
     one.send(signal.SIGHUP)
     one.wait_notified("RELOADING=1")
-    write_version(one, 1)
     for _ in range(5):
         one.send(signal.SIGHUP)
-        time.sleep(0.01)
+        wait_until(lambda: one.ask("status")["reload"]["asked"], what="the remembered signal")
+    go.touch()
     wait_until(lambda: pairs(one).count("READY=1") == 3, what="two reloads")
     status = one.ask("status")
     assert status["revision"] == 3
@@ -195,7 +196,8 @@ def test_twenty_hups_to_supervisor_and_worker_and_the_log_goes_on(
         for _ in range(20):
             one.send(signal.SIGHUP)
             for pid in one.worker_pids():
-                os.kill(pid, signal.SIGHUP)
+                with contextlib.suppress(ProcessLookupError):  # replaced by a reload meanwhile
+                    os.kill(pid, signal.SIGHUP)
             time.sleep(0.02)
         wait_until(lambda: (s := one.ask("status"))["state"] == "running" and not s["reload"]["asked"])
         reloads = len(one.log_records("reloaded"))
