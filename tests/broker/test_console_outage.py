@@ -43,8 +43,10 @@ def test_pages_show_the_last_numbers_while_redis_is_away(proxy: Proxy, namespace
         assert unknown.status == 503
         assert "Redis does not answer" in unknown.text
         proxy.mode = "pass"
-        while "Redis does not answer" in (await get(browser, "/queues/mail")).text:
-            pass
+        # The timeout of 2 s counted as a slow reading, and the next one came 20 s later.
+        async with asyncio.timeout(12):
+            while "Redis does not answer" in (await get(browser, "/queues/mail")).text:  # noqa: ASYNC110 - polls
+                await asyncio.sleep(0.05)
 
     asyncio.run(visit())
 

@@ -67,4 +67,5 @@ class Recent(Generic[T]):
         finally:
             now, self._task = time.monotonic(), None
             if changes == self._changes:
-                self._due_at = now + max(self._every_s, (now - began) / _BUSY_SHARE)
+                busy_s = now - began if self.error is None else 0.0  # waiting for a timeout is no work
+                self._due_at = now + max(self._every_s, busy_s / _BUSY_SHARE)
