@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -93,9 +94,10 @@ def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, con
     if not users.is_name(name):
         raise click.BadParameter("must be a word of up to 100 characters", param_hint="NAME")
     config = read_config(config_file or group_config)
-    path, known = _read(config)
+    _read(_path(config))  # reports a wrong file before the password is typed
     secret = "-" if by_proxy else users.hash_password(_ask_password())
-    _write(path, {**known, name: users.User(name, role, secret)}, config)
+    with _edit(config) as known:
+        known[name] = users.User(name, role, secret)
     note(f"{name} has the role {role}")
 
 
@@ -111,10 +113,9 @@ def remove_user(group_config: str | None, name: str, config_file: str | None) ->
       chronosd console remove-user anna
     """
     config = read_config(config_file or group_config)
-    path, known = _read(config)
-    if name not in known:
-        raise ChronosError(f"{path} has no user {name!r}")
-    _write(path, {key: user for key, user in known.items() if key != name}, config)
+    with _edit(config) as known:
+        if known.pop(name, None) is None:
+            raise ChronosError(f"{_path(config)} has no user {name!r}")
 
 
 @console.command("users", short_help="List the users.")
@@ -127,28 +128,44 @@ def list_users(group_config: str | None, config_file: str | None) -> None:
     Examples:
       chronosd console users
     """
-    _, known = _read(read_config(config_file or group_config))
+    known = _read(_path(read_config(config_file or group_config)))
     rows = [[one.name, one.role, "password" if one.has_password else "proxy"] for one in known.values()]
     print_table(["NAME", "ROLE", "LOGIN"], rows)
 
 
-def _read(config: Config) -> tuple[Path, dict[str, users.User]]:
-    """The path of the users' file, and its users. Raises ConfigError if it has a wrong line."""
+def _path(config: Config) -> Path:
+    """The users' file. Raises ConfigError if none is configured."""
     if config.http is None or config.http.users_file is None:
         where = config.where("http")
         raise ConfigError([f"{where}: http.users_file: is not set: add `users_file: users` to http"])
-    path = Path(config.http.users_file)
+    return Path(config.http.users_file)
+
+
+def _read(path: Path) -> dict[str, users.User]:
+    """The users by name. Raises ConfigError if the file has a wrong line."""
     if not path.exists():
-        return path, {}
+        return {}
     known, problems = users.read_users(path)
     if problems:
         raise ConfigError(problems)
-    return path, known
+    return known
 
 
-def _write(path: Path, known: Mapping[str, users.User], config: Config) -> None:
-    is_new = not path.exists()
-    users.write_users(path, known)
+@contextmanager
+def _edit(config: Config) -> Iterator[dict[str, users.User]]:
+    """Yields the users, and writes them back. Other commands that change users wait meanwhile."""
+    import fcntl  # not on every platform, and `chronosd --help` imports this module
+
+    path = _path(config)
+    directory = os.open(path.parent, os.O_RDONLY)  # the file cannot hold the lock: writing replaces it
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        is_new = not path.exists()
+        known = _read(path)
+        yield known
+        users.write_users(path, known)
+    finally:
+        os.close(directory)
     if is_new and os.geteuid() == 0:
         _give_to_daemon(path, config)
 

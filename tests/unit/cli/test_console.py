@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,28 @@ def test_a_user_is_added_with_a_password_from_stdin_and_later_changed(
     changed = read_users(users)[0]["anna"]
     assert changed.role == "operate"
     assert not is_password(changed, "correct horse")
+
+
+def test_a_user_who_is_removed_while_a_password_is_typed_stays_removed(
+    users: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # add-user wrote back the users that it had read before it asked: bob could log in again.
+    class Typing(io.StringIO):
+        def readline(self, size: int = -1) -> str:
+            assert main(["console", "remove-user", "bob"]) == 0
+            return "correct horse\n"
+
+    assert add(monkeypatch, "battery staple", "bob") == 0
+    monkeypatch.setattr("sys.stdin", Typing())
+    assert main(["console", "add-user", "anna"]) == 0
+    assert list(read_users(users)[0]) == ["anna"]
+
+
+def test_users_who_are_added_at_the_same_time_are_all_kept(users: Path) -> None:
+    names = {f"user{number}" for number in range(32)}
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(lambda name: main(["console", "add-user", name, "--proxy"]), names)) == {0}
+    assert read_users(users)[0].keys() == names
 
 
 @pytest.mark.parametrize(
