@@ -6,6 +6,8 @@ during the imports must stop the daemon cleanly, and a SIGHUP must not kill it.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -21,6 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
         _hide_passwords(words)
+        atexit.register(gc.freeze)  # skips Python's last garbage collections, a tenth of a command's time
     _open_standard_streams()
     if words[:1] == ["run"] and COMPLETE not in os.environ:
         from chronosd.supervisor import signals
