@@ -124,12 +124,14 @@ def show(name: str, server: Server, as_json: bool) -> None:
         print_json(asdict(found))
         return
     stats = found.stats
+    others = " and ".join(level for level in server.levels_of(name) if level != name)
     group = "chronos" if found.has_group else "none: no daemon has served this queue"
     if found.lag is not None:
         group += f", {counted(found.lag, 'entry')} not yet delivered"
     print_fields(
         [
             ("queue", stats.queue),
+            ("priorities", f"only 0 is counted here; the others are in {others}" if others else None),
             ("paused", f"yes; to resume it: chronosd queue resume {stats.queue}" if stats.paused else None),
             *[(state.lower(), getattr(stats, state.lower())) for state in _STATES],
             ("oldest pending", None if stats.oldest_pending_s is None else span(stats.oldest_pending_s)),

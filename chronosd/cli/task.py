@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import asdict
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -50,15 +50,19 @@ def ls(queue: str, state: str, limit: int, server: Server, as_json: bool) -> Non
     tasks by the time they were archived, completed tasks by the time they expire. The list is read in pages:
     a task that changes state meanwhile may be missing or appear twice.
 
+    With Django, the tasks of QUEUE.high come first, then those of QUEUE and QUEUE.low.
+
     \b
     Examples:
       chronosd task ls default archived
       chronosd task ls default pending --limit 1000 --json
     """
     wanted = State[state.upper()]
+    levels = server.levels_of(queue)
     with server.inspector() as inspector:
         # one more than is listed shows whether there are more
-        tasks = list(islice(list_tasks(inspector, queue, wanted, min(limit + 1, _PAGE)), limit + 1))
+        lists = [list_tasks(inspector, level, wanted, min(limit + 1, _PAGE)) for level in levels]
+        tasks = list(islice(chain(*lists), limit + 1))
         if not tasks:
             check_queues(server, inspector, [queue])
     tasks, is_more = tasks[:limit], len(tasks) > limit
@@ -67,9 +71,14 @@ def ls(queue: str, state: str, limit: int, server: Server, as_json: bool) -> Non
         return
     of_active = ["PROGRESS", "OWNER"] if wanted is State.ACTIVE else []
     columns = ["ID", "KIND", "RETRIED", _WHEN[wanted], *of_active, "ARGUMENTS", "ERROR"]
-    print_table(columns, [_row(one, wanted) for one in tasks], details=["OWNER", "ARGUMENTS", "ERROR"])
+    rows = [_row(one, wanted) for one in tasks]
+    if len(levels) > 1:
+        columns.insert(1, "QUEUE")
+        for row, one in zip(rows, tasks, strict=True):
+            row.insert(1, one.queue)
+    print_table(columns, rows, details=["OWNER", "ARGUMENTS", "ERROR"])
     if is_more and sys.stdout.isatty():
-        note(f"there are more: --limit {10 * limit} lists them, chronosd queue show {queue} counts them")
+        note(f"there are more: --limit {10 * limit} lists them, chronosd queue ls counts them")
 
 
 @task.command("show", short_help="Show everything stored about a task.")

@@ -58,6 +58,26 @@ def test_pause_resume_and_purge_of_a_queue_mean_all_its_priorities(
         assert output(capfd, "queue", "purge", "emails", "--yes")["deleted"] == 6
 
 
+def test_task_ls_lists_all_priorities_and_queue_show_names_the_others(
+    project: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    # `queue ls` counted tasks that `task ls` of the same queue did not list.
+    levels = ["emails.high", "emails", "emails.low"]
+    with Client.from_config("chronos.yaml") as client:
+        client.enqueue_many([("job", {}, {"queue": queue}) for queue in reversed(levels)])
+
+    def listed(queue: str, *options: str) -> list[str]:
+        return [one["queue"] for one in output(capfd, "task", "ls", queue, "pending", *options)]
+
+    assert listed("emails") == levels
+    assert listed("emails", "--limit", "2") == levels[:2]
+    assert listed("emails.low") == ["emails.low"]
+    assert main(["task", "ls", "emails", "pending"]) == 0
+    assert [line.split()[1] for line in capfd.readouterr().out.splitlines()] == ["QUEUE", *levels]
+    assert main(["queue", "show", "emails"]) == 0
+    assert "the others are in emails.high and emails.low" in capfd.readouterr().out
+
+
 def test_check_lists_the_handlers_that_the_apps_declare(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
