@@ -94,7 +94,7 @@ def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, con
     if not users.is_name(name):
         raise click.BadParameter("must be a word of up to 100 characters", param_hint="NAME")
     config = read_config(config_file or group_config)
-    _read(_path(config))  # reports a wrong file before the password is typed
+    _read(_path(config))  # reports errors in the file before asking for the password
     secret = "-" if by_proxy else users.hash_password(_ask_password())
     with _edit(config) as known:
         known[name] = users.User(name, role, secret)
@@ -159,7 +159,11 @@ def _edit(config: Config) -> Iterator[dict[str, users.User]]:
     path = _path(config)
     directory = os.open(path.parent, os.O_RDONLY)  # the file cannot hold the lock: writing replaces it
     try:
-        fcntl.flock(directory, fcntl.LOCK_EX)
+        try:
+            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            note(f"waiting for another process that has locked {path.parent}")
+            fcntl.flock(directory, fcntl.LOCK_EX)
         is_new = not path.exists()
         known = _read(path)
         yield known
