@@ -94,7 +94,8 @@ def test_a_hup_during_a_reload_is_remembered_and_the_pairs_never_interleave(daem
     one.wait_notified("RELOADING=1")
     for _ in range(5):
         one.send(signal.SIGHUP)
-        wait_until(lambda: one.ask("status")["reload"]["asked"], what="the remembered signal")
+        time.sleep(0.01)
+    wait_until(lambda: one.ask("status")["reload"]["asked"], what="the remembered signal")
     go.touch()
     wait_until(lambda: pairs(one).count("READY=1") == 3, what="two reloads")
     status = one.ask("status")

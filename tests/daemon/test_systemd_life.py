@@ -227,7 +227,7 @@ def test_a_start_that_has_to_wait_waits_and_says_for_what(
     limit_s = round(at_most(3))
     one.drop_in("impatient", f"TimeoutStartSec={limit_s}", f"WatchdogSec={limit_s}")
     one.write_config(handlers={"count": "handlers:count"})
-    one.write_handlers("import time\ntime.sleep(4)\nfrom tests.support.jobs import count")
+    one.write_handlers(f"import time\ntime.sleep({limit_s + 1})\nfrom tests.support.jobs import count")
     ids = enqueue(client, 4)
     one.systemctl("start", "--no-block")
     wait_until(lambda: "redis unavailable" in one.show("StatusText")[0], what="the reason in the status")

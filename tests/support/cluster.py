@@ -135,8 +135,8 @@ class Cluster:
             after_each_key()
         for node in (to, source):
             node.redis.execute_command("CLUSTER", "SETSLOT", slot, "NODE", to.id)
-        # The claim with the higher epoch wins. A node that gets the slot back before it has heard of this
-        # one loses the slot again, and then each of the two nodes sends clients to the other.
+        # The claim with the higher epoch wins. A node that gets the slot back before it has heard of the
+        # new epoch loses the slot again, and then each of the two nodes sends clients to the other.
         wait_until(lambda: _epoch(to, source) == _epoch(to, to), what="the new epoch at the previous owner")
 
     def owner_of(self, key: str) -> Node:

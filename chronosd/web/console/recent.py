@@ -67,5 +67,5 @@ class Recent(Generic[T]):
         finally:
             now, self._task = time.monotonic(), None
             if changes == self._changes:
-                busy_s = now - began if self.error is None else 0.0  # waiting for a timeout is no work
+                busy_s = now - began if self.error is None else 0.0  # a failed reading does not count as slow
                 self._due_at = now + max(self._every_s, busy_s / _BUSY_SHARE)
