@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,7 @@ import click
 
 from chronosd.cli.output import shown
 from chronosd.config.durations import parse_duration
-from chronosd.errors import InvalidTask
+from chronosd.errors import InvalidTask, TaskNotFound
 from chronosd.wording import did_you_mean
 
 if TYPE_CHECKING:
@@ -32,9 +33,19 @@ def _parse(_ctx: click.Context, _param: click.Parameter, words: tuple[str, ...])
 task_argument = click.argument("named", metavar="[QUEUE] ID", nargs=-1, required=True, callback=_parse)
 
 
-def find_task(inspector: Inspector, named: Named) -> TaskDetails:
-    """Everything stored about a task. Raises TaskNotFound, also if several queues have the id."""
+def locate(server: Server, inspector: Inspector, named: Named) -> Named:
+    """The same task; if its queue has priorities, with the one of the three queues that holds it."""
     task_id, queue = named
+    if queue is not None and len(levels := server.levels_of(queue)) > 1:
+        for level in sorted(levels):  # the named one first: ids are unique per queue only
+            with suppress(TaskNotFound):
+                return task_id, inspector.show_task(level, task_id).queue
+    return named
+
+
+def find_task(server: Server, inspector: Inspector, named: Named) -> TaskDetails:
+    """Everything stored about a task. Raises TaskNotFound, also if several queues have the id."""
+    task_id, queue = locate(server, inspector, named)
     return inspector.find_task(task_id) if queue is None else inspector.show_task(queue, task_id)
 
 

@@ -131,7 +131,7 @@ def show(name: str, server: Server, as_json: bool) -> None:
     print_fields(
         [
             ("queue", stats.queue),
-            ("priorities", f"only 0 is counted here; the others are in {others}" if others else None),
+            ("not counted", f"other priorities, in {others}" if others else None),
             ("paused", f"yes; to resume it: chronosd queue resume {stats.queue}" if stats.paused else None),
             *[(state.lower(), getattr(stats, state.lower())) for state in _STATES],
             ("oldest pending", None if stats.oldest_pending_s is None else span(stats.oldest_pending_s)),

@@ -50,7 +50,7 @@ def ls(queue: str, state: str, limit: int, server: Server, as_json: bool) -> Non
     tasks by the time they were archived, completed tasks by the time they expire. The list is read in pages:
     a task that changes state meanwhile may be missing or appear twice.
 
-    With Django, the tasks of QUEUE.high come first, then those of QUEUE and QUEUE.low.
+    With Django, it lists the tasks of QUEUE.high, QUEUE and QUEUE.low, in that order.
 
     \b
     Examples:
@@ -71,12 +71,7 @@ def ls(queue: str, state: str, limit: int, server: Server, as_json: bool) -> Non
         return
     of_active = ["PROGRESS", "OWNER"] if wanted is State.ACTIVE else []
     columns = ["ID", "KIND", "RETRIED", _WHEN[wanted], *of_active, "ARGUMENTS", "ERROR"]
-    rows = [_row(one, wanted) for one in tasks]
-    if len(levels) > 1:
-        columns.insert(1, "QUEUE")
-        for row, one in zip(rows, tasks, strict=True):
-            row.insert(1, one.queue)
-    print_table(columns, rows, details=["OWNER", "ARGUMENTS", "ERROR"])
+    print_table(columns, [_row(one, wanted) for one in tasks], details=["OWNER", "ARGUMENTS", "ERROR"])
     if is_more and sys.stdout.isatty():
         note(f"there are more: --limit {10 * limit} lists them, chronosd queue ls counts them")
 
@@ -94,7 +89,7 @@ def show(named: Named, server: Server, as_json: bool) -> None:
       chronosd task show default report-2026-02 --json
     """
     with server.inspector() as inspector:
-        found = find_task(inspector, named)
+        found = find_task(server, inspector, named)
     if as_json:
         print_json(as_json_value(found))
     else:

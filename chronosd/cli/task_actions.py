@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from chronosd.cli.arguments import Named, check_queues, find_task, parse_since, since_option, task_argument
+from chronosd.cli.arguments import (
+    Named,
+    check_queues,
+    find_task,
+    locate,
+    parse_since,
+    since_option,
+    task_argument,
+)
 from chronosd.cli.confirm import confirmed, yes_option
 from chronosd.cli.failure import OK, RUNTIME, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
@@ -50,7 +58,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
       chronosd task run reports report-2026-02
     """
     with server.inspector() as inspector:
-        found = find_task(inspector, named)
+        found = find_task(server, inspector, named)
         name = f"task {shown(found.id)} in queue {found.queue}"
         if found.state is State.COMPLETED and not confirmed("repeat", f"{name}, which has succeeded", yes):
             return RUNTIME
@@ -165,7 +173,7 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     Exit codes: 0 cancelled, or being cancelled; 1 no such task, or it has ended; 3 Redis does not answer.
     """
     with server.inspector() as inspector:
-        found = inspector.cancel(*named, force=force)
+        found = inspector.cancel(*locate(server, inspector, named), force=force)
     word = found.done.value
     is_done = word in ("removed", "marked")
     if as_json:
@@ -209,7 +217,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
       chronosd task rm reports report-2026-02 --yes
     """
     with server.inspector() as inspector:
-        found = find_task(inspector, named)
+        found = find_task(server, inspector, named)
         kind = found.message.kind if found.message is not None else "unreadable"
         name = f"task {shown(found.id)} in queue {found.queue} ({shown(kind)}, {_state(found)})"
         if not confirmed("delete", name, yes):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +11,7 @@ import click
 from chronosd.cli.arguments import check_queues, parse_since, since_option
 from chronosd.cli.options import Server, complete_queues, json_option, server_options, server_words
 from chronosd.cli.output import Progress, note, print_json, relative, shown
+from chronosd.config.levels import named_queues
 from chronosd.wording import counted
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     with server.inspector() as inspector:
         if queue is not None:
             check_queues(server, inspector, [queue])
-        queues = inspector.queue_names() if queue is None else server.levels_of(queue)
+        queues = _by_level(server, inspector, queue)
         read = list(_read(inspector, queues, parse_since(inspector, since), progress))
         now = inspector.server_time()
     progress.end()
@@ -59,21 +60,35 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     note(f"read {seen} of {counted(total, 'archived task')}")
 
 
+def _by_level(server: Server, inspector: Inspector, queue: str | None) -> dict[str, str]:
+    """The queues to read, each with the name under which it is shown.
+
+    The priorities of a queue are counted together, because the printed commands act on all of them.
+    """
+    if queue is not None:
+        return dict.fromkeys(server.levels_of(queue), queue)
+    named = () if server.config is None else named_queues(server.config)
+    names = {level: name for name in named for level in server.levels_of(name)}
+    return {level: names.get(level, level) for level in inspector.queue_names()}
+
+
 def _read(
-    inspector: Inspector, queues: tuple[str, ...], since: float | None, progress: Progress
+    inspector: Inspector, queues: Mapping[str, str], since: float | None, progress: Progress
 ) -> Iterator[Reasons]:
     from chronosd.broker.admin.reasons import Reasons, share_out
 
     # a key of a wrong type counts as empty, and must not hide the errors of other queues
     archived = {one.queue: one.archived for one in inspector.stats_of(queues) if one.archived}
+    joined = {name: Reasons(name) for name in queues.values()}
     for queue, newest in share_out(archived).items():
-        reasons = Reasons(queue, since=since, newest=newest)
+        reasons = Reasons(queue, since=since, newest=newest, into=joined[queues[queue]])
         seen, is_more = 0, True
         while is_more:
             is_more = inspector.read_reasons(reasons)
             progress.add(reasons.seen - seen)
             seen = reasons.seen
         yield reasons
+    yield from joined.values()
 
 
 def _facts(one: Reason, now: float) -> dict[str, Any]:

@@ -195,10 +195,7 @@ def test_with_django_a_queue_means_all_its_priorities(
         queue.group()
         dead(queue, "a", "b")
     found = call("task", "errors", "mails")
-    assert (found["archived"], {one["queue"] for one in found["reasons"]}) == (
-        6,
-        {"mails.high", "mails", "mails.low"},
-    )
+    assert (found["archived"], {one["queue"] for one in found["reasons"]}) == (6, {"mails"})
     assert call("task", "run-all", "mails", "--dry-run")["would_run"] == 6
     assert call("task", "run-all", "mails", "--limit", "3")["run"] == 3
     assert [len(queue.look().waiting) for queue in queues] == [2, 1, 0]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -102,13 +102,14 @@ class Reason:
         return len(self.times)
 
     def add(self, task: ListedTask, words: Words) -> None:
-        """Counts a dead letter, which is newer than those before."""
+        """Counts a dead letter, and keeps it as a sample if it is the newest so far."""
         for place, counts in self.differences.items():
             word = words[place] or ""
             counts[word if word in counts or len(counts) < _MOST_DIFFERENT else ""] += 1
-        args = shortened(json_text(task.args), _LONGEST_ARGS)
-        self.samples.append(Sample(task.id, args, task.at or 0.0))
-        self.times.append(task.at or 0.0)
+        at = task.at or 0.0
+        insort(self.times, at)
+        if at == self.times[-1]:
+            self.samples.append(Sample(task.id, shortened(json_text(task.args), _LONGEST_ARGS), at))
 
     def widen(self, shared: list[str | None]) -> None:
         """Sets the words that all errors still have in common."""
@@ -129,9 +130,12 @@ class Reasons:
         queue: its name.
         since: read only tasks archived at this unix time or later.
         newest: read only so many of the newest.
+        into: count the dead letters in these reasons instead, together with those of other queues.
     """
 
-    def __init__(self, queue: str, *, since: float | None = None, newest: int = NEWEST) -> None:
+    def __init__(
+        self, queue: str, *, since: float | None = None, newest: int = NEWEST, into: Reasons | None = None
+    ) -> None:
         self.queue = queue
         self.newest = newest
         self.seen = 0
@@ -139,6 +143,7 @@ class Reasons:
         self.total = 0
         """How many the queue had then."""
         self._since = since
+        self._into = into
         self._last: tuple[float, int] | None = None
         """When the last one that was read was archived, and how many of that instant have been read."""
         self._found: defaultdict[tuple[str | int | None, ...], list[Reason]] = defaultdict(list)
@@ -154,7 +159,7 @@ class Reasons:
         """Counts a dead letter. Older ones must be added before newer ones."""
         at = task.at or 0.0
         words = _words(task)
-        self._reason(task.kind, words).add(task, words)
+        (self._into or self)._reason(task.kind, words).add(task, words)
         self.seen += 1
         self._last = (at, self._last[1] + 1 if self._last and self._last[0] == at else 1)
 

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from redis import Redis
 
-from chronosd import Client
+from chronosd import Client, State
+from chronosd.broker.keys import Namespace
 from chronosd.cli.main import main
 from chronosd.contrib import django as ours
 from tests.support.django_project import write_project
@@ -72,10 +74,41 @@ def test_task_ls_lists_all_priorities_and_queue_show_names_the_others(
     assert listed("emails") == levels
     assert listed("emails", "--limit", "2") == levels[:2]
     assert listed("emails.low") == ["emails.low"]
-    assert main(["task", "ls", "emails", "pending"]) == 0
-    assert [line.split()[1] for line in capfd.readouterr().out.splitlines()] == ["QUEUE", *levels]
     assert main(["queue", "show", "emails"]) == 0
-    assert "the others are in emails.high and emails.low" in capfd.readouterr().out
+    assert "other priorities, in emails.high and emails.low" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("command", ["show", "run", "cancel", "rm --yes"])
+def test_a_task_of_any_priority_is_found_by_the_name_of_its_queue(
+    project: Path, capfd: pytest.CaptureFixture[str], command: str
+) -> None:
+    with Client.from_config("chronos.yaml") as client:
+        for queue, task_id in (("emails.low", "low"), ("emails.high", "twice"), ("emails", "twice")):
+            client.enqueue("job", queue=queue, task_id=task_id, delay="1h")
+    words = ["task", *command.split()]
+    assert main([*words, "default", "low"]) == 1
+    assert output(capfd, *words, "emails", "low")["queue"] == "emails.low"
+    assert output(capfd, *words, "emails", "twice")["queue"] == "emails"
+
+
+def test_task_errors_counts_what_its_commands_delete(
+    project: Path, capfd: pytest.CaptureFixture[str], redis: Redis, namespace: str
+) -> None:
+    # Each priority was a reason of its own, and the command below "1 task" deleted those of all three.
+    with Client.from_config("chronos.yaml") as client:
+        for queue, at in (("emails", 2), ("emails.high", 3), ("emails.low", 1)):
+            keys = Namespace(namespace).queue(queue)
+            client.enqueue("job", queue=queue, task_id=f"t{at}", delay="1h")
+            redis.zrem(keys.scheduled, f"t{at}")
+            redis.zadd(keys.archived, {f"t{at}": at})
+            redis.hset(keys.task(f"t{at}"), "state", State.ARCHIVED.value)
+    (low,) = output(capfd, "task", "errors", "emails.low")["reasons"]
+    assert (low["queue"], low["count"]) == ("emails.low", 1)
+    found = output(capfd, "task", "errors")
+    assert found == output(capfd, "task", "errors", "emails")
+    (one,) = found["reasons"]
+    assert (one["queue"], one["count"], one["sample"], one["newest_at"]) == ("emails", 3, "t3", 3)
+    assert output(capfd, "queue", "purge", "emails", "--reason", one["reason"], "--yes")["deleted"] == 3
 
 
 def test_check_lists_the_handlers_that_the_apps_declare(
