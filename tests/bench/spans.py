@@ -78,7 +78,7 @@ def cpu_us(lab: Lab, tasks: int, with_sdk: int) -> tuple[float, float]:
 def main() -> int:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=raw)
-    parser.add_argument("--tasks", type=int, default=60_000)
+    parser.add_argument("--tasks", type=int, default=400_000)  # enough for several exports of 512 spans
     parser.add_argument("--rounds", type=int, default=12)
     args = parser.parse_args()
     growth = []
