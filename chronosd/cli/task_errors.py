@@ -11,7 +11,7 @@ import click
 from chronosd.cli.arguments import check_queues, parse_since, since_option
 from chronosd.cli.options import Server, complete_queues, json_option, server_options, server_words
 from chronosd.cli.output import Progress, note, print_json, relative, shown
-from chronosd.config.levels import named_queues
+from chronosd.config.levels import named_queue_of
 from chronosd.wording import counted
 
 if TYPE_CHECKING:
@@ -67,9 +67,10 @@ def _by_level(server: Server, inspector: Inspector, queue: str | None) -> dict[s
     """
     if queue is not None:
         return dict.fromkeys(server.levels_of(queue), queue)
-    named = () if server.config is None else named_queues(server.config)
-    names = {level: name for name in named for level in server.levels_of(name)}
-    return {level: names.get(level, level) for level in inspector.queue_names()}
+    config = server.config
+    return {
+        level: level if config is None else named_queue_of(config, level) for level in inspector.queue_names()
+    }
 
 
 def _read(

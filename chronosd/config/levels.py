@@ -35,7 +35,12 @@ def levels_of(config: Config, queue: str) -> tuple[str, ...]:
     return found if config.django is not None and found[0] in config.queues else (queue,)
 
 
+def named_queue_of(config: Config, level: str) -> str:
+    """The queue that ``level`` is a level of: ``emails`` for ``emails.high``. Any other name is its own."""
+    name = level.rpartition(".")[0]
+    return name if name in config.queues and level in levels_of(config, name) else level
+
+
 def named_queues(config: Config) -> dict[str, QueueConfig]:
     """The queues that the file names, without their levels."""
-    added = {level for name in config.queues for level in levels_of(config, name) if level != name}
-    return {name: queue for name, queue in config.queues.items() if name not in added}
+    return {name: queue for name, queue in config.queues.items() if named_queue_of(config, name) == name}

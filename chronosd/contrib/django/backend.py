@@ -32,7 +32,7 @@ from django.utils.json import normalize_json
 from chronosd.client.client import Client
 from chronosd.client.inspector import Inspector
 from chronosd.config import paths
-from chronosd.config.levels import levels_of
+from chronosd.config.levels import levels_of, named_queue_of
 from chronosd.config.load import load
 from chronosd.config.schema import Config
 from chronosd.contrib.django.on_commit import enqueue_on_commit
@@ -139,7 +139,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
             call: Call = read_call(found.message.payload)
             task = task.using(
                 priority=call.priority,
-                queue_name=_name_of(self.connection.config, found.queue),
+                queue_name=named_queue_of(self.connection.config, found.queue),
                 run_after=django_time(call.run_after),
                 backend=self.alias,
             )
@@ -199,11 +199,6 @@ def _queue_of(config: Config, task: Task) -> str:
     if len(levels) == 1 or not task.priority or queue is None or queue.max_in_flight or queue.rate_limit:
         return name
     return levels[0] if task.priority > 0 else levels[-1]
-
-
-def _name_of(config: Config, queue: str) -> str:
-    """The queue whose tasks with some priority are in this one."""
-    return next((name for name in config.queues if name != queue and queue in levels_of(config, name)), queue)
 
 
 def _aware(at: datetime | timedelta | None) -> datetime | None:
