@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -17,6 +16,8 @@ from chronosd.wording import did_you_mean
 if TYPE_CHECKING:
     from chronosd.cli.options import Server
     from chronosd.client.inspector import Inspector, TaskDetails
+
+T = TypeVar("T")
 
 TIME_FORMATS = "2026-03-01T09:00:00+01:00, ...T08:00:00Z, or unix seconds"
 
@@ -33,20 +34,23 @@ def _parse(_ctx: click.Context, _param: click.Parameter, words: tuple[str, ...])
 task_argument = click.argument("named", metavar="[QUEUE] ID", nargs=-1, required=True, callback=_parse)
 
 
-def locate(server: Server, inspector: Inspector, named: Named) -> Named:
-    """The same task; if its queue has priorities, with the one of the three queues that holds it."""
-    task_id, queue = named
-    if queue is not None and len(levels := server.levels_of(queue)) > 1:
-        for level in sorted(levels):  # the named one first: ids are unique per queue only
-            with suppress(TaskNotFound):
-                return task_id, inspector.show_task(level, task_id).queue
-    return named
-
-
 def find_task(server: Server, inspector: Inspector, named: Named) -> TaskDetails:
     """Everything stored about a task. Raises TaskNotFound, also if several queues have the id."""
-    task_id, queue = locate(server, inspector, named)
-    return inspector.find_task(task_id) if queue is None else inspector.show_task(queue, task_id)
+    task_id, queue = named
+    if queue is None:
+        return inspector.find_task(task_id)
+    return in_any_level(server, queue, lambda level: inspector.show_task(level, task_id))
+
+
+def in_any_level(server: Server, queue: str, act: Callable[[str], T]) -> T:
+    """Calls ``act`` with each priority of a queue, until one has the task. Raises TaskNotFound."""
+    errors = []
+    for level in sorted(server.levels_of(queue)):  # the named one first: ids are unique per queue only
+        try:
+            return act(level)
+        except TaskNotFound as error:
+            errors.append(error)
+    raise errors[0]
 
 
 def check_queues(

@@ -13,7 +13,7 @@ from chronosd.cli.arguments import (
     Named,
     check_queues,
     find_task,
-    locate,
+    in_any_level,
     parse_since,
     since_option,
     task_argument,
@@ -172,8 +172,12 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
 
     Exit codes: 0 cancelled, or being cancelled; 1 no such task, or it has ended; 3 Redis does not answer.
     """
+    task_id, queue = named
     with server.inspector() as inspector:
-        found = inspector.cancel(*locate(server, inspector, named), force=force)
+        if queue is None:
+            found = inspector.cancel(task_id, force=force)
+        else:
+            found = in_any_level(server, queue, lambda level: inspector.cancel(task_id, level, force=force))
     word = found.done.value
     is_done = word in ("removed", "marked")
     if as_json:
