@@ -38,7 +38,7 @@ C. Forwarder, delayed tasks
     30   d test_delayed: a_hundred_thousand_tasks_due_at_once_drain_and_sigterm_is_heard_meanwhile (scaled);
          b test_sweep: no_more_than_the_limit_is_moved_and_more_is_due_now
     31   d test_refusing_redis: a_command_forbidden_for_a_while_is_missed_once_in_the_log_and_all_goes_on_...;
-         b test_schedule: a_failing_server_costs_no_trigger;
+         b test_scheduler: a_failing_server_costs_no_trigger;
          u test_maintenance_loop: a_bug_in_the_work_delays_the_loop_and_does_not_count_as_progress
     33   c test_group_c; b test_sweep: a_message_goes_through_the_set_byte_for_byte;
          u test_payload: args_survive_the_wire_and_read_alike_by_any_json_reader
@@ -51,15 +51,15 @@ C. Forwarder, delayed tasks
 D. Schedules, cron, clocks
     39   d test_schedules: with_leaders_killed_and_a_clock_that_is_wrong_every_second_fires_once;
          b test_schedule: two_leaders_that_both_believe_it_fire_each_trigger_once
-    40   b test_schedule: a_clock_that_wakes_it_early_or_jumps_makes_no_trigger_fire_twice_or_skips_one
+    40   b test_scheduler: a_clock_that_wakes_it_early_or_jumps_makes_no_trigger_fire_twice_or_skips_one
     42   b test_schedule: two_leaders_that_both_believe_it_fire_each_trigger_once,
          the_lease_is_its_owner_s_until_it_ends_and_only_lengthened_by_it,
          letting_go_gives_back_what_is_its_own_and_forgets_what_nobody_else_has
     43   c test_group_d ([choice] nothing keeps two times of a schedule from overlapping)
     45   d test_schedules: reloads_change_rename_and_remove_schedules_and_none_of_that_fires;
-         b test_schedule: restarting_it_adds_no_copy_and_fires_nothing_by_itself,
+         b test_scheduler: restarting_it_adds_no_copy_and_fires_nothing_by_itself,
          an_edit_makes_it_another_schedule_and_the_one_before_fires_no_more
-    46   u test_misfire; b test_schedule: after_a_long_downtime_at_most_one_of_the_missed_times_fires
+    46   u test_misfire; b test_scheduler: after_a_long_downtime_at_most_one_of_the_missed_times_fires
          ([choice] skip or run once, by misfire; up to 10 s late it fires anyway)
     48   u test_cron: a_time_that_daylight_saving_skips_does_not_come_that_day_and_the_next_day_is_normal
     49   u test_cron: the_times_of_a_year_are_those_that_a_minute_by_minute_look_at_the_clock_finds
@@ -238,7 +238,8 @@ Weak spots of chronos-go, by their numbers
     3    c test_weak_tasks; b test_enqueue: an_id_in_use_is_refused_and_nothing_is_changed,
          an_id_that_has_ended_is_replaced_with_nothing_left_of_the_old_task;
          b test_go_interop: an_id_enqueued_anew_while_it_runs_here_survives_the_end_of_the_old_run
-    4    b test_schedule: what_cannot_be_read_is_not_taken_for_never_fired, a_failing_server_costs_no_trigger
+    4    b test_schedule: what_cannot_be_read_is_not_taken_for_never_fired;
+         b test_scheduler: a_failing_server_costs_no_trigger
     5    c test_group_g (and 78, 79); b test_group_ends:
          the_trimming_of_a_member_ends_its_group_with_a_dead_letter
     6    u test_misfire: what_came_while_it_was_watched_and_is_noticed_late_fires_each_in_order
@@ -263,7 +264,7 @@ Weak spots of chronos-go, by their numbers
          u test_forwarder_and_janitor: between_its_sweeps_a_janitor_looks_and_deletes_only_full_batches
     21   c test_weak_spots
     22   c test_weak_spots; d test_supervisor_recovery: a_dead_workers_consumer_is_deleted_...;
-         b test_schedule: an_edit_makes_it_another_schedule_and_the_one_before_fires_no_more,
+         b test_scheduler: an_edit_makes_it_another_schedule_and_the_one_before_fires_no_more,
          what_was_taken_out_of_the_file_while_no_daemon_ran_is_forgotten_at_the_start
     23   c test_group_g; u test_workflows: what_a_chain_or_group_cannot_hold_is_refused_with_its_place
     24   d test_worker_garbage: odd_but_readable_messages_run

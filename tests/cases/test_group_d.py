@@ -119,7 +119,8 @@ def test_d55_a_schedule_waits_for_a_clock_that_went_back_and_fires_nothing_again
 ) -> None:
     """Its mark is an hour ahead: what had fired by then does not fire a second time. Only ``doctor`` said so;
     to whoever read the log, the schedule was silent without a reason."""
-    from tests.broker.test_schedule import fired, keys, last, make, once, scheduler, server_now
+    from tests.broker.test_scheduler import fired, once, scheduler
+    from tests.support.schedules import keys, last, make, server_now
 
     one = make()
     ahead = server_now(bench) + 3600
