@@ -52,8 +52,11 @@ class Proxy:
         self._changed = threading.Condition()
         self._closing = False
         self._listener: socket.socket | None = None
-        self.port = 0
+        self._reserved = _bound(0)  # or another process could be given the port in the mode `refuse`
+        self.port: int = self._reserved.getsockname()[1]
         self.accepted = 0
+        self.swallowed = 0
+        """Bytes of replies that the mode ``swallow`` threw away."""
         self.lost = 0
         """Replies that `lose_reply` took away."""
         self._loses: Callable[[], object] | None = None
@@ -125,6 +128,7 @@ class Proxy:
         for descriptor in (self._wake_r, self._wake_w):
             os.close(descriptor)
         self._selector.close()
+        self._reserved.close()
 
     def __enter__(self) -> Self:
         return self
@@ -161,12 +165,9 @@ class Proxy:
             self._changed.notify_all()
 
     def _listen(self) -> None:
-        self._listener = socket.socket()
-        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._listener.bind(("127.0.0.1", self.port))
+        self._listener = _bound(self.port)
         self._listener.listen(128)
         self._listener.setblocking(False)
-        self.port = self._listener.getsockname()[1]
         self._selector.register(self._listener, selectors.EVENT_READ)
 
     def _unlisten(self) -> None:
@@ -240,6 +241,7 @@ class _Connection:
             waiting = len(self._to_client)
             _read(self._server, self._to_client)
             if mode == "swallow":
+                self._proxy.swallowed += len(self._to_client)
                 self._to_client.clear()
             elif mode == "drip":
                 wait_s = self._drip()
@@ -334,6 +336,13 @@ class _Connection:
                 self._selector.unregister(end)
             elif known is not None and known.events != events:
                 self._selector.modify(end, events)
+
+
+def _bound(port: int) -> socket.socket:
+    end = socket.socket()
+    end.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    end.bind(("127.0.0.1", port))
+    return end
 
 
 def _connect(url: str) -> socket.socket:

@@ -22,8 +22,9 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def peer(proxy: Proxy) -> Iterator[socket.socket]:
-    """A raw connection through the relay."""
+    """A raw connection that the relay has accepted: ``connect`` alone returns before that."""
     with socket.create_connection(("127.0.0.1", proxy.port), timeout=10) as connection:
+        wait_until(lambda: proxy.accepted)
         yield connection
 
 
@@ -77,7 +78,8 @@ def test_a_swallowing_relay_executes_and_says_nothing(
 ) -> None:
     proxy.mode = "swallow"
     peer.sendall(b"INCR " + namespace.encode() + b"\r\n")
-    wait_until(lambda: redis.get(namespace) == b"1")
+    wait_until(lambda: proxy.swallowed)
+    assert redis.get(namespace) == b"1"
     proxy.mode = "pass"
     peer.sendall(b"PING\r\n")
     assert peer.recv(64) == b"+PONG\r\n"
@@ -103,6 +105,12 @@ def test_a_refusing_relay_can_come_back_on_its_port(proxy: Proxy, peer: socket.s
     proxy.mode = "pass"
     with redis_py.Redis.from_url(proxy.url) as client:
         assert client.ping()
+
+
+def test_a_refusing_relay_keeps_its_port_from_others(proxy: Proxy) -> None:
+    proxy.mode = "refuse"
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(("127.0.0.1", proxy.port))
 
 
 def test_a_ledger_keeps_every_line_of_concurrent_writers(ledger: Ledger) -> None:
