@@ -44,7 +44,7 @@ def test_one_deadline_holds_for_the_whole_call(
     proxied: Bench, proxy: Proxy, mode: Mode, connected: bool
 ) -> None:
     if connected:
-        proxied.run(plain("PING"))
+        proxied.runner.run(plain("PING"), timeout_s=10)
     proxy.mode = mode
     begin = time.monotonic()
     with pytest.raises(BrokerUnavailable, match="timed out") as caught:
@@ -52,7 +52,7 @@ def test_one_deadline_holds_for_the_whole_call(
     assert took(begin) < at_most(0.4 + SLACK_S)
     assert caught.value.trouble is Trouble.RECONNECT
     proxy.mode = "pass"
-    assert proxied.run(plain("PING")) == b"PONG"
+    assert proxied.runner.run(plain("PING"), timeout_s=10) == b"PONG"
 
 
 def test_a_deadline_may_be_given_with_the_call(proxied: Bench, proxy: Proxy) -> None:
