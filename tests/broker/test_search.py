@@ -12,8 +12,10 @@ from chronosd.broker.commands import BATCH_BYTES
 from chronosd.client.inspector import FoundTasks
 from chronosd.errors import InvalidTask
 from chronosd.task import State
+from chronosd.web.console.find import _search
 from tests.broker.test_inspect import put_in
 from tests.support.bench import Bench
+from tests.support.proxy import Proxy
 
 
 @pytest.fixture
@@ -81,13 +83,34 @@ def test_dead_letters_are_found_by_time_without_reading_older_ones(
 def test_a_search_that_takes_too_long_says_how_far_it_came_and_goes_on_there(
     bench: Bench, inspector: Inspector
 ) -> None:
-    put_in(bench, State.ARCHIVED, *(f"t{i}" for i in range(3)))
+    put_in(bench, State.ARCHIVED, "t0", "t1", "t2", payload=b'"%s"' % (b"x" * 20_000))
     first = search(inspector, State.ARCHIVED, within_s=0.0, text="t0")
     assert (first.tasks, first.seen, first.total) == ((), 1, 3)
     put_in(bench, State.ARCHIVED, "newer")
     found = pages(inspector, State.ARCHIVED, within_s=0.0, text="t0")
     assert [one.id for page in found for one in page.tasks] == ["t0"]
     assert ids(search(inspector, State.ARCHIVED, after=first.next)) == ["t1", "t0"]
+
+
+def test_a_search_whose_time_is_over_looks_through_the_short_tasks_that_it_has_read(
+    bench: Bench, inspector: Inspector
+) -> None:
+    """If Redis was slow or far away, every page of the console had one task."""
+    put_in(bench, State.ARCHIVED, *(f"t{i:03}" for i in range(120)))
+    assert [len(page.tasks) for page in pages(inspector, State.ARCHIVED, within_s=0.0)] == [50, 50, 20]
+    found = pages(inspector, State.ARCHIVED, within_s=0.0, text="t069")
+    assert [(ids(page), page.seen) for page in found] == [([], 50), (["t069"], 100), ([], 120)]
+
+
+def test_the_console_searches_more_than_one_state_if_redis_is_slow(bench: Bench, proxy: Proxy) -> None:
+    put_in(bench, State.ACTIVE, "other")
+    put_in(bench, State.ARCHIVED, "wanted")
+    url = f"{proxy.url.removesuffix('/0')}/7"
+    with Inspector(url, namespace=bench.namespace.prefix, timeout=10) as inspector:
+        search(inspector, State.ACTIVE)  # connects, and loads the scripts
+        proxy.mode = "delay"
+        found = _search(inspector, [("q", State.ACTIVE), ("q", State.ARCHIVED)], "wanted")
+    assert [task.id for task in found["tasks"]] == ["wanted"]
 
 
 @pytest.mark.parametrize("after", ["x", "5", "_", "-5_3", "1-1_3"])

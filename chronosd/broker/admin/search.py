@@ -23,6 +23,9 @@ MOST = 200
 
 _PAGE = 50
 """How many tasks are read at once. The server answers no other client meanwhile."""
+_SHORT_BYTES = 16 << 10
+"""Messages up to this size that have been read are looked through even if the time is over. Otherwise a slow
+server would leave time for only one task of each page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +69,8 @@ def search_tasks(
     while True:
         rows = yield from _read(queue, state, place, size)
         for row, msg, length in rows:
-            if len(found) == limit or (seen > seen_before and time.monotonic() >= until):
+            takes_time = length > (0 if msg is None else _SHORT_BYTES)
+            if len(found) == limit or (takes_time and seen > seen_before and time.monotonic() >= until):
                 return FoundTasks(tuple(found), f"{place}_{seen}", seen, total)
             task = described(row, (yield from read_if_long(queue, row.id, msg, length)))
             if state is State.ARCHIVED and (task.at or 0.0) < (matching.since or 0.0):
@@ -76,6 +80,8 @@ def search_tasks(
                 found.append(task)
         if len(rows) < size:
             return FoundTasks(tuple(found), "", seen, total)
+        if time.monotonic() >= until:
+            return FoundTasks(tuple(found), f"{place}_{seen}", seen, total)
 
 
 def _read(queue: QueueKeys, state: State, place: str, size: int) -> Steps[Sequence[Row]]:

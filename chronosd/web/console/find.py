@@ -16,6 +16,9 @@ from chronosd.web.console.sources import Sources
 
 _LONGEST_S = 0.15
 """All queues together."""
+_EXTRA_S = 0.85
+"""Added while fewer than ``_FEW`` tasks have been looked through, as with a slow or distant Redis."""
+_FEW = 500
 _ENOUGH = 100
 _ORDER = (State.ACTIVE, State.ARCHIVED, State.RETRY, State.SCHEDULED, State.PENDING, State.COMPLETED)
 """The order of the search: first the states that people look for most."""
@@ -42,7 +45,7 @@ def _search(inspector: Inspector, places: list[tuple[str, State]], text: str) ->
     unread: list[tuple[str, str]] = []
     for left, (queue, state) in zip(range(len(places), 0, -1), places, strict=True):
         now = time.monotonic()
-        if now > until or len(tasks) >= _ENOUGH:
+        if now > until + (_EXTRA_S if seen < _FEW else 0.0) or len(tasks) >= _ENOUGH:
             unread.append((queue, state.label))
             continue
         # time that one search does not use is left for the others
