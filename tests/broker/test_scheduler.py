@@ -8,9 +8,7 @@ from typing import Any, Literal
 import pytest
 
 from chronosd.broker.commands import Command
-from chronosd.broker.tasks.schedule import (
-    Schedule,
-)
+from chronosd.broker.tasks.schedule import Schedule
 from chronosd.client.inspector import Inspector
 from chronosd.supervisor.maintenance.loop import Done
 from chronosd.supervisor.maintenance.scheduler import Scheduler
@@ -37,6 +35,14 @@ def scheduler(
 
 def once(bench: Bench, one: Scheduler) -> Done:
     return bench.runner.drive(one.run_once())
+
+
+def begin(bench: Bench, leader: Scheduler, one: Schedule) -> int:
+    """Runs a scheduler for the first time; returns the second after which the schedule fires."""
+    once(bench, leader)
+    start = last(bench, one)
+    assert start is not None
+    return start
 
 
 def run(bench: Bench, *schedulers: Scheduler, until: Any, timeout_s: float = 10) -> None:
@@ -67,9 +73,7 @@ def test_a_schedule_fires_at_its_seconds_whoever_asks(bench: Bench) -> None:
     """Two schedulers: the second asks a little later and finds it done. Neither asks in vain for long."""
     one = make()
     first, second = scheduler(bench, one), scheduler(bench, one, owner="b")
-    once(bench, first)
-    start = last(bench, one)
-    assert start is not None
+    start = begin(bench, first, one)
     run(bench, first, second, until=lambda: fired(bench))
     wait_until(lambda: "old" in once(bench, second).counts)
     assert_each_once(bench, start)
@@ -79,9 +83,7 @@ def test_a_schedule_fires_at_its_seconds_whoever_asks(bench: Bench) -> None:
 def test_a_leader_that_hangs_is_missed_by_nobody(bench: Bench) -> None:
     one = make()
     hung, standby = scheduler(bench, one), scheduler(bench, one, owner="b")
-    once(bench, hung)
-    start = last(bench, one)
-    assert start is not None
+    start = begin(bench, hung, one)
     run(bench, standby, until=lambda: fired(bench))
     assert bench.redis.get(keys(bench, one).lease) == b"a", "it has its lease for as long as that lasts"
     assert once(bench, hung).counts["old"] >= 1
@@ -107,9 +109,7 @@ def test_a_clock_that_wakes_it_early_or_jumps_makes_no_trigger_fire_twice_or_ski
     one, clock = make(), Skewed()
     asked: list[str] = []
     jumpy = scheduler(bench, one, clock=clock)
-    once(bench, jumpy)
-    start = last(bench, one)
-    assert start is not None
+    start = begin(bench, jumpy, one)
 
     def early() -> bool:
         clock.off_s += 0.03  # as if it had slept 30 ms less than it meant to, each time
@@ -157,7 +157,7 @@ def test_an_edit_makes_it_another_schedule_and_the_one_before_fires_no_more(benc
     began = server_now(bench)
     wait_until(lambda: server_now(bench) > began + 1)
     once(bench, mine)
-    assert fired(bench) == [], "nobody fires what was removed, and no edit fires by itself"
+    assert fired(bench) == [], "neither a removed schedule nor an edit enqueues a task"
 
 
 def test_what_was_taken_out_of_the_file_while_no_daemon_ran_is_forgotten_at_the_start(bench: Bench) -> None:
@@ -221,17 +221,11 @@ def test_a_failing_server_costs_no_trigger(bench: Bench) -> None:
     """Weak spot 4, and case 31: the scheduler goes on when it may, and knows what it had not fired."""
     one = make(misfire="fire_once")
     mine = scheduler(bench, one)
-    once(bench, mine)
-    start = last(bench, one)
-    assert start is not None
+    start = begin(bench, mine, one)
     aside = f"{bench.namespace.prefix}:aside"
     bench.redis.rename(keys(bench, one).last, aside)
     bench.redis.rpush(keys(bench, one).last, "x")
-
-    def hindered() -> bool:
-        return bool(once(bench, mine).errors)
-
-    wait_until(hindered)
+    wait_until(lambda: once(bench, mine).errors, what="an error of the scheduler")
     assert fired(bench) == []
     bench.redis.rename(aside, keys(bench, one).last)
     run(bench, mine, until=lambda: fired(bench))
