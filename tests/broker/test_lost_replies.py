@@ -27,7 +27,7 @@ from tests.support.proxy import Proxy
 @pytest.fixture
 def url(proxy: Proxy) -> str:
     """The database that ``flow`` and ``bench`` look into, through the relay."""
-    return proxy.url.removesuffix("/0") + "/7"
+    return proxy.url_of(db=7)
 
 
 def run_all(flow: Flow) -> list[str]:

@@ -40,7 +40,7 @@ async def running(url: str, **options: Any) -> AsyncIterator[AsyncRunner]:
 
 
 def through(proxy: Proxy) -> str:
-    return f"{proxy.url.removesuffix('/0')}/7"
+    return proxy.url_of(db=7)
 
 
 def test_concurrent_calls_share_one_connection_and_each_gets_its_own_answers(

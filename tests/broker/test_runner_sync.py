@@ -30,7 +30,7 @@ SLACK_S = 2.0
 @pytest.fixture
 def proxied(proxy: Proxy, bench: Bench) -> Bench:
     """The queue as seen through a relay that can be made hostile."""
-    runner = SyncRunner(f"{proxy.url.removesuffix('/0')}/7", timeout_s=0.4)
+    runner = SyncRunner(proxy.url_of(db=7), timeout_s=0.4)
     return Bench(bench.redis, runner, bench.namespace.prefix)
 
 

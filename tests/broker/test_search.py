@@ -105,8 +105,7 @@ def test_a_search_whose_time_is_over_looks_through_the_short_tasks_that_it_has_r
 def test_the_console_searches_more_than_one_state_if_redis_is_slow(bench: Bench, proxy: Proxy) -> None:
     put_in(bench, State.ACTIVE, "other")
     put_in(bench, State.ARCHIVED, "wanted")
-    url = f"{proxy.url.removesuffix('/0')}/7"
-    with Inspector(url, namespace=bench.namespace.prefix, timeout=10) as inspector:
+    with Inspector(proxy.url_of(db=7), namespace=bench.namespace.prefix, timeout=10) as inspector:
         search(inspector, State.ACTIVE)  # connects, and loads the scripts
         proxy.mode = "delay"
         found = _search(inspector, [("q", State.ACTIVE), ("q", State.ARCHIVED)], "wanted")

@@ -41,7 +41,7 @@ def test_o153_a_client_that_dies_between_two_commands_leaves_nothing_half_done(
     flow: Flow, proxy: Proxy, call: Callable[[Client], object], expected: set[int]
 ) -> None:
     """A body without an entry in any queue, or a lock without a task, stayed for ever."""
-    url = proxy.url.removesuffix("/0") + "/7"
+    url = proxy.url_of(db=7)
     call(flow.client)
     assert run_all(flow) == max(expected)
     structure = flow.names()

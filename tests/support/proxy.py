@@ -70,7 +70,11 @@ class Proxy:
     @property
     def url(self) -> str:
         """The ``redis://`` URL of the relay."""
-        return f"redis://127.0.0.1:{self.port}/0"
+        return self.url_of(db=0)
+
+    def url_of(self, *, db: int) -> str:
+        """The URL of one database behind the relay."""
+        return f"redis://127.0.0.1:{self.port}/{db}"
 
     @property
     def mode(self) -> Mode:
