@@ -7,6 +7,7 @@ import pytest
 from chronosd.broker.admin import inspect
 from chronosd.broker.tasks import finish
 from chronosd.errors import BrokerError
+from chronosd.supervisor.maintenance.loop import MaintenanceLoop
 from chronosd.supervisor.maintenance.task_lookup import TaskLookup
 from tests.support.bench import Bench
 
@@ -28,6 +29,29 @@ def test_what_was_asked_for_is_known_after_a_pass_and_nothing_else(bench: Bench)
     names.ask([entry])
     assert not woken, "it is known already"
     assert bench.runner.drive(names.run_once()).errors == {}
+
+
+def test_an_entry_is_pending_until_its_pass_also_if_it_is_not_found(bench: Bench) -> None:
+    names = TaskLookup(bench.namespace)
+    names.ask([("q", "1-1")])
+    assert names.is_pending([("q", "1-1"), ("q", "2-2")])
+    assert not names.is_pending([("q", "2-2")])
+    assert bench.runner.drive(names.run_once()).next_in_s is None
+    assert not names.is_pending([("q", "1-1")])
+
+
+def test_what_is_asked_for_during_a_pass_makes_the_next_one_due(bench: Bench) -> None:
+    first, second = (("q", bench.take(task_id).entry.decode()) for task_id in "ab")
+    names = TaskLookup(bench.namespace)
+    loop = MaintenanceLoop(names, now=0.0)
+    names.on_asked = lambda: loop.run_soon(0.0)
+    names.ask([first])
+    names.note_blocked(first, {})  # needs a second round trip
+    loop.advance(bench.runner, 0.0)
+    names.ask([second])
+    while loop.due_at <= 0.0:
+        loop.advance(bench.runner, 0.0)
+    assert names.describe([second]) == ["mail:send b"]
 
 
 def test_a_message_that_cannot_be_read_has_an_id_all_the_same(bench: Bench) -> None:

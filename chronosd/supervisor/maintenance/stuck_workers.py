@@ -14,7 +14,7 @@ from collections.abc import Collection
 from chronosd.config.pools import pool_of
 from chronosd.ipc.board import SlotState
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.task_lookup import TaskLookup
+from chronosd.supervisor.maintenance.task_lookup import LOOKUP_S, TaskLookup
 from chronosd.supervisor.processes.blame import Entry, Reason
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.worker import Worker
@@ -39,17 +39,20 @@ class StuckWorkers:
         self._fleet = fleet
         self._task_lookup = task_lookup
         self._stuck_since: dict[Worker, float] = {}
-        self._unlogged: list[tuple[Worker, frozenset[Entry]]] = []
-        """Tasks that were found stuck at the last look. Their ids are being looked up."""
+        self._unlogged: list[tuple[Worker, frozenset[Entry], float]] = []
+        """Stuck tasks whose ids are being looked up, and when they were found."""
 
-    def begin_look(self) -> None:
-        """Logs what the last look has found, and forgets workers that have ended."""
-        for worker, stuck in self._unlogged:
+    def begin_look(self, now: float) -> None:
+        """Logs what earlier looks have found, and forgets workers that have ended."""
+        unlogged, self._unlogged = self._unlogged, []
+        for worker, stuck, found_at in unlogged:
+            if now - found_at < LOOKUP_S and self._task_lookup.is_pending(stuck):
+                self._unlogged.append((worker, stuck, found_at))
+                continue
             tasks = self._task_lookup.describe(stuck)[:20]
             log.warning(
                 "task stuck, worker drains", worker=worker.spec.index, pid=worker.child.pid, tasks=tasks
             )
-        self._unlogged.clear()
         self._stuck_since = {worker: at for worker, at in self._stuck_since.items() if worker.exit is None}
 
     def check(self, worker: Worker, now: float) -> Finding | None:
@@ -62,7 +65,7 @@ class StuckWorkers:
         if worker not in self._stuck_since:
             self._stuck_since[worker] = now
             self._task_lookup.ask(stuck)
-            self._unlogged.append((worker, stuck))
+            self._unlogged.append((worker, stuck, now))
             if not self._fleet.stopping:
                 self._fleet.vacate(worker, Reason.STUCK, now)
         if (

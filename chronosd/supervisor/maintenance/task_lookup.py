@@ -19,6 +19,8 @@ from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.loop import Done, succeeded
 from chronosd.supervisor.processes.blame import Entry
 
+LOOKUP_S = 1.0
+"""How long a log line waits for the id of its task, which only Redis knows."""
 _KEPT = 1000
 
 
@@ -42,6 +44,10 @@ class TaskLookup:
         self._asked.update(entry for entry in entries if entry not in self._known)
         if self._asked:
             self.on_asked()
+
+    def is_pending(self, entries: Iterable[Entry]) -> bool:
+        """Whether one of the entries has been asked for, and its pass has not run yet."""
+        return not self._asked.isdisjoint(entries)
 
     def note_blocked(self, entry: Entry, facts: Mapping[str, Any]) -> None:
         """Has a report that the task blocks its event loop stored with it, if it has been looked up."""
@@ -73,4 +79,5 @@ class TaskLookup:
         ]
         if noted:
             yield noted
-        return Done(errors=errors)
+        # more may have been asked for between the two round trips
+        return Done(next_in_s=0.0 if self._asked or self._reports else None, errors=errors)

@@ -17,7 +17,7 @@ from chronosd.ipc.board import SlotState
 from chronosd.ipc.main_thread import INTERRUPT
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.stuck_workers import Finding, StuckWorkers
-from chronosd.supervisor.maintenance.task_lookup import TaskLookup
+from chronosd.supervisor.maintenance.task_lookup import LOOKUP_S, TaskLookup
 from chronosd.supervisor.processes.blame import Entry, Reason
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.worker import Phase, Worker
@@ -29,8 +29,6 @@ _LOOK_S = 0.5
 _SECOND_LOOK_S = 0.06
 _APART_S = 0.05
 _REPORT_AFTER_S = 5.0
-_LOOKUP_S = 1.0
-"""How long a report waits for the id of its task, which only Redis knows."""
 
 
 class Timeouts:
@@ -49,7 +47,7 @@ class Timeouts:
     def tick(self, now: float) -> None:
         """One look at every worker."""
         self._log_described()
-        self._stuck_workers.begin_look()
+        self._stuck_workers.begin_look(now)
         is_open = bool(self._described)
         watches, self._watches = self._watches, {}
         for worker in self._fleet:
@@ -80,6 +78,8 @@ class Timeouts:
                 yield True
             elif time.monotonic() - found_at < _APART_S or _awaits_loop(worker):
                 yield True
+            elif time.monotonic() - found_at < LOOKUP_S and self._task_lookup.is_pending(finding[1]):
+                yield True  # for the names in the log line
             else:
                 yield from self._kill(worker, *finding)
         while True:
@@ -159,7 +159,7 @@ class Timeouts:
             current = worker.board.current
             entry = None if current is None else (current.queue, current.entry)
             self._task_lookup.ask([] if entry is None else [entry])
-            until = time.monotonic() + _LOOKUP_S
+            until = time.monotonic() + LOOKUP_S
             while worker.stacks.awaits_dump():
                 yield
             while entry is not None and self._task_lookup.of(entry) is None and time.monotonic() < until:
