@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from hashlib import sha256
@@ -12,7 +11,7 @@ from typing import Any, Final
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.enqueue import NewTask
 from chronosd.broker.tasks.flow_options import Flow
-from chronosd.client.options import at_ms_of, check_name, duration
+from chronosd.client.options import at_ms_of, check_name, duration, ms_rounded_up
 from chronosd.errors import InvalidTask
 
 HIGHEST_PRIORITY: Final = 100
@@ -135,7 +134,7 @@ def _ms_of(option: str, value: Any) -> int:
     seconds = duration(option, value)
     if seconds < 0:
         raise InvalidTask(f"{option}: must not be negative (got {ascii(value)[:60]})")
-    return math.ceil(round(seconds * 1000, 6))
+    return ms_rounded_up(seconds)
 
 
 def _check_expiry(task: NewTask, option: str) -> None:

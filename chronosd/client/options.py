@@ -122,8 +122,12 @@ def unique_ms_of(value: Any) -> int:
 
 def delay_ms_of(value: Any) -> int:
     """0 for no delay, or a negative one: ``due - now`` of an overdue task. Raises InvalidTask."""
-    seconds = max(duration("delay", value), 0.0)
-    return math.ceil(round(seconds * 1000, 6))  # rounded up: a task must not start before its time
+    return ms_rounded_up(max(duration("delay", value), 0.0))
+
+
+def ms_rounded_up(seconds: float) -> int:
+    """Rounds up, because a task must not start or expire before its time."""
+    return math.ceil(round(seconds * 1000, 6))
 
 
 def at_ms_of(value: Any, option: str = "at") -> int:
