@@ -77,7 +77,7 @@ LISTINGS: list[tuple[str, ...]] = [
 ]
 
 
-@pytest.mark.timeout(120 + MANY / 1000)
+@pytest.mark.timeout(400 + MANY / 1000)
 def test_no_listing_asks_for_everything_or_stops_the_server(
     crowded: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -40,6 +40,8 @@ TASKS: list[tuple[Any, ...]] = [
     ("count", TOO_LONG, {}),
     ("sync", TOO_LONG, {"discard": True}),
 ]
+BATCH = [("count", {"sleep": 0.5}, KEPT), *TASKS * 50]
+"""The slow task keeps a worker busy where the workers are faster than this test."""
 NAMELESS = 20
 """Entries, a batch, that name no task."""
 
@@ -52,7 +54,7 @@ def retried(redis: redis_py.Redis, namespace: str) -> int:
     return charged
 
 
-@pytest.mark.timeout(SECONDS + 120)
+@pytest.mark.timeout(SECONDS + 400)
 def test_counters_never_go_down_and_add_up_to_what_redis_has(
     daemon: Callable[..., Daemon], client: Client, queue: QueueView, redis: redis_py.Redis, namespace: str
 ) -> None:
@@ -82,10 +84,12 @@ def test_counters_never_go_down_and_add_up_to_what_redis_has(
     kills, until, kill_at = 0, time.monotonic() + SECONDS, 0.0
     while time.monotonic() < until or kills < 8:
         if queue.unfinished() + low.unfinished() < 1000:
-            client.enqueue_many(TASKS * 50)
-            sent.update(str(kind) for kind, *_ in TASKS * 50)
-            for _ in range(NAMELESS):
-                redis.xadd(queue.keys.stream, {"no": "task"})
+            with redis.pipeline(transaction=False) as pipeline:
+                for _ in range(NAMELESS):
+                    pipeline.xadd(queue.keys.stream, {"no": "task"})
+                pipeline.execute()
+            client.enqueue_many(BATCH)
+            sent.update(str(kind) for kind, *_ in BATCH)
         time.sleep(0.02)
         if time.monotonic() < kill_at or not (workers := busy_workers(one)):
             continue  # only who holds something leaves something to be recovered

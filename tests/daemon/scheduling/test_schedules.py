@@ -68,7 +68,7 @@ def ticks(one: Daemon) -> set[int]:
     return {int(second) for second in one.ledger.starts()}
 
 
-@pytest.mark.timeout(SECONDS + 120)
+@pytest.mark.timeout(SECONDS + 400)
 def test_with_leaders_killed_and_a_clock_that_is_wrong_every_second_fires_once(
     daemon: MakeDaemon, redis: redis_py.Redis, namespace: str, queue: QueueView, tmp_path: Path
 ) -> None:

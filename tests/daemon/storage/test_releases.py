@@ -14,7 +14,6 @@ from tests.releases.surface import breaks, recorded
 from tests.support.waiting import wait_until
 
 
-@pytest.mark.timeout(400)  # some forty commands, each in a process of its own
 def test_exit_codes_json_keys_routes_and_metrics_only_grow(tmp_path):
     today = observed(Project.create(tmp_path))
     found = [
@@ -23,7 +22,6 @@ def test_exit_codes_json_keys_routes_and_metrics_only_grow(tmp_path):
     assert not found, "\n".join(found)
 
 
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_stored_work_of_a_release_runs_to_its_end(release, tmp_path):
     project = unpack(RECORDINGS / release / "project.tar.xz", tmp_path)

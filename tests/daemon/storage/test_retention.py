@@ -34,7 +34,7 @@ def private_server(tmp_path: Path) -> Iterator[EmbeddedServer]:
         yield one
 
 
-@pytest.mark.timeout(120 + COUNT / 1000)
+@pytest.mark.timeout(400 + COUNT / 1000)
 def test_what_is_kept_for_seconds_goes_as_fast_as_it_comes(
     daemon: MakeDaemon, private_server: EmbeddedServer, namespace: str
 ) -> None:

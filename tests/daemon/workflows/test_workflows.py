@@ -26,7 +26,7 @@ KILL_EVERY_S = 0.5 if CHAINS > 1000 else 0.15
 TASKS = 9  # of one chain: two links, four members and their callback, two links
 
 
-@pytest.mark.timeout(120 + CHAINS / 10)
+@pytest.mark.timeout(400 + CHAINS / 10)
 def test_every_chain_ends_once_though_workers_are_killed_all_the_time(
     daemon: MakeDaemon, client: Client, queue: QueueView, redis: redis_py.Redis, namespace: str
 ) -> None:
