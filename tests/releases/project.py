@@ -4,8 +4,6 @@ import json
 import os
 import shutil
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,6 +13,7 @@ import psutil
 import yaml
 
 import chronosd
+from tests.support import fork_server
 from tests.support.processes import wait_gone
 from tests.support.waiting import at_most, wait_until
 
@@ -66,14 +65,8 @@ class Project:
 
     def run(self, line, *, stdin="", check=True):
         """Runs ``chronosd <line>`` as a script would, without a terminal."""
-        done = subprocess.run(
-            [sys.executable, "-m", "chronosd", *line.split()],
-            input=stdin,
-            capture_output=True,
-            text=True,
-            cwd=self.directory,
-            env=self._env,
-            timeout=at_most(60),
+        done = fork_server.run(
+            "chronosd", *line.split(), cwd=self.directory, env=self._env, stdin=stdin, timeout_s=at_most(60)
         )
         assert done.returncode == 0 or not check, f"{line}: {done.stdout}{done.stderr}"
         return done
@@ -82,13 +75,8 @@ class Project:
     def daemon(self):
         """Runs the daemon, and yields a client and an inspector. In the end the daemon is killed."""
         with self.log.open("w") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "chronosd", "run"],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=self.directory,
-                env=self._env,
+            process = fork_server.start(
+                "chronosd", "run", cwd=self.directory, env=self._env, stdout=log, stderr=log
             )
         try:
             wait_until(lambda: self._logged("ready") or process.poll() is not None, timeout_s=60)

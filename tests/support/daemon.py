@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import select
 import signal
 import socket
 import subprocess
-import sys
 import textwrap
 import time
 import uuid
@@ -20,15 +18,15 @@ from typing import Any, Self
 import psutil
 import yaml
 
-import chronosd
 from chronosd.config.paths import CONTROL_SOCKET, socket_address
+from tests.support import fork_server
 from tests.support.kinds import KINDS
 from tests.support.ledger import VARIABLE, Ledger
-from tests.support.processes import gone, wait_gone
+from tests.support.processes import children_of, gone, wait_gone
 from tests.support.shapes import reshape
 from tests.support.waiting import at_most, wait_until
 
-ROOT = Path(chronosd.__file__).resolve().parents[1]
+ROOT = fork_server.ROOT
 _INHERITED = (
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
@@ -41,7 +39,6 @@ _INHERITED = (
     "CHRONOSD_CONFIG",
     "CHRONOSD_REDIS_URL",
 )
-_prctl = ctypes.CDLL(None).prctl
 
 
 class Daemon:
@@ -94,7 +91,7 @@ class Daemon:
         for name, value in (env or {}).items():
             self._env.pop(name, None) if value is None else self._env.__setitem__(name, value)
         self._notify: socket.socket | None = None
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: fork_server.Process | None = None
         directory.mkdir(parents=True, exist_ok=True)
         if handlers is not None:
             self.write_handlers(handlers)
@@ -139,22 +136,13 @@ class Daemon:
         self._notify.bind("\0" + name)
         self._notify.setblocking(False)
         self.notifications.clear()
-        parent = os.getpid()
-
-        def die_with_the_tests() -> None:
-            _prctl(1, int(signal.SIGTERM), 0, 0, 0)  # PR_SET_PDEATHSIG
-            if os.getppid() != parent:
-                os._exit(1)
-
         with self.log_path.open("ab") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", *self._program, "-c", str(self.config_path), *self._args],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
+            self._process = fork_server.start(
+                *(*self._program, "-c", str(self.config_path), *self._args),
                 cwd=self.directory,
                 env={**self._env, "NOTIFY_SOCKET": "@" + name},
-                preexec_fn=die_with_the_tests,
+                stdout=log,
+                stderr=log,
             )
         if wait:
             self.wait_notified("READY=1", timeout_s=timeout_s)
@@ -220,13 +208,10 @@ class Daemon:
 
     def children(self, title: str = "") -> list[psutil.Process]:
         """The supervisor's living children whose title starts with ``chronosd: <title>``."""
-        try:
-            children = psutil.Process(self.pid).children()
-        except psutil.NoSuchProcess:
-            return []
         found = []
-        for child in children:
+        for pid in children_of(self.pid):
             try:
+                child = psutil.Process(pid)
                 command = " ".join(child.cmdline())
             except psutil.Error:
                 continue  # ended meanwhile, or a zombie
@@ -273,15 +258,8 @@ class Daemon:
 
     def run_command(self, *words: str, timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
         """Runs ``chronosd <words>`` in the daemon's directory and environment, to its end."""
-        return subprocess.run(
-            [sys.executable, "-m", "chronosd", *words],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            cwd=self.directory,
-            env=self._env,
-            timeout=at_most(timeout_s),
-            check=False,
+        return fork_server.run(
+            "chronosd", *words, cwd=self.directory, env=self._env, timeout_s=at_most(timeout_s)
         )
 
     def ask(self, command: str, *, timeout_s: float = 60.0, **options: Any) -> dict[str, Any]:

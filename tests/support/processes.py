@@ -63,7 +63,7 @@ def strays(expected: Collection[int] = ()) -> list[str]:
     Children that had ended are only reaped: a supervisor that a test killed leaves its workers to us.
     """
     left = []
-    for pid in _children():
+    for pid in children_of(os.getpid()):
         if pid in expected:
             continue
         with contextlib.suppress(ChildProcessError, ProcessLookupError, psutil.Error):
@@ -87,13 +87,16 @@ def _ends(pid: int) -> bool:
     return False
 
 
-def _children() -> list[int]:
-    """The direct children of this process, as the kernel lists them (psutil would read every process)."""
+def children_of(parent: int) -> list[int]:
+    """The direct children of a process, as the kernel lists them (psutil would read every process)."""
     try:
         return [
             int(pid)
-            for task in Path("/proc/self/task").iterdir()
+            for task in Path(f"/proc/{parent}/task").iterdir()
             for pid in (task / "children").read_text().split()
         ]
-    except FileNotFoundError:  # a kernel without that file, or a thread that ended meanwhile
-        return [child.pid for child in psutil.Process().children()]
+    except (FileNotFoundError, ProcessLookupError):  # a kernel without that file, or a thread that has ended
+        try:
+            return [child.pid for child in psutil.Process(parent).children()]
+        except psutil.NoSuchProcess:
+            return []

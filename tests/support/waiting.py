@@ -13,9 +13,10 @@ _MOST = 6.0
 
 
 def wait_until(condition: Callable[[], T], *, timeout_s: float = 10.0, what: str = "") -> T:
-    """Polls *condition* every 5 ms until it is truthy; returns its value, or fails.
+    """Polls *condition* until it is truthy; returns its value, or fails.
 
-    It fails after *timeout_s*, on an overloaded machine later.
+    It fails after *timeout_s*, on an overloaded machine later. The interval grows from 5 to 25 ms: many
+    conditions read a whole log, and would keep a processor busy during a long wait.
     """
     began = time.monotonic()
     while True:
@@ -26,7 +27,7 @@ def wait_until(condition: Callable[[], T], *, timeout_s: float = 10.0, what: str
         assert waited_s < timeout_s or waited_s < at_most(timeout_s), (
             f"not within {waited_s:.1f} s: {what or condition}"
         )
-        time.sleep(0.005)
+        time.sleep(min(max(waited_s / 20, 0.005), 0.025))
 
 
 def at_most(bound: float) -> float:

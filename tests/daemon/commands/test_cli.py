@@ -19,6 +19,7 @@ import redis as redis_py
 from chronosd.client.client import Client
 from chronosd.client.inspector import Inspector
 from chronosd.task import State
+from tests.support import fork_server
 from tests.support.daemon import ROOT, Daemon
 from tests.support.queue_view import QueueView
 from tests.support.terminal import Terminal
@@ -35,16 +36,8 @@ class Shell:
     def plain(self, *words: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
         """Without options."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("CHRONOSD")}
-        return subprocess.run(
-            [sys.executable, "-m", "chronosd", *words],
-            input=stdin,
-            capture_output=True,
-            text=True,
-            cwd=self.folder,
-            env={**inherited, "PYTHONPATH": str(ROOT), **env},
-            timeout=60,
-            check=False,
-        )
+        env = {**inherited, "PYTHONPATH": str(ROOT), **env}
+        return fork_server.run("chronosd", *words, cwd=self.folder, env=env, stdin=stdin, timeout_s=60)
 
     def __call__(self, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return self.plain(*words, *self.options, stdin=stdin)
@@ -383,6 +376,7 @@ def test_run_and_demo_without_a_server_binary_say_how_to_get_one(shell: Shell, t
         assert "/nonexistent/server" in one_line(done)
 
 
+@pytest.mark.fresh_interpreters
 def test_signals_count_from_the_first_moment_on(daemon: Callable[..., Daemon]) -> None:
     """A SIGHUP while modules are still being imported killed the process; a SIGTERM was lost."""
     one = daemon().start(wait=False)

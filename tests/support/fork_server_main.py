@@ -1,0 +1,114 @@
+"""The process behind ``fork_server``: imports chronosd once, then forks for each request on its socket."""
+
+import atexit
+import ctypes
+import gc
+import importlib
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import sys
+
+import setproctitle
+
+PRELOADED = (
+    "chronosd.broker.connection.redis_py",
+    "chronosd.cli.commands",
+    "chronosd.cli.control",
+    "chronosd.cli.enqueue",
+    "chronosd.cli.failure",
+    "chronosd.cli.main",
+    "chronosd.cli.queue",
+    "chronosd.cli.run",
+    "chronosd.cli.task",
+    "chronosd.client.inspector",
+    "chronosd.config.load",
+    "chronosd.supervisor.main",
+    "chronosd.web",
+    "chronosd.worker.main",
+    "chronosd.worker.preload",
+)
+"""What the supervisor and the most frequent commands import."""
+
+_prctl = ctypes.CDLL(None).prctl
+
+
+def serve(line):
+    """Returns only in a forked process, with its request and its three streams."""
+    while True:
+        request, fds, _, _ = socket.recv_fds(line, 1 << 18, 3)
+        if not request:
+            os._exit(0)
+        if fork_orphan():
+            return json.loads(request), fds
+        for fd in fds:
+            os.close(fd)
+
+
+def fork_orphan():
+    """Forks through an intermediate process that exits: the test's process, a subreaper, adopts the child.
+
+    Returns True in the child, after the adoption.
+    """
+    if intermediate := os.fork():
+        if os.waitpid(intermediate, 0)[1]:
+            sys.exit("cannot fork")
+        return False
+    exited = os.pidfd_open(os.getpid())
+    if os.fork():
+        os._exit(0)
+    select.select([exited], [], [])
+    os.close(exited)
+    return True
+
+
+def enter(request, fds):
+    """Makes this process what ``python -m`` would have been."""
+    _prctl(1, int(signal.SIGTERM), 0, 0, 0)  # PR_SET_PDEATHSIG
+    for number, fd in enumerate(fds):
+        os.dup2(fd, number)
+        os.close(fd)
+    os.chdir(request["cwd"])
+    os.environ.clear()
+    os.environ.update(request["env"])
+    sys.path.insert(0, os.getcwd())
+    sys.argv = request["words"]
+    sys.orig_argv = [sys.executable, "-m", *sys.argv]
+    setproctitle.setproctitle(os.fsencode(" ".join(sys.orig_argv)).decode(errors="replace"))
+
+
+def exit_early(codes):
+    """Skips the destruction of the modules, which would copy every page that is shared with the server."""
+    if codes:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(codes[0])
+
+
+def main():
+    del sys.path[0]  # this directory
+    codes = []
+    atexit.register(exit_early, codes)  # first, so that it runs last
+    with socket.socket(fileno=int(sys.argv[1])) as line:
+        gc.disable()
+        for name in PRELOADED:
+            importlib.import_module(name)
+        gc.freeze()  # a collection in a child would write to every object, and so copy its page
+        gc.enable()
+        setproctitle.getproctitle()  # locates the title, which is impossible once the environment has changed
+        request, fds = serve(line)
+        line.send(b"%d" % os.getpid())
+    enter(request, fds)
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as ended:
+        if isinstance(ended.code, int):
+            codes.append(ended.code)
+        raise
+
+
+if __name__ == "__main__":
+    main()
