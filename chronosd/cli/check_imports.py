@@ -27,6 +27,8 @@ given = json.load(sys.stdin)
 sys.path[:] = [given["ours"], *given["path"]]
 import chronosd
 del sys.path[0]  # it was there only to find chronosd; other packages must be found as a worker finds them
+from chronosd.cli import collector
+collector.postpone()
 from chronosd.cli.check_imports import child
 child(*sys.argv[1:])
 """

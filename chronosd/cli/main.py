@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Sequence
 
+from chronosd.cli import collector
 from chronosd.config.passwords import mask
 
 COMPLETE = "_CHRONOSD_COMPLETE"
@@ -22,6 +23,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command; returns its exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
+        if words[:1] != ["run"]:  # workers would inherit it
+            collector.postpone()
         _hide_passwords(words)
         atexit.register(gc.freeze)  # skips the garbage collections at exit, which take 20 to 45 ms
     _open_standard_streams()

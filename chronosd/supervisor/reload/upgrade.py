@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import pkgutil
 import sys
+import time
 from collections.abc import Iterable
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -68,7 +69,7 @@ class Upgrade:
     def __init__(self) -> None:
         self.notice = ""
         """A sentence for the user; empty while nothing has changed."""
-        self.due_at = 0.0
+        self.due_at = time.monotonic() + _EVERY_S
         self.running = version("chronosd")
         self._files = _files()
 

@@ -206,6 +206,24 @@ def test_nothing_of_weight_is_imported_before_signals_are_caught() -> None:
     assert {"click", "redis", "pydantic", "chronosd.errors"}.isdisjoint(started)
 
 
+@pytest.mark.parametrize(("command", "is_postponed"), [("queue", True), ("run", False)])
+def test_a_command_postpones_only_its_first_collection_and_the_daemon_none(
+    command: str, is_postponed: bool
+) -> None:
+    script = f"""
+import gc, sys
+from chronosd.cli.main import main
+usual = gc.get_threshold()
+sys.argv = ["chronosd", {command!r}, "--help"]
+assert main() == 0
+assert (gc.get_threshold() != usual) is {is_postponed}
+kept = [[] for _ in range(300_000)]
+assert gc.get_threshold() == usual
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
 def test_a_command_that_reads_no_file_does_not_import_the_schema() -> None:
     call = f"from chronosd.cli.main import main; main(['queue', 'ls', '--redis', '{NOBODY}'])"
     assert "pydantic" not in modules_after(call)

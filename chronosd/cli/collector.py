@@ -1,0 +1,20 @@
+"""Postpones the first garbage collection of a command: its imports create many objects and little garbage."""
+
+from __future__ import annotations
+
+import gc
+
+_OBJECTS = 250_000
+"""More than the imports of any command create."""
+
+
+def postpone() -> None:
+    """Raises the collector's threshold until its next collection."""
+    usual = gc.get_threshold()
+
+    def restore(_phase: str, _info: object) -> None:
+        gc.callbacks.remove(restore)
+        gc.set_threshold(*usual)
+
+    gc.set_threshold(_OBJECTS)
+    gc.callbacks.append(restore)
