@@ -1,11 +1,13 @@
-"""Shortens the collection of tests, which every process of xdist does in full."""
+"""Collects the tests quickly, and orders them so that the processes of xdist keep the processors busy."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
 import importlib
+import itertools
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -35,3 +37,19 @@ def _compile_share(config: pytest.Config) -> None:
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with contextlib.suppress(Exception):  # the collection imports it again, and reports the error
             importlib.import_module(".".join(file.relative_to(config.rootpath).with_suffix("").parts))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Spreads the files of each subject evenly over the daemon tests, which stay first.
+
+    The tests of some subjects, such as systemd, mostly wait, and should not all run at the same time.
+    """
+    if config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
+        return
+    daemon = config.rootpath / "tests" / "daemon"
+    files = sorted({item.path for item in items if item.path.is_relative_to(daemon)})
+    place: dict[Path, float] = {}
+    for _, group in itertools.groupby(files, key=lambda file: file.parent):
+        subject = list(group)
+        place |= {file: (index + 0.5) / len(subject) for index, file in enumerate(subject)}
+    items.sort(key=lambda item: place.get(item.path, 1.0))
