@@ -14,13 +14,12 @@ import pytest
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
-    """Collected tests stay alive to the end, so the garbage collector need never traverse them."""
+    """Pauses the garbage collector. Not ``gc.freeze``: Hypothesis 6.100 fails if its objects are frozen."""
     gc.disable()
     try:
         _compile_share(session.config)
         return (yield)
     finally:
-        gc.freeze()
         gc.enable()
 
 
