@@ -29,7 +29,7 @@ from tests.support.daemon import Daemon
 from tests.support.flow import Flow
 from tests.support.ledger import Ledger
 from tests.support.plain_client import connect
-from tests.support.processes import adopt_orphans, strays
+from tests.support.processes import OF_THE_SESSION, adopt_orphans, end_leftovers
 from tests.support.proxy import Proxy
 from tests.support.server_binaries import NAMES, server_binary
 
@@ -39,9 +39,6 @@ pytest_plugins = ["tests.collecting", "tests.needs", "tests.support.browser"]
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("repeatable", settings.get_profile("random"), derandomize=True)
 settings.load_profile("repeatable")
-
-# process ids that outlive a test
-OF_THE_SESSION: set[int] = set()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -155,7 +152,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
     yield
-    left = strays(OF_THE_SESSION | fork_server.pids())
+    left = end_leftovers()
     assert not left, f"left running after {item.nodeid}: {left}"
 
 

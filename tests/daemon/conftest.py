@@ -10,8 +10,9 @@ import pytest
 import redis as redis_py
 
 from chronosd import Client
-from tests.conftest import OF_THE_SESSION, connect
+from tests.conftest import connect
 from tests.support.databases import Database, database
+from tests.support.processes import OF_THE_SESSION
 from tests.support.proxy import Proxy
 from tests.support.queue_view import QueueView
 from tests.support.service import Service

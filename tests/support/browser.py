@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from tests.support.daemon import Daemon
+from tests.support.processes import OF_THE_SESSION
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -30,8 +31,6 @@ Tab = Callable[..., "Page"]
 def chromium() -> Iterator[Browser]:
     """One browser for all tests of a file."""
     from playwright.sync_api import expect, sync_playwright
-
-    from tests.conftest import OF_THE_SESSION
 
     expect.set_options(timeout=LIMIT_MS)
     before = _descendants()

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import chronosd
+from tests.support.processes import OF_THE_SESSION
 
 ROOT = Path(chronosd.__file__).resolve().parents[1]
 _READ_AT_START = ("PYTHON", "LANG", "LC_", "TZ", "LD_")
@@ -86,6 +87,7 @@ class _Server:
                 # setproctitle overwrites the environment, so its size limits the length of titles
                 env={**variables, "ROOM_FOR_TITLES": " " * 2000},
             )
+        OF_THE_SESSION.add(self.process.pid)
 
     def fork(self, words: Sequence[str], cwd: Path, env: Mapping[str, str], fds: list[int]) -> Forked:
         request = {"words": list(words), "cwd": str(cwd), "env": dict(env)}
@@ -98,6 +100,7 @@ class _Server:
         self._socket.close()
         self.process.kill()
         self.process.wait()
+        OF_THE_SESSION.discard(self.process.pid)
 
 
 _servers: dict[frozenset[tuple[str, str]], _Server] = {}
@@ -144,11 +147,6 @@ def run(
         out.seek(0)
         err.seek(0)
         return subprocess.CompletedProcess(words, code, out.read(), err.read())
-
-
-def pids() -> set[int]:
-    """The servers' process ids: they outlive a test."""
-    return {server.process.pid for server in _servers.values()}
 
 
 def stop() -> None:

@@ -7,12 +7,15 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import psutil
 
 from tests.support.waiting import at_most, wait_until
+
+OF_THE_SESSION: set[int] = set()
+"""The ids of processes that may outlive a test."""
 
 
 def gone(pid: int) -> bool:
@@ -53,18 +56,18 @@ def busy_workers(daemon) -> list[int]:
 
 
 def adopt_orphans() -> None:
-    """Makes this process the parent of its descendants' orphans, so that :func:`strays` finds them."""
+    """Makes this process the parent of its descendants' orphans, so that ``end_leftovers`` finds them."""
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
 
 
-def strays(expected: Collection[int] = ()) -> list[str]:
-    """Ends and reaps every child of this process that is not in *expected*; says which ones still ran.
+def end_leftovers() -> list[str]:
+    """Ends and reaps every child of this process that is not in ``OF_THE_SESSION``; returns those that ran.
 
     Children that had ended are only reaped: a supervisor that a test killed leaves its workers to us.
     """
     left = []
     for pid in children_of(os.getpid()):
-        if pid in expected:
+        if pid in OF_THE_SESSION:
             continue
         with contextlib.suppress(ChildProcessError, ProcessLookupError, psutil.Error):
             if os.waitpid(pid, os.WNOHANG)[0] == pid:

@@ -12,11 +12,9 @@ import psutil
 import pytest
 import redis as redis_py
 
-from tests.conftest import OF_THE_SESSION
-from tests.support import fork_server
 from tests.support.daemon import ROOT
 from tests.support.ledger import Ledger
-from tests.support.processes import gone, paused, strays
+from tests.support.processes import end_leftovers, gone, paused
 from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
@@ -142,7 +140,7 @@ def test_what_a_test_leaves_running_is_found_and_ended_even_if_orphaned() -> Non
     code = "import subprocess; print(subprocess.Popen(['sleep', '61'], stdout=subprocess.DEVNULL).pid)"
     orphan = int(subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.PIPE).stdout)
     wait_until(lambda: psutil.Process(orphan).cmdline() == ["sleep", "61"])
-    assert strays(OF_THE_SESSION | fork_server.pids()) == [f"{orphan}: sleep 61"]
+    assert end_leftovers() == [f"{orphan}: sleep 61"]
     assert gone(orphan)
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from chronosd import Chain, Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import OF_THE_SESSION
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import Daemon
+from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ import re
 import pytest
 
 from chronosd import Chain, Client, Inspector
-from tests.conftest import OF_THE_SESSION
 from tests.support.browser import expect, log_in
 from tests.support.daemon import Daemon
+from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.browser

@@ -6,8 +6,8 @@ from uuid import uuid4
 import pytest
 
 from chronosd import Client, Inspector
-from tests.conftest import OF_THE_SESSION
 from tests.support.daemon import Daemon
+from tests.support.processes import OF_THE_SESSION
 
 
 @pytest.fixture(scope="module", params=["server", "cluster"])

@@ -28,10 +28,10 @@ from chronosd.testing import (
     run,
     run_async,
 )
-from tests.conftest import OF_THE_SESSION
 from tests.support.daemon import Daemon
 from tests.support.django_project import manage
 from tests.support.documents import DOCUMENTS, SERVER, blocks, execute
+from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 
 JOBS = """

@@ -10,8 +10,8 @@ from chronosd import Chain, Client, DuplicateTask, Group, Inspector
 from chronosd.broker.message import Message, encode
 from chronosd.broker.payload import encode_args
 from chronosd.task import State
-from tests.conftest import OF_THE_SESSION
 from tests.support.daemon import Daemon
+from tests.support.processes import OF_THE_SESSION
 from tests.support.queue_view import QueueView
 from tests.support.waiting import wait_until
 

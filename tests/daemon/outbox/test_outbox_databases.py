@@ -16,10 +16,10 @@ from chronosd.broker.keys import Namespace
 from chronosd.client.outbox_table import DDL
 from chronosd.client.relay import Relay
 from chronosd.contrib.outbox import Outbox
-from tests.conftest import OF_THE_SESSION
 from tests.conftest import connect as connect_redis
 from tests.support.daemon import ROOT
 from tests.support.databases import Database, database
+from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 
 SERVERS = [pytest.param(kind, marks=pytest.mark.databases) for kind in ("postgresql", "mysql")]

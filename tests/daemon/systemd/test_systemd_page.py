@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.conftest import OF_THE_SESSION
 from tests.support.documents import DOCUMENTS, blocks
 from tests.support.ports import free_ports
+from tests.support.processes import OF_THE_SESSION
 from tests.support.systemd import Machine
 from tests.support.waiting import at_most, wait_until
 
