@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.util import cache_from_source
@@ -17,7 +16,7 @@ from pathlib import Path
 
 import watchfiles
 
-from chronosd.broker.embedded.process import child_setup, signals_blocked
+from chronosd.broker.embedded.tied_process import TiedProcess
 from chronosd.cli.output import note
 from chronosd.config.load import load_code
 from chronosd.errors import ChronosError
@@ -58,11 +57,7 @@ class _Daemon:
 
     def _start(self) -> None:
         self._is_edited = self._is_reported = False
-        # in a session of its own: it must not get Ctrl-C twice, from the terminal and from this process
-        with signals_blocked():
-            self._process = subprocess.Popen(
-                self._command, preexec_fn=child_setup(os.getpid()), start_new_session=True
-            )
+        self._process = TiedProcess(self._command)
 
     @property
     def exit_code(self) -> int:

@@ -65,9 +65,14 @@ def end_leftovers() -> list[str]:
 
     Children that had ended are only reaped: a supervisor that a test killed leaves its workers to us.
     """
+    from chronosd.broker.embedded.tied_process import tied_processes  # earlier releases do not have it
+
     left = []
+    for process in [process for process in tied_processes if process.pid not in OF_THE_SESSION]:
+        process.untie()
+    kept = OF_THE_SESSION | {process.watcher.pid for process in tied_processes}
     for pid in children_of(os.getpid()):
-        if pid in OF_THE_SESSION:
+        if pid in kept:
             continue
         with contextlib.suppress(ChildProcessError, ProcessLookupError, psutil.Error):
             if os.waitpid(pid, os.WNOHANG)[0] == pid:

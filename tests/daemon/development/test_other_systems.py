@@ -32,7 +32,30 @@ def test_testing():
     with connect(RecordingClient(inline=True)):
         assert add.using(retention="1h").enqueue(1, 2).result() == 3
 
-def test_server(chronosd_server): ...
+def test_server(chronosd_server):
+    with Client(chronosd_server.url) as client:
+        assert client.enqueue("job").id
+"""
+
+LONG_PATH = """
+import asyncio, glob, os, pathlib, socket
+
+import psutil, pytest
+from chronosd import AsyncClient, Client
+from chronosd.broker.embedded.server import EmbeddedServer
+
+state = pathlib.Path("long" * 30).absolute()
+for address in ("\\0abstract", "x" * 104):
+    with socket.socket(socket.AF_UNIX) as listener, pytest.raises(OSError):
+        listener.bind(address)
+assert not os.path.exists("/proc/self") and not glob.glob("/proc/*") and psutil.Process().children() == []
+
+async def enqueue():
+    async with AsyncClient(f"embedded://{state}") as client:
+        return await client.enqueue("job")
+
+with EmbeddedServer(state), EmbeddedServer(state) as attached, Client(f"embedded://{state}") as client:
+    print(attached.owned, client.enqueue("job").queue, asyncio.run(enqueue()).queue)
 """
 
 
@@ -63,13 +86,20 @@ def test_the_other_commands_work(elsewhere):
     assert "pending" in ended.stdout
 
 
-def test_clients_and_test_tools_work_and_the_server_fixture_says_that_it_needs_linux(elsewhere):
+def test_clients_and_test_tools_work_and_the_server_fixture_needs_unix(elsewhere):
     (elsewhere.directory / "test_app.py").write_text(TESTS)
     words = "-m pytest -q -rN -p no:xdist -p no:hypothesispytest --basetemp tmp test_app.py"
-    *_, heading, line, summary = manage(elsewhere, *words.split()).stdout.splitlines()
-    assert summary.startswith("2 passed, 1 error")
-    assert "ERROR at setup of test_server" in heading
-    assert line.startswith("chronosd_server: the embedded server needs Linux")
+    *_, line, summary = manage(elsewhere, *words.split()).stdout.splitlines()
+    if "NOT_UNIX" in elsewhere.environment:
+        assert summary.startswith("2 passed, 1 error")
+        assert line.startswith("chronosd_server: embedded:// needs unix sockets")
+    else:
+        assert summary.startswith("3 passed in")
+
+
+def test_an_embedded_server_is_reached_under_a_long_path(daemon):
+    ended = manage(daemon(env=NOT_LINUX), "-c", LONG_PATH)
+    assert ended.stdout == "False default default\n", ended.stderr
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import signal
 import stat
 import subprocess
 import sys
 import textwrap
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,7 +26,7 @@ from chronosd.config.redis_url import check_url
 from chronosd.errors import ChronosError
 from tests.conftest import connect
 from tests.support.daemon import ROOT
-from tests.support.processes import gone, paused, wait_gone
+from tests.support.processes import children_of, gone, paused, wait_gone
 from tests.support.waiting import wait_until
 
 
@@ -142,7 +144,8 @@ def test_an_owner_starts_a_server_that_died_again_with_the_same_url(own: Embedde
     before, url = own.pid, own.url
     assert before is not None
     os.kill(before, signal.SIGKILL)
-    assert own.pidfd is not None
+    assert own.exit_fd is not None
+    assert select.select([own.exit_fd], [], [], 60)[0]
     assert wait_until(own.poll) == -signal.SIGKILL
     own.start()
     assert own.pid != before
@@ -150,11 +153,10 @@ def test_an_owner_starts_a_server_that_died_again_with_the_same_url(own: Embedde
     assert own.url == url
 
 
-def test_the_pidfd_tells_of_the_servers_end_to_those_who_share_it(state: Path) -> None:
+def test_those_who_share_a_server_notice_its_end(state: Path) -> None:
     server = EmbeddedServer(state).start()
     guest = EmbeddedServer(state).start()
-    assert not guest.owned
-    assert guest.pid == server.pid
+    assert (guest.owned, guest.pid) == (False, None)
     assert guest.poll() is None
     server.stop()
     assert guest.poll() is not None
@@ -175,7 +177,8 @@ def test_a_guest_that_stops_leaves_the_server_running(own: EmbeddedServer, state
 def test_many_concurrent_starters_share_one_server(state: Path) -> None:
     code = """
         server = EmbeddedServer(Path(args[0])).start(30)
-        print(server.pid, int(server.owned), flush=True)
+        import redis
+        print(redis.Redis.from_url(server.url).info()["process_id"], int(server.owned), flush=True)
         sys.stdin.read()
         server.stop()
     """
@@ -205,23 +208,49 @@ def test_no_second_server_opens_the_files_while_the_first_still_has_them(state: 
         assert late.owned
 
 
-def test_the_server_ends_with_term_when_its_starter_is_killed(state: Path) -> None:
+@pytest.mark.parametrize("shell", ["/bin/sh", "/missing"])
+def test_the_server_ends_with_term_when_its_starter_is_killed(state: Path, shell: str) -> None:
+    """Also while a fork of the starter lives on."""
     code = """
-        import redis
+        import os, redis
+        from chronosd.broker.embedded import tied_process
+        tied_process._SHELL = args[1]
         server = EmbeddedServer(Path(args[0])).start()
         redis.Redis.from_url(server.url).set("key", "value")
-        print(server.pid, flush=True)
+        pid = server.pid
+        if os.fork() == 0:
+            server.forget()
+            print(pid, flush=True)
         sys.stdin.read()
     """
-    process = starter(code, state)
+    process = starter(code, state, shell)
     assert process.stdout is not None
     pid = int(process.stdout.readline())
     process.kill()
-    finish(process)
     wait_gone([pid])
+    finish(process)
     assert "SIGTERM" in (state / "server.log").read_text()
     with EmbeddedServer(state) as server, connect(server.url) as client:
         assert client.get("key") == b"value"
+
+
+def test_the_server_outlives_the_thread_that_started_it_and_a_stop_leaves_nothing(state: Path) -> None:
+    def held() -> tuple[set[int], int]:
+        return set(children_of(os.getpid())), psutil.Process().num_fds()
+
+    children, descriptors = held()
+    server = EmbeddedServer(state)
+    thread = threading.Thread(target=server.start)
+    thread.start()
+    thread.join()
+    wait_until(lambda: thread.native_id not in [known.id for known in psutil.Process().threads()])
+    with connect(server.url) as client:
+        client.shutdown(nosave=True)
+    assert wait_until(lambda: server.poll() == 0)
+    assert "SIGTERM" not in (state / "server.log").read_text()
+    server.stop()
+    assert held()[0] <= children
+    assert held()[1] <= descriptors
 
 
 def test_it_runs_in_a_session_of_its_own_with_default_signals(state: Path) -> None:
@@ -308,7 +337,7 @@ def test_a_path_too_long_for_a_socket_still_has_it_in_the_state_directory(tmp_pa
     state = tmp_path / ("long" * 30) / "state"
     url = resolve(f"embedded://{state}", tmp_path)
     with EmbeddedServer(state) as server, EmbeddedServer(state) as guest:
-        assert guest.pid == server.pid
+        assert not guest.owned
         assert server.url == guest.url == url
         assert (state / "server.sock").is_socket()
         with Client(url) as client:
