@@ -92,6 +92,7 @@ def _describe(handler: Handler) -> dict[str, Any]:
         "import": handler.source,
         "async": handler.is_async,
         "args": "any" if handler.args_type is Any else type_name(handler.args_type),
+        "declares": sorted(handler.declaration.kind.options) if handler.declaration else [],
         "timeout_s": handler.timeout,
         "retries_errors": handler.retries_errors,
         "retry_on": None if handler.retry_on is None else [one.__name__ for one in handler.retry_on],
