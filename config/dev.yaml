@@ -24,6 +24,8 @@ handlers:
   always:wrong: handlers_example.wrong:always_wrong
   payment:charge: handlers_example.payments:charge
 
+declarations: true
+
 workers: 2
 concurrency: 16
 
