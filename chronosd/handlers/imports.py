@@ -28,14 +28,17 @@ class ImportPathError(ChronosError):
         self.cause = cause
 
 
+def installed_path() -> list[str]:
+    """``sys.path`` as the installed script has it; ``python -m chronosd`` must find the same modules."""
+    main = getattr(sys.modules.get("__main__"), "__spec__", None)
+    started_with_m = main is not None and main.name.partition(".")[0] == "chronosd"
+    # `python -m chronosd` puts the current directory first, the installed script does not
+    return sys.path[1:] if started_with_m and sys.path[:1] == [os.getcwd()] else sys.path
+
+
 def prepend_path(folders: Sequence[str]) -> None:
     """Puts ``pythonpath`` at the front of ``sys.path``."""
-    main = getattr(sys.modules.get("__main__"), "__spec__", None)
-    if main is not None and main.name.partition(".")[0] == "chronosd" and sys.path[:1] == [os.getcwd()]:
-        # only `python -m chronosd` puts the current directory there, not `chronosd`; both must find the same
-        del sys.path[0]
-    kept = [folder for folder in sys.path if folder not in folders]
-    sys.path[:] = [*folders, *kept]
+    sys.path[:] = [*folders, *(folder for folder in installed_path() if folder not in folders)]
     importlib.invalidate_caches()
 
 
