@@ -7,7 +7,8 @@ import importlib.util
 import os
 import sys
 from collections.abc import Callable, Sequence
-from types import ModuleType, TracebackType
+from traceback import walk_tb
+from types import ModuleType
 from typing import Any
 
 from chronosd.errors import ChronosError
@@ -131,10 +132,8 @@ def _failed(doing: str, cause: str) -> ImportPathError:
 def _place(exc: BaseException) -> str:
     """File and line where it was raised: the innermost frame that does not belong to the import system."""
     place = ""
-    traceback: TracebackType | None = exc.__traceback__
-    while traceback is not None:
-        file = traceback.tb_frame.f_code.co_filename
+    for frame, line in walk_tb(exc.__traceback__):
+        file = frame.f_code.co_filename
         if not file.startswith("<frozen") and file not in (__file__, importlib.__file__):
-            place = f" ({file}:{traceback.tb_lineno})"
-        traceback = traceback.tb_next
+            place = f" ({file}:{line})"
     return place
