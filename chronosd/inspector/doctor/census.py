@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -340,25 +340,20 @@ class Census:
             again = {facts.task_id: list(entries[facts.task_id]) for facts in wrong}
             last = ""
             if any(facts.places == 0 for facts in wrong):
-                last = yield from self._search(queue, again)
+                last = yield from _search(queue, again)
             for facts in (yield from self._facts(queue, again, after=last)):
                 self._found += misplaced(queue, facts)
 
     def _walk_stream(self, queue: QueueKeys) -> Steps[None]:
         known = self._entries.setdefault(queue.name, {})
-        start = "-"
-        while True:
-            (page,) = yield [_page(queue, start)]
-            if isinstance(page, BrokerError):
-                return  # no stream, which is a finding of the queue's
-            for entry, task_id in page:
-                if task_id:
-                    known.setdefault(task_id, []).append(entry)
-                else:
-                    self._found.append(_nameless(queue, entry))
-            if len(page) < BATCH:
-                return
-            start = "(" + text(page[-1][0])
+
+        def note(entry: bytes, task_id: bytes) -> None:
+            if task_id:
+                known.setdefault(task_id, []).append(entry)
+            else:
+                self._found.append(_nameless(queue, entry))
+
+        yield from _read_stream(queue, note)
 
     def _walk_pending(self, queue: QueueKeys) -> Steps[None]:
         """Finds pending entries that are no longer in the stream."""
@@ -437,21 +432,6 @@ class Census:
             facts += yield from ask(places(queue, dict(part), with_messages=with_messages, after=after))
         return facts
 
-    def _search(self, queue: QueueKeys, wanted: Entries) -> Steps[str]:
-        """Reads the stream for entries that name a wanted task; returns the last entry that it read."""
-        last = "0-0"
-        while True:
-            (page,) = yield [_page(queue, "(" + last)]
-            if isinstance(page, BrokerError):
-                return ""
-            for entry, task_id in page:
-                if task_id in wanted and entry not in wanted[task_id]:
-                    wanted[task_id].append(entry)
-            if page:
-                last = text(page[-1][0])
-            if len(page) < BATCH:
-                return last
-
     def _read_message(self, queue: QueueKeys, facts: Facts) -> Steps[None]:
         """Checks the message. It stays the same while the task moves, so this needs no second look."""
         if facts.state in (State.ARCHIVED, State.COMPLETED):
@@ -478,14 +458,29 @@ class Census:
         self._found.append(Finding(code, problem, remedy, queue.name, facts.name, is_error=False))
 
 
-def _page(queue: QueueKeys, start: str) -> Command[list[tuple[bytes, bytes]]]:
-    """A page of the stream: entries with the ids that they name, empty for none."""
-    return plain(
-        *("XRANGE", queue.stream, start, "+", "COUNT", BATCH),
-        parse=lambda reply: [
-            (entry, by_name(fields).get("task_id", b"")) for entry, fields in reply if fields
-        ],
-    )
+def _search(queue: QueueKeys, wanted: Entries) -> Steps[str]:
+    """Reads the stream for entries that name a wanted task; returns the last entry that it read."""
+
+    def note(entry: bytes, task_id: bytes) -> None:
+        if task_id in wanted and entry not in wanted[task_id]:
+            wanted[task_id].append(entry)
+
+    return _read_stream(queue, note)
+
+
+def _read_stream(queue: QueueKeys, note: Callable[[bytes, bytes], None]) -> Steps[str]:
+    """Calls ``note`` with each entry and the id that it names, empty for none. Returns the last entry."""
+    last = "0-0"
+    while True:
+        (page,) = yield [plain("XRANGE", queue.stream, "(" + last, "+", "COUNT", BATCH)]
+        if isinstance(page, BrokerError):
+            return ""  # no stream, which is a finding of the queue's
+        entries = [(entry, fields) for entry, fields in page if fields]
+        for entry, fields in entries:
+            note(entry, by_name(fields).get("task_id", b""))
+            last = text(entry)
+        if len(entries) < BATCH:
+            return last
 
 
 def _nameless(queue: QueueKeys, entry: bytes) -> Finding:
