@@ -1,0 +1,230 @@
+"""With ``declarations``, a task that is enqueued by name gets the options that its kind declares."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sqlite3
+import uuid
+from contextlib import closing, contextmanager
+from datetime import date, timedelta
+
+import pytest
+
+from chronosd import AsyncClient, BrokerError, Client, DuplicateTask, InvalidTask, Kind, handler
+from chronosd.broker.admin.kinds import KEPT_S, PublishedKind, publish_kinds, published_kinds
+from chronosd.client import catalog
+from chronosd.client.catalog import describe
+from chronosd.client.outbox import draft_of_row
+from chronosd.contrib.outbox import Outbox
+from chronosd.handlers.kind import declarations
+from chronosd.testing import RecordingClient
+
+PAYMENT = {"amount": 5, "account": "acme"}
+TENANT = uuid.uuid4()
+
+
+@pytest.fixture
+def client_url(redis_url):
+    return redis_url
+
+
+@contextmanager
+def imported():
+    before = len(declarations)
+
+    @handler("pay", queue="ledger", key=TENANT, max_retry=0, unique="1h", retention=timedelta(hours=1))
+    def pay(account: str, amount: int, currency: str = "EUR") -> None: ...
+
+    @handler("book", queue="ledger", key=lambda day: day.isoformat(), priority=5)
+    def book(day: date) -> None: ...
+
+    Kind("mail", queue="mail", discard=True).handler(lambda task: None)
+    try:
+        yield pay, declarations[before:]
+    finally:
+        del declarations[before:]
+
+
+@pytest.fixture
+def pay():
+    """The handlers are imported."""
+    with imported() as (function, _):
+        yield function
+
+
+@pytest.fixture
+def published(runner, ns):
+    """A worker has published the handlers, and this process has not imported them."""
+    with imported() as (function, declared):
+        runner.run(publish_kinds(ns, ["ledger"], {one.kind.name: describe(one) for one in declared}))
+    return function
+
+
+@pytest.fixture(params=["pay", "published"])
+def function(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def applying(redis_url, namespace):
+    with Client(redis_url, namespace=namespace, timeout=60, declarations=True) as client:
+        yield client
+
+
+@pytest.fixture
+def database():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute("CREATE TABLE chronosd_outbox (created_at, task_id, kind, args, options)")
+        yield connection
+
+
+def warnings_in(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+
+
+def test_a_name_gets_the_declared_options_and_shares_the_lock_of_its_function(function, applying, redis, ns):
+    info = applying.enqueue("pay", PAYMENT)
+    assert (info.queue, info.max_retry, info.retention) == ("ledger", 0, 3600)
+    stored = redis.hmget(ns.queue("ledger").task(info.id), "key", "defaults")
+    assert stored == [str(TENANT).encode(), b"currency"]
+    with pytest.raises(DuplicateTask):
+        applying.enqueue(function.bind("acme", 5))
+    with pytest.raises(DuplicateTask):
+        applying.enqueue("pay", PAYMENT | {"currency": "EUR"})
+
+
+def test_the_options_of_the_call_override_the_declared_ones(function, applying):
+    infos = [applying.enqueue("pay", PAYMENT, queue="other", unique=False) for _ in range(2)]
+    assert [(info.queue, info.max_retry) for info in infos] == [("other", 0)] * 2
+
+
+def test_each_form_of_enqueue_many_gets_them(function, applying):
+    infos = applying.enqueue_many(
+        [
+            ("pay", PAYMENT),
+            ["pay", PAYMENT | {"amount": 6}],
+            ("mail", 1),
+            ("mail", 2, {"delay": 5}),
+            ("mail",),
+        ]
+    )
+    assert [info.queue for info in infos] == ["ledger", "ledger", "mail", "mail", "mail"]
+
+
+def test_concurrent_async_calls_get_them_with_one_read_and_keep_their_order(published, redis_url, redis, ns):
+    async def enqueue():
+        async with AsyncClient(redis_url, namespace=ns.prefix, timeout=60, declarations=True) as client:
+            return await asyncio.gather(*(client.enqueue("mail", n, key="k") for n in range(50)))
+
+    def reads():
+        return redis.info("commandstats")["cmdstat_hgetall"]["calls"]
+
+    before = reads()
+    infos = asyncio.run(enqueue())
+    assert reads() == before + 1
+    stream = [fields[b"task_id"].decode() for _, fields in redis.xrange(ns.queue("mail").stream)]
+    assert stream == [info.id for info in infos]
+
+
+def test_an_outbox_row_has_them_and_the_relay_adds_none(function, applying, client, database):
+    row = Outbox(applying).add(database, "pay", PAYMENT).row
+    options = json.loads(row.options)
+    assert (options["queue"], options["key"], options["unique"]) == ("ledger", str(TENANT), 3600)
+    assert json.loads(Outbox(applying).add(database, "mail").row.options)["discard"] is True
+    assert draft_of_row(Outbox(client).add(database, "pay", PAYMENT).row).new.lock_ms == 0
+
+
+def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, database, caplog):
+    with Client(f"unix://{tmp_path}/none", declarations=True) as client:
+        assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
+    (warning,) = warnings_in(caplog)
+    assert "without declared options" in warning
+
+
+def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, applying, redis, ns):
+    info = applying.enqueue("book", {"day": "2026-02-03"})
+    assert redis.hget(ns.queue("ledger").task(info.id), "key") == b"2026-02-03"
+    for args, problem in (
+        ({"day": "soon"}, "do not fit"),
+        ({"day": "2026-02-03", "x": 1}, "no parameter 'x'"),
+    ):
+        with pytest.raises(InvalidTask, match=f"^book: .*{problem}"):
+            applying.enqueue("book", args)
+
+
+def test_a_published_key_function_makes_the_call_pass_a_key(published, applying):
+    with pytest.raises(InvalidTask, match="book: key: its handler computes it"):
+        applying.enqueue("book", {"day": "2026-02-03"})
+    assert [applying.enqueue("book", {}, key=key).queue for key in ("k", False)] == ["ledger"] * 2
+
+
+def test_without_the_setting_a_call_that_loses_options_is_warned_of_once(pay, client, caplog):
+    client.enqueue("mail", queue="mail", discard=False)
+    assert [client.enqueue("pay", PAYMENT, max_retry=1).queue for _ in range(2)] == ["default"] * 2
+    (warning,) = warnings_in(caplog)
+    assert warning.startswith("kind 'pay' declares queue 'ledger', key, unique, retention, which")
+
+
+@pytest.mark.parametrize("setting", [None, False])
+def test_a_client_that_does_not_apply_them_reads_nothing(published, setting, redis_url, redis, ns, caplog):
+    before = redis.info("commandstats")["cmdstat_hgetall"]["calls"]
+    with Client(redis_url, namespace=ns.prefix, timeout=60, declarations=setting) as client:
+        assert client.enqueue("pay", PAYMENT).queue == client.enqueue_many([("pay", 1)])[0].queue == "default"
+    assert redis.info("commandstats")["cmdstat_hgetall"]["calls"] == before
+    assert not warnings_in(caplog)
+
+
+def test_false_ignores_them_silently(pay, caplog):
+    assert RecordingClient(declarations=False).enqueue("pay", PAYMENT).queue == "default"
+    assert not warnings_in(caplog)
+
+
+def test_an_unknown_kind_gets_one_warning_with_a_suggestion(published, applying, caplog):
+    applying.enqueue_many([("pai", 1), ("pai", 2)])
+    (warning,) = warnings_in(caplog)
+    assert "no daemon has announced a handler for kind 'pai'" in warning
+    assert "'pay'" in warning
+
+
+def test_a_recording_client_records_them(pay):
+    client = RecordingClient(declarations=True)
+    client.enqueue("pay", PAYMENT)
+    (task,) = client.enqueued
+    assert (task.queue, task.key, task.args) == ("ledger", str(TENANT), PAYMENT)
+    with pytest.raises(DuplicateTask):
+        client.enqueue(pay.bind("acme", 5))
+
+
+def test_a_client_follows_changes_and_keeps_what_redis_loses(
+    published, applying, runner, redis, ns, monkeypatch
+):
+    monkeypatch.setattr(catalog, "FRESH_S", -1)
+    assert applying.enqueue("mail").queue == "mail"
+    runner.run(publish_kinds(ns, ["other"], {"mail": PublishedKind({"queue": "post", "of_later": 1})}))
+    assert applying.enqueue("mail").queue == "post"
+    redis.delete(ns.kinds)
+    assert applying.enqueue("mail").queue == "post"
+    redis.set(ns.kinds, "no hash")
+    assert applying.enqueue("mail").queue == "post"
+
+
+def test_nothing_is_enqueued_if_they_have_never_been_read(published, applying, redis, ns):
+    redis.set(ns.kinds, "no hash")
+    with pytest.raises(BrokerError, match="could not read the declarations"):
+        applying.enqueue("pay", PAYMENT)
+    assert not redis.exists(ns.queue("default").stream)
+
+
+def test_publishing_deletes_old_entries_and_damaged_ones_are_skipped(runner, redis, ns):
+    now, entry = (
+        redis.time()[0],
+        json.dumps({"kept": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}),
+    )
+    redis.hset(
+        ns.kinds, mapping={"old": f"{now - KEPT_S - 9} {entry}", "kept": f"{now - KEPT_S + 900} {entry}"}
+    )
+    redis.hset(ns.kinds, "damaged", f'{now} {{"x": 1}}')
+    runner.run(publish_kinds(ns, ["a"], {"new": PublishedKind()}))
+    assert not redis.hexists(ns.kinds, "old")
+    assert runner.run(published_kinds(ns)).keys() == {"kept", "new"}

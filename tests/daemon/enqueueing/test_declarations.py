@@ -1,0 +1,75 @@
+"""Workers publish their declarations, and the commands and handlers use them."""
+
+from __future__ import annotations
+
+import json
+
+from tests.support.waiting import wait_until
+
+HANDLERS = """
+from chronosd import current_task, handler
+from tests.support.ledger import Ledger
+
+@handler("pay", queue="ledger", unique="1h", max_retry=0, discard=True)
+def pay(account: str, amount: int = 1): ...
+
+@handler("book", queue="ledger", key=lambda account: account)
+def book(account: str): ...
+
+@handler("order")
+def order():
+    info = current_task().client.enqueue("book", {"account": "acme"})
+    Ledger.of_environment().write("end", info.queue)
+"""
+CONFIG = {"handlers": ["handlers"], "queues": ["default", "mail"]}
+
+
+def test_the_command_and_a_handler_apply_them(daemon, redis, ns):
+    one = daemon(handlers=HANDLERS, config=CONFIG, declarations=True).start()
+    wait_until(lambda: redis.exists(ns.kinds), what="the publication")
+
+    def enqueue(*words):
+        return one.run_command("enqueue", *words)
+
+    first, second = (enqueue("pay", '{"account": "a"}', "--json") for _ in range(2))
+    facts = json.loads(first.stdout)
+    assert (facts["queue"], facts["max_retry"]) == ("ledger", 0)
+    assert b'"no_archive":true' in redis.hget(ns.queue("ledger").task(facts["id"]), "msg")
+    assert second.returncode != 0
+    assert "holds the unique lock" in second.stderr
+    assert "a duplicate of task" in enqueue("pay", '{"account": "b"}\n{"amount": 1, "account": "b"}').stderr
+    assert "declares unique" in enqueue("pay", "--count", "2").stderr
+    assert "--key" in enqueue("book", '{"account": "a"}').stderr
+    assert " ledger " in enqueue("book", '{"account": "a"}', "--key", "a").stdout
+    assert " default " in enqueue("book", '{"account": "a"}', "--no-declarations").stdout
+    enqueue("order")
+    assert wait_until(one.ledger.ends, what="the handler") == {"ledger": 1}
+
+
+def test_without_the_setting_the_commands_warn_and_recommend_it(daemon, redis, redis_url, ns):
+    one = daemon(handlers=HANDLERS, config=CONFIG).start()
+    wait_until(lambda: redis.exists(ns.kinds), what="the publication")
+    assert one.stop() == 0
+
+    lost = one.run_command("enqueue", "pay", '{"account": "a"}')
+    assert " default " in lost.stdout
+    assert "warning: kind 'pay' declares queue 'ledger', unique, max_retry, discard" in lost.stderr
+    unknown = one.run_command("enqueue", "pai")
+    assert unknown.returncode == 0
+    assert "kind 'pai' (did you mean 'pay'?)" in unknown.stderr
+    server = ("--redis", redis_url, "--namespace", ns.prefix)
+    assert " ledger " in one.run_command("enqueue", "pay", "--declarations", *server).stdout
+    meaning = json.loads(one.run_command("check", "--json").stdout)["meaning"]["declarations"]
+    assert meaning.endswith("ignores the options of pay, book; `declarations: true` is recommended")
+
+
+def test_a_schedule_of_the_file_must_name_the_declared_queue(daemon):
+    def check(declarations, **more):
+        schedules = {"daily": {"kind": "pay", "every": "1d", "args": {"account": "a"}, **more}}
+        one = daemon(handlers=HANDLERS, config=CONFIG, schedules=schedules, declarations=declarations)
+        return one.run_command("check")
+
+    rejected = check(True)
+    assert rejected.returncode == 78
+    assert "schedules.daily: kind pay declares the queue ledger; add `queue: ledger`" in rejected.stderr
+    assert check(True, queue="default").returncode == check(None).returncode == 0
