@@ -26,7 +26,7 @@ def enqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
     has no transaction, such as an engine.
     """
     if isinstance(transaction, str):
-        info: TaskInfo = _project().enqueue_in_transaction(_blocking(client), transaction, call, NO_ARGS, {})
+        info: TaskInfo = _project().enqueue_in_transaction(_blocking(client), transaction, call)
         return info
     return run(_write(client, transaction, call), refuse_async("`await aenqueue(...)` instead of `enqueue`"))
 
@@ -34,9 +34,7 @@ def enqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
 async def aenqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
     """`enqueue_in` for an async session or connection."""
     if isinstance(transaction, str):
-        info: TaskInfo = await _project().aenqueue_in_transaction(
-            _blocking(client), transaction, call, NO_ARGS, {}
-        )
+        info: TaskInfo = await _project().aenqueue_in_transaction(_blocking(client), transaction, call)
         return info
     return await arun(_write(client, transaction, call))
 
