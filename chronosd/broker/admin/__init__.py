@@ -9,6 +9,8 @@ and are in :mod:`chronosd.inspector`::
     timetable         the last and next occurrences of schedules
     partial           reads the remaining data while a cluster node is down
     actions           runs, deletes or cancels tasks by id
+    whole_workflow    finds and cancels a chain or group
+    workflow_status   the values that describe it
     action_log        the log of operators' actions
     daemons           the state of each daemon, for the console
     history           counts per minute, for the console's charts
