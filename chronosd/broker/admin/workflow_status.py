@@ -1,0 +1,190 @@
+"""The status of a chain or group, put together from its stored tasks. No I/O.
+
+Nothing is stored about a workflow itself. Its ids give the position of each task, and the messages of the
+unfinished tasks carry the tasks that are still to come: see :mod:`chronosd.broker.tasks.workflow`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, Literal
+
+from chronosd.broker.message import Message
+from chronosd.broker.tasks.workflow import MOST_MEMBERS, group_of
+from chronosd.errors import TaskNotFound
+from chronosd.task import FINAL_SETS, State
+
+_ID = re.compile(
+    r"(?P<root>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})(?::(?P<link>[0-9]{1,5}))?"
+    r"(?::(?P<callback>cb)|:m(?P<member>[0-9]{1,5})(?::(?P<step>[0-9]{1,5}))?)?"
+)
+
+
+def workflow_id(any_id: str) -> str:
+    """The UUID from which an id is derived; empty if no workflow can have that id."""
+    match = _ID.fullmatch(any_id)
+    return match["root"] if match else ""
+
+
+def _position(task_id: str) -> tuple[int, bool, int, int]:
+    """Its link, whether it is a callback, its member, and its link in that member's chain; -1 for none."""
+    match = _ID.fullmatch(task_id)
+    assert match is not None
+    link, member, step = match.group("link", "member", "step")
+    return int(link or 0), bool(match["callback"]), int(member or -1), int(step or -1)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowPart:
+    """One task of a `Workflow`."""
+
+    id: str
+    state: str
+    """The label of its `State`. If it is not stored: ``waiting`` for earlier tasks, ``cancelled`` before it
+    was enqueued, ``pending`` on its way to a node of a cluster, or ``ended``: it has succeeded without a
+    retention, or was deleted."""
+    kind: str = ""
+    """Empty, like ``queue``, if no stored task has it any more."""
+    queue: str = ""
+    error: str = ""
+    """The last error in the states retry and archived."""
+    is_stored: bool = False
+
+    @property
+    def link(self) -> int:
+        """Its position in the chain, or its group's, from 0."""
+        return _position(self.id)[0]
+
+    @property
+    def member(self) -> int | None:
+        """Its index in its group, which the tasks of a chain in a group share; None if it is no member."""
+        index = _position(self.id)[2]
+        return None if index < 0 else index
+
+    @property
+    def is_callback(self) -> bool:
+        """Whether it is the callback of a group."""
+        return _position(self.id)[1]
+
+
+@dataclass(frozen=True, slots=True)
+class Workflow:
+    """A chain or group at one instant."""
+
+    id: str
+    state: Literal["running", "blocked", "cancelled", "finished"]
+    """``blocked``: nothing runs until the tasks in ``blocked_by`` are run again."""
+    tasks: tuple[WorkflowPart, ...]
+    """In the order of the chain; in a group the members, then the callback."""
+    blocked_by: tuple[WorkflowPart, ...] = ()
+    """The dead letters without which it cannot finish, even if other tasks still run."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Only JSON values: a view can return it as it is."""
+        tasks = [
+            {**asdict(task), "link": task.link, "member": task.member, "is_callback": task.is_callback}
+            for task in self.tasks
+        ]
+        blocked_by = [task.id for task in self.blocked_by]
+        return {"id": self.id, "state": self.state, "blocked_by": blocked_by, "tasks": tasks}
+
+
+@dataclass(slots=True)
+class FoundTask:
+    """A task of a workflow as its queue has it."""
+
+    queue: str
+    state: State
+    message: Message | None
+    error: str = ""
+    is_stored: bool = True
+
+
+@dataclass(slots=True)
+class FoundWorkflow:
+    """What is stored of a workflow."""
+
+    id: str
+    tasks: dict[str, FoundTask] = field(default_factory=dict)
+    open_slots: dict[str, Collection[str]] = field(default_factory=dict)
+    """By the id of each open group, the members that it waits for."""
+    is_moving: bool = False
+    """Whether a daemon has yet to deliver a follow-up or to report a failure."""
+    is_cancelled: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it goes on without an operator."""
+        return self.is_moving or any(task.state not in FINAL_SETS for task in self.tasks.values())
+
+    def status(self) -> Workflow:
+        """Raises TaskNotFound if nothing was found."""
+        if not (self.tasks or self.open_slots or self.is_moving or self.is_cancelled):
+            raise TaskNotFound(
+                f"no chain or group {self.id!r}; one without `retention` is deleted when it has finished"
+            )
+        parts = {part.id: part for part in self._to_come()}
+        for task_id, task in self.tasks.items():
+            kind, last_err = (task.message.kind, task.message.last_err) if task.message else ("", "")
+            error = task.error or last_err if task.state in (State.RETRY, State.ARCHIVED) else ""
+            parts[task_id] = WorkflowPart(task_id, task.state.label, kind, task.queue, error, task.is_stored)
+        everything = [*parts.values(), *self._not_stored(parts)]
+        tasks = tuple(sorted(everything, key=lambda part: _position(part.id)))
+        if self.is_cancelled:
+            return Workflow(self.id, "cancelled", tasks)
+        blocked_by = tuple(part for part in tasks if part.state == "archived" and self._is_awaited(part.id))
+        if self.is_running or (self.open_slots and not blocked_by):
+            return Workflow(self.id, "running", tasks, blocked_by)
+        return Workflow(self.id, "blocked" if blocked_by else "finished", tasks, blocked_by)
+
+    def _is_awaited(self, task_id: str) -> bool:
+        """False for a member whose group has gone on without it."""
+        message, (group_id, slot) = self.tasks[task_id].message, group_of(task_id)
+        has_callback = message is not None and "group_id" in message.workflow
+        return not has_callback or slot in self.open_slots.get(group_id, ())
+
+    def _to_come(self) -> Iterator[WorkflowPart]:
+        state = "cancelled" if self.is_cancelled else "waiting"
+        groups = set[str]()
+        for task_id, task in self.tasks.items():
+            fields, (group_id, _) = task.message.workflow if task.message else {}, group_of(task_id)
+            links = [*_linked(task_id.removesuffix(":cb"), fields.get("chain", ()))]
+            is_open = group_id in self.open_slots or (self.is_cancelled and task.state is not State.COMPLETED)
+            if is_open and "group_callback" in fields and group_id not in groups:
+                groups.add(group_id)
+                links.append((f"{group_id}:cb", fields["group_callback"]))
+                links += _linked(group_id, fields.get("group_cb_chain", ()))
+            for link_id, link in links:
+                if workflow_id(link_id):
+                    yield WorkflowPart(link_id, state, link.get("kind", ""), link.get("queue", ""))
+
+    def _not_stored(self, known: Collection[str]) -> Iterator[WorkflowPart]:
+        """The links before the known tasks, and the other members of their groups."""
+        counts: dict[str, int] = {}  # by the text before the number
+        taken = set[str]()
+        for task_id in known:
+            (link, _, member, step), (group_id, slot) = _position(task_id), group_of(task_id)
+            message = self.tasks[task_id].message if task_id in self.tasks else None
+            fields = message.workflow if message else {}
+            size = max(member, len(fields.get("group_results", ())), fields.get("group_size", 0))
+            taken |= {task_id, group_id, slot}
+            for before, count in ((f"{self.id}:", link), (f"{group_id}:m", size), (f"{slot}:", step)):
+                counts[before] = max(counts.get(before, 0), min(count, MOST_MEMBERS))
+        ids = {f"{before}{number}" for before, count in counts.items() for number in range(count)}
+        awaited = {slot for slots in self.open_slots.values() for slot in slots}
+        for task_id in (ids | awaited) - taken:
+            if workflow_id(task_id):
+                yield WorkflowPart(task_id, "pending" if task_id in awaited else "ended")
+
+
+def _linked(after_id: str, links: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """The id and link of each task in the links that follow a link of a chain."""
+    chain_id, _, index = after_id.rpartition(":")
+    for number, link in enumerate(links, int(index) + 1) if index.isdigit() else ():
+        members = link.get("group") or ()
+        for member_index, member in enumerate(members):
+            yield f"{chain_id}:{number}:m{member_index}", member
+        if link.get("kind"):
+            yield f"{chain_id}:{number}" + (":cb" if members else ""), link
