@@ -42,7 +42,7 @@ class OutboxThread:
     """Passes over the outboxes at an interval.
 
     Args:
-        client: where the tasks go.
+        client: where the tasks go; closed when the thread ends.
         databases: by a name for messages, how to connect to each.
         every_s: the interval.
         report: called after each pass with what the supervisor is told, see :mod:`~chronosd.ipc.link`.
@@ -57,6 +57,7 @@ class OutboxThread:
     ) -> None:
         loop = asyncio.get_running_loop()
         self._relays = {name: Relay(client, connect, loop=loop) for name, connect in databases.items()}
+        self._client = client
         self._every_s = every_s
         self._report = report
         self._errors: dict[str, str] = {}
@@ -80,8 +81,13 @@ class OutboxThread:
         if any(relay.is_async for relay in self._relays.values()):
             await self._join(time.monotonic() + _CLOSE_S)
 
+    @property
+    def is_alive(self) -> bool:
+        """Whether the thread runs."""
+        return self._thread.is_alive()
+
     async def _join(self, until: float) -> None:
-        while self._thread.is_alive() and time.monotonic() < until:  # noqa: ASYNC110 # it is a thread
+        while self.is_alive and time.monotonic() < until:  # noqa: ASYNC110 # it is a thread
             await asyncio.sleep(0.005)
 
     def _is_cut_short(self) -> bool:
@@ -96,6 +102,7 @@ class OutboxThread:
             self._report(self._pass())
         for relay in self._relays.values():
             relay.close()
+        self._client.close()
 
     def _pass(self) -> dict[str, Any]:
         for name, relay in self._relays.items():

@@ -6,7 +6,7 @@ import chronosd
 from chronosd.broker.tasks.attempts import attempt_fields, read_evidence
 from chronosd.compat import crash_evidence
 from chronosd.inspector import Cancellation
-from chronosd.supervisor.processes.fork import Exit
+from chronosd.supervisor.processes.process import Exit
 
 
 def test_restless_is_changed():

@@ -19,7 +19,7 @@ from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.loop import MaintenanceLoop
 from chronosd.supervisor.processes.blame import decide_settlement
-from chronosd.supervisor.processes.fork import Exit
+from chronosd.supervisor.processes.process import Exit
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.dying import dies_in

@@ -13,7 +13,7 @@ from chronosd.config.schema import Config
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.run_directory import Incarnation
-from chronosd.supervisor.processes.worker import Spawner
+from chronosd.supervisor.processes.spawner import ForkSpawner
 from chronosd.supervisor.reload.generation import ReloadFailed
 from chronosd.supervisor.selector import Selector
 
@@ -44,7 +44,7 @@ def test_new_queues_are_announced_at_once_even_in_the_middle_of_an_announcement(
     incarnation, selector = Incarnation.create(tmp_path), Selector()
     try:
         config = config_with("old", tmp_path)
-        fleet = Fleet(config, Spawner(lambda _: 0, incarnation, URL, selector), selector)
+        fleet = Fleet(config, ForkSpawner(lambda _: 0, incarnation, URL, selector), selector)
         maintenance, server = Maintenance(config, fleet, incarnation, tmp_path, is_burst=False), Server()
         loop = maintenance._loops["announcer"]
         loop.advance(server, 0.0)

@@ -13,7 +13,7 @@ from chronosd.ipc.board import Slot, SlotState
 from chronosd.supervisor.backoff import Backoff
 from chronosd.supervisor.maintenance.recoverer import GracePeriod
 from chronosd.supervisor.processes.blame import Reason, decide_settlement, load_settlement
-from chronosd.supervisor.processes.fork import Exit
+from chronosd.supervisor.processes.process import Exit
 
 KILLED = Exit(None, signal.SIGKILL)
 SEGFAULT = Exit(None, signal.SIGSEGV)

@@ -10,7 +10,7 @@ import pytest
 
 from chronosd import BrokerUnavailable
 from chronosd.supervisor.maintenance import redis_connection
-from chronosd.supervisor.maintenance.redis_connection import RedisConnection
+from chronosd.supervisor.maintenance.redis_probe import ProbedConnection
 from chronosd.supervisor.selector import Selector
 
 
@@ -22,7 +22,7 @@ def test_a_probe_that_cannot_have_a_pipe_is_tried_again(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(os, "pipe2", none_left)
     selector = Selector()
-    redis = RedisConnection("redis://127.0.0.1:1/0", lambda: None, selector=selector)
+    redis = ProbedConnection("redis://127.0.0.1:1/0", lambda: None, selector=selector)
     redis.tick(5.0)
     assert "Too many open files" in redis.error
     assert 5.0 < redis.due_at <= 5.1
@@ -34,7 +34,7 @@ def test_an_outage_logs_each_of_its_errors_once(monkeypatch):
     log = mock.Mock()
     monkeypatch.setattr(redis_connection, "log", log)
     selector = Selector()
-    redis = RedisConnection("redis://127.0.0.1:1/0", lambda: None, selector=selector)
+    redis = ProbedConnection("redis://127.0.0.1:1/0", lambda: None, selector=selector)
     for error in ["closed", "too many clients"] * 3:
         redis.lost(BrokerUnavailable(error), 5.0)
         assert redis.error == error
