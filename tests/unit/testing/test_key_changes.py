@@ -1,0 +1,35 @@
+"""The recording clients check and record the limits and pauses of single keys."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from chronosd.errors import InvalidTask
+from chronosd.testing import AsyncRecordingClient, RecordingClient
+
+
+def test_the_calls_of_a_handler_and_of_both_clients_are_recorded():
+    def send(task):
+        task.client.pause_key(task.queue, task.key, "30s")
+
+    client = RecordingClient(inline=True, raise_errors=True, handlers={"send": send})
+    client.enqueue("send", queue="mail", key=7)
+    assert asyncio.run(AsyncRecordingClient.sharing(client).limit_key("mail", 7, rate_limit="100/10s"))
+    assert asyncio.run(AsyncRecordingClient.sharing(client).resume_key("mail", "7"))
+    pause, limit, resume = client.key_changes
+    assert (pause.action, pause.queue, pause.key, pause.pause_s) == ("pause", "mail", "7", 30)
+    assert (limit.own_limit.rate_limit, resume.action) == ("10/s", "resume")
+    with pytest.raises(InvalidTask, match="Tasks without a key"):
+        client.enqueue("send")
+
+
+def test_an_inline_client_rejects_what_the_queue_of_its_file_does_not_support(tmp_path):
+    file = tmp_path / "chronos.yaml"
+    file.write_text("queues: {ledger: {per_key: {ordered: true}}}\nhandlers: {k: 'math:sqrt'}\n")
+    with (
+        RecordingClient.from_config(file, inline=True) as client,
+        pytest.raises(InvalidTask, match="ordered"),
+    ):
+        client.limit_key("ledger", "a", max_in_flight=2)
