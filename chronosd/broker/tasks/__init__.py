@@ -27,9 +27,9 @@ After a worker has died::
     decide             decides whether each task runs again, is archived or has finished
     settle             applies these decisions
 
-``limits`` has the concurrency and rate limits of queues, and their pauses; ``overrides`` has those of single
-keys. ``index`` maintains the index of a queue with keys or priorities. ``once`` makes a resent call
-idempotent, and ``read`` reads long messages one at a time.
+``limits`` has the concurrency and rate limits of queues, and their pauses. ``index`` maintains the index of a
+queue with keys or priorities. ``once`` makes a resent call idempotent, and ``read`` reads long messages one
+at a time.
 
 Reads and actions for operators are in :mod:`chronosd.broker.admin`.
 """

@@ -86,7 +86,7 @@ def test_every_command_that_changes_tasks_or_queues_is_logged_once(
         ("anna", "cli", "q")
     }
     header, newest, *_ = call("actions").splitlines()
-    assert header.split() == ["TIME", "USER", "FROM", "ACTION", "QUEUE", "COUNT", "KIND", "TASK", "DAEMON"]
+    assert header.split() == ["TIME", "USER", "FROM", "ACTION", "QUEUE", "COUNT", "KIND", "TASK", "DETAILS"]
     assert "queue purge" in newest
 
 

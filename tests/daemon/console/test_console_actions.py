@@ -50,7 +50,7 @@ HANDLERS = """
         await asyncio.sleep(3600)
 """
 QUEUES = ["all", "delete", "filter", "one", "paused", "scheduled", "selected", "stop", "stuck", "timer"]
-QUEUES += ["dated", "later", "many", "waiting", "retry", "reused"]
+QUEUES += ["dated", "later", "many", "waiting", "retry", "reused", "keys"]
 KINDS = {"mail:send": "send", "order:close": "close", "block": "block", "wait": "wait"}
 KINDS |= {"trial": "trial", "busy": "busy"}
 NIGHTLY = {"kind": "mail:send", "cron": "0 3 1 1 *", "queue": "timer", "args": {"n": 1}}
@@ -455,3 +455,28 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     press(page, "Fetch again")
     says(page, "fetches tasks again")
     assert not shop.ask("status")["quiet"]
+
+
+def test_a_key_is_limited_resumed_and_paused(
+    tab: Tab, shop: Daemon, client: Client, inspector: Inspector
+) -> None:
+    client.pause_key("keys", "acme")
+    page = tab()
+    log_in(page, shop, "queues/keys")
+    form = page.locator("form", has_text="Set limits")
+    for rate, answer in (("fast", "Not done: rate_limit: must be a rate"), ("5/s", "has its own limits")):
+        for label, value in (("Key", "acme"), ("max_in_flight", "2"), ("rate_limit", rate)):
+            form.get_by_label(label).fill(value)
+        press(page, "Set limits")
+        says(page, answer)
+    page.locator("#keys tr", has_text="max_in_flight 2, rate_limit 5/s").get_by_text(
+        "Resume", exact=True
+    ).click()
+    says(page, "Key acme is resumed")
+    assert newest(inspector) == ("queue resume", "keys", "anna console", 1)
+    form = page.locator("form", has=page.get_by_label("Duration of the pause"))
+    form.get_by_label("Key").fill("acme")
+    form.get_by_label("Duration of the pause").fill("1h")
+    form.get_by_role("button").click()
+    says(page, "Key acme is paused")
+    assert inspector.queue_keys("keys").keys[0].paused_until

@@ -43,7 +43,11 @@ queue ls
 queue show default
 enqueue count {} --id keyed --key a -q unserved
 queue keys unserved
+queue pause unserved --key a --for 1h
+queue limit unserved --key a --max-in-flight 1
 task show keyed
+queue resume unserved --key a
+queue limit unserved --key a --reset
 queue drop-index unserved
 task rm keyed --yes
 queue pause old
