@@ -28,6 +28,13 @@ def workflow_id(any_id: str) -> str:
     return match["root"] if match else ""
 
 
+def checked_workflow_id(any_id: str) -> str:
+    """`workflow_id`; raises TaskNotFound if there is none."""
+    if not (root := workflow_id(any_id)):
+        raise TaskNotFound(f"expected the id of a chain, a group or one of their tasks, got {any_id[:100]!r}")
+    return root
+
+
 def _position(task_id: str) -> tuple[int, bool, int, int]:
     """Its link, whether it is a callback, its member, and its link in that member's chain; -1 for none."""
     match = _ID.fullmatch(task_id)
@@ -151,6 +158,8 @@ class FoundWorkflow:
         for task_id, task in self.tasks.items():
             fields, (group_id, _) = task.message.workflow if task.message else {}, group_of(task_id)
             links = [*_linked(task_id.removesuffix(":cb"), fields.get("chain", ()))]
+            if task.state is State.COMPLETED:
+                links.clear()
             is_open = group_id in self.open_slots or (self.is_cancelled and task.state is not State.COMPLETED)
             if is_open and "group_callback" in fields and group_id not in groups:
                 groups.add(group_id)
