@@ -8,7 +8,7 @@ from typing import Literal, get_type_hints
 
 import pytest
 
-from chronosd import Chain, InvalidTask, Kind
+from chronosd import Chain, Kind
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.options import (
     HASH_OPTIONS,
@@ -94,19 +94,19 @@ def test_a_labelled_option_has_its_own_name_from_the_call_to_the_hash(option):
     assert (option.scope, option.stored) == ("flow", option.name)
     assert option.name in Flow._fields
     assert getattr(Field, option.name.upper()) == option.name
-    assert f"call('HSET', key, '{option.name}', " in lua("place_with_options")
+    assert f"call('HSET', key, '{option.name}', " in lua("rank")
     assert option.name in Recorded.__dataclass_fields__
 
 
 @pytest.mark.parametrize("option", HASH_OPTIONS, ids=name_of)
-def test_a_labelled_option_is_recorded_shown_and_rejected_in_a_workflow(option):
+def test_a_labelled_option_is_recorded_shown_and_kept_in_a_workflow(option):
     value = "a" if option.values is str else option.values[-1]
     client = RecordingClient()
     client.enqueue(Kind("k", **{option.name: value}))
     assert getattr(client.enqueued[0], option.name) == value
     assert list(labelled_options({option.name: str(value)})) == [(option.label, str(value))]
-    with pytest.raises(InvalidTask, match=f"{option.name}: not possible in a chain"):
-        Chain().then("k", **{option.name: value})
+    client.enqueue_chain(Chain().then("k", **{option.name: value}))
+    assert getattr(client.enqueued[1], option.name) == value
 
 
 @pytest.mark.parametrize("stored", ["0", "101", "-101", "1.5", "high", ""])

@@ -12,6 +12,7 @@ and are in :mod:`chronosd.inspector`::
     whole_workflow    finds and cancels a chain or group
     workflow_status   the values that describe it
     overrides         limits and pauses single keys
+    failed_members    reports dead letters to groups with ``allow_failures``
     action_log        the log of operators' actions
     daemons           the state of each daemon, for the console
     history           counts per minute, for the console's charts

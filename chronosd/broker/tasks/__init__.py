@@ -17,6 +17,7 @@ From enqueueing to the end of an attempt::
 After a task has ended::
 
     workflow           the successors of a task in a chain or group
+    plan               their keys, priorities and expiries
     dead_letter        the task that ``on_dead_letter`` enqueues for an archived task
     follow_ups         delivers such tasks to other cluster nodes
     waiting_members    keeps a group from expiring while its members wait

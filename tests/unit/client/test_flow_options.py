@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from chronosd import Chain, Group, InvalidTask, Kind, State
-from chronosd.broker.tasks.options import FlowOptions
 from chronosd.testing import RecordingClient, Rejected, Succeeded
 
 SOON = datetime.now(UTC) + timedelta(hours=1)
@@ -60,9 +59,9 @@ def test_a_wrong_value_or_combination_is_refused_with_the_reason(options, said):
     assert client.enqueued == []
 
 
-@pytest.mark.parametrize("name", FlowOptions.__annotations__)
-def test_chains_and_groups_refuse_every_option_also_from_a_kind(name):
-    option = {name: 5 if name == "priority" else "5s"}
+@pytest.mark.parametrize("name", ["debounce", "debounce_key", "debounce_max"])
+def test_chains_and_groups_refuse_debouncing_also_from_a_kind(name):
+    option = {name: "5s"}
     for add in (Chain().then, Group().add, Group().on_complete):
         for kind, options in (("k", option), (Kind("k", **option), {})):
             with pytest.raises(InvalidTask, match=f"{name}: not possible in a chain or group"):
