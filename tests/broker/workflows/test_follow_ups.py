@@ -9,11 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from chronosd import Chain, Group, Inspector, ResultTimeout, State, TaskNotFound
+from chronosd.broker.admin.failed_members import report_failures
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import follow_ups as records
 from chronosd.broker.tasks.finish import Retried, retry
 from chronosd.broker.tasks.sweep import forward
+from chronosd.handlers.earlier_results import Earlier
 from chronosd.supervisor.maintenance import follow_ups as maintenance
 from chronosd.supervisor.maintenance.burst import Burst
 from chronosd.supervisor.maintenance.follow_ups import FollowUps
@@ -357,3 +359,76 @@ def test_a_member_keeps_its_group_open_on_another_node(flow, loop, cluster, queu
     deliver(flow, loop)
     left_s = cluster.primary_of(home).redis.ttl(flow.queue(home).group(group.id))
     assert left_s == pytest.approx(days * 86_400, abs=120)
+
+
+def test_a_chain_between_two_nodes_is_found_and_cancelled(
+    flow: Flow, loop: FollowUps, queues: list[str]
+) -> None:
+    first, second, _ = queues
+    id_ = flow.chain(Chain().then("a", queue=first).then("b", queue=second).then("c", queue=first))
+    flow.finish(f"{id_}:0", None, first)
+    found = flow.client.workflow(id_)
+    assert found.state == "running"
+    assert [(task.kind, task.state) for task in found.tasks] == [
+        ("", "ended"),
+        ("b", "pending"),
+        ("c", "waiting"),
+    ]
+    flow.client.cancel_workflow(id_)
+    assert deliver(flow, loop) == 1
+    assert flow.fetch(second) == []
+    assert flow.client.workflow(id_).state == "cancelled"
+
+
+def test_a_group_that_has_yet_to_begin_on_its_node_is_cancelled(
+    flow: Flow, loop: FollowUps, queues: list[str]
+) -> None:
+    first, second, third = queues
+    group = Group().add("x", queue=second).on_complete("y", queue=third)
+    id_ = flow.chain(Chain().then("a", queue=first).then_group(group))
+    flow.finish(f"{id_}:0", None, first)
+    flow.client.cancel_workflow(id_)
+    assert deliver(flow, loop) + deliver(flow, loop) == 1
+    assert flow.fetch(second) == []
+
+
+def test_delivered_records_do_not_keep_a_workflow_running(
+    flow: Flow, loop: FollowUps, queues: list[str]
+) -> None:
+    id_ = flow.group(
+        Group().add("a", queue=queues[0], retention="1h").add("b", queue=queues[1], retention="1h")
+    )
+    deliver(flow, loop)
+    flow.finish(f"{id_}:m0", None, queues[0])
+    flow.finish(f"{id_}:m1", None, queues[1])
+    assert flow.client.workflow(id_).state == "finished"
+
+
+def test_options_and_failures_reach_other_nodes(
+    flow: Flow, loop: FollowUps, cluster: Cluster, queues: list[str]
+) -> None:
+    first, second, third = queues
+
+    def key_of(task_id: str, name: str) -> bytes:
+        return cluster.primary_of(name).redis.hget(flow.queue(name).task(task_id), "key")
+
+    group = Group().add("x", queue=first, key="m0").add("x", queue=second, key="m1")
+    group.on_complete("y", queue=third, key="cb", allow_failures=True)
+    chain = Chain().then_group(group).then("a", queue=first, key="a").then_group(group)
+    id_ = flow.chain(chain)
+    for stage in (f"{id_}:0", f"{id_}:2"):
+        while deliver(flow, loop):
+            pass
+        assert [key_of(f"{stage}:m0", first), key_of(f"{stage}:m1", second)] == [b"m0", b"m1"]
+        flow.bury(flow.take(f"{stage}:m0", first), first)
+        flow.runner.drive(report_failures(flow.queue(first)))
+        flow.client.cancel(f"{stage}:m1", second)
+        deliver(flow, loop)
+        assert key_of(f"{stage}:cb", third) == b"cb"
+        run = flow.take(f"{stage}:cb", third)
+        assert Earlier(decode(run.msg or b"").workflow).group_failures() == {0: "boom", 1: "deleted"}
+        flow.succeed(run, None, third)
+        if deliver(flow, loop):
+            assert key_of(f"{id_}:1", first) == b"a"
+            flow.finish(f"{id_}:1", None, first)
+    assert flow.client.workflow(id_).state == "finished"
