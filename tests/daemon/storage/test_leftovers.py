@@ -130,7 +130,11 @@ def test_whatever_ended_leaves_no_pending_entry_and_no_key_that_nobody_needs(wor
         if one.redis.ttl(key) == -1
     )
     assert without_ttl.pop("task") == len(dead) + len(kept) + len(waiting)
-    structural = {one.queue.stream, *one.queue.sets, f"{one.config.namespace}:queues"}
+    structural = {
+        one.queue.stream,
+        *one.queue.sets,
+        *(f"{one.config.namespace}:{name}" for name in ("queues", "kinds")),
+    }
     assert set(without_ttl) <= structural, "and each of them is one key for a whole queue"
 
 
