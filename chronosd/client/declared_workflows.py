@@ -1,0 +1,53 @@
+"""Applies declarations to the tasks that a chain or group has by name: see ``catalog``.
+
+A workflow is built without a client, so its names are resolved when it is enqueued. It is then built again,
+and so passes the same checks as one that was made of the functions.
+"""
+
+from __future__ import annotations
+
+import json  # not orjson, which would round large integers
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from chronosd.client.catalog import Catalog
+from chronosd.client.workflows import Chain, Group, WorkflowTask, tasks_of
+
+W = TypeVar("W", Chain, Group)
+
+
+def with_declarations(catalog: Catalog, workflow: W) -> W:
+    """The workflow, or a copy in which the declarations apply. Raises InvalidTask, PayloadTooLarge."""
+    named = [(task.message.kind, task.given) for task in tasks_of(workflow) if task.given is not None]
+    if catalog.applies and named:
+        return _rebuilt(catalog, workflow)
+    for name, given in named:
+        catalog.resolve(name, None, given)  # it only warns
+    return workflow
+
+
+def _rebuilt(catalog: Catalog, workflow: W) -> W:
+    def add(method: Callable[..., Any], task: WorkflowTask, **more: Any) -> None:
+        if task.given is None:
+            method(task, **more)
+        else:
+            kind, args = catalog.resolve(task.message.kind, json.loads(task.message.payload), task.given)
+            method(kind, args, **task.given, **more)
+
+    if isinstance(workflow, Chain):
+        chain = Chain()
+        for part in workflow.tasks:
+            if isinstance(part, Group):
+                chain.then_group(_rebuilt(catalog, part))
+            else:
+                add(chain.then, part)
+        return chain
+    group = Group()
+    for member in workflow.members:
+        if isinstance(member, Chain):
+            group.add_chain(_rebuilt(catalog, member))
+        else:
+            add(group.add, member)
+    if workflow.callback is not None:
+        add(group.on_complete, workflow.callback, allow_failures=workflow.allows_failures)
+    return group
