@@ -11,7 +11,7 @@ from datetime import date, timedelta
 
 import pytest
 
-from chronosd import AsyncClient, BrokerError, Client, DuplicateTask, InvalidTask, Kind, handler
+from chronosd import AsyncClient, BrokerError, Chain, Client, DuplicateTask, Group, InvalidTask, Kind, handler
 from chronosd.broker.admin.kinds import KEPT_S, PublishedKind, publish_kinds, published_kinds
 from chronosd.client import catalog
 from chronosd.client.catalog import describe
@@ -125,6 +125,38 @@ def test_concurrent_async_calls_get_them_with_one_read_and_keep_their_order(publ
     assert reads() == before + 1
     stream = [fields[b"task_id"].decode() for _, fields in redis.xrange(ns.queue("mail").stream)]
     assert stream == [info.id for info in infos]
+
+
+def test_a_workflow_gets_them_when_it_is_enqueued(function, applying, client, redis, ns):
+    members = Group().add("pay", PAYMENT, unique=False).add(function.bind("b", 1), unique=False, queue="own")
+    group = members.on_complete("mail", allow_failures=True)
+    chain = Chain().then("pay", PAYMENT, unique=False).then_group(group)
+    info = applying.enqueue_chain(chain)
+    assert [task.queue for task in applying.workflow(info.id).tasks] == ["ledger", "ledger", "own", "mail"]
+    key, plan = redis.hmget(ns.queue("ledger").task(info.first.id), "key", "plan")
+    assert key == str(TENANT).encode()
+    assert b"allow_failures" in plan
+    nested = Group().add_chain(Chain().then("pay", PAYMENT, unique=False))
+    assert applying.enqueue_group(nested).members[0].queue == "ledger"
+    assert client.enqueue_chain(chain).first.queue == "default", "the caller's chain is unchanged"
+
+
+def test_a_workflow_rejects_declared_options_that_it_cannot_have(function, applying):
+    with pytest.raises(InvalidTask, match=r"task 2 of the chain: unique: .* pass unique=False"):
+        applying.enqueue_chain(Chain().then("other").then("pay", PAYMENT))
+    with pytest.raises(InvalidTask, match="member 1 of the group: discard"):
+        applying.enqueue_group(Group().add("mail"))
+
+
+def test_without_the_setting_a_workflow_is_warned_of_too(pay, client, caplog):
+    client.enqueue_chain(Chain().then("other").then("mail"))
+    (warning,) = warnings_in(caplog)
+    assert warning.startswith("kind 'mail' declares queue 'mail', discard")
+
+
+def test_a_stored_schedule_gets_them(function, applying, redis, ns):
+    applying.schedule("monthly", "pay", PAYMENT, cron="0 0 1 * *")
+    assert str(TENANT).encode() in redis.hget(ns.queue("ledger").timetable, "monthly")
 
 
 def test_an_outbox_row_has_them_and_the_relay_adds_none(function, applying, client, database):
