@@ -244,7 +244,8 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
 
     A running task is refused, because its handler would not stop: use `task cancel`. With --force the task
     is deleted anyway: the handler runs to its end, and its result is dropped. Deletion breaks a
-    workflow: the rest of the task's chain never runs, and the callback of its group is archived.
+    workflow: the rest of the task's chain never runs, and the callback of its group is archived unless it
+    has allow_failures.
 
     \b
     Examples:
@@ -297,7 +298,8 @@ def purge(
     """Deletes the pending, scheduled and retry tasks of QUEUE, and their unique locks.
 
     Archived and completed tasks are deleted only with --state or --reason, running tasks never. Deletion
-    breaks a workflow: the rest of a task's chain never runs, and the callback of its group is archived.
+    breaks a workflow: the rest of a task's chain never runs, and the callback of its group is archived
+    unless it has allow_failures.
 
     It counts the tasks first and deletes only those: tasks that arrive while it asks or works are kept.
 

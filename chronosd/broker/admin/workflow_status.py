@@ -107,6 +107,8 @@ class FoundTask:
     message: Message | None
     error: str = ""
     is_stored: bool = True
+    is_unreported: bool = False
+    """Whether it is a dead letter that its group allows, and has yet to hear of."""
 
 
 @dataclass(slots=True)
@@ -147,7 +149,9 @@ class FoundWorkflow:
         return Workflow(self.id, "blocked" if blocked_by else "finished", tasks, blocked_by)
 
     def _is_awaited(self, task_id: str) -> bool:
-        """False for a member whose group has gone on without it."""
+        """False for a member whose group has gone on without it, or is about to."""
+        if self.tasks[task_id].is_unreported:
+            return False
         message, (group_id, slot) = self.tasks[task_id].message, group_of(task_id)
         has_callback = message is not None and "group_id" in message.workflow
         return not has_callback or slot in self.open_slots.get(group_id, ())
