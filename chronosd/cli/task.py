@@ -20,9 +20,10 @@ from chronosd.cli.options import Server, complete_queues, json_option, server_op
 from chronosd.cli.output import instant, note, print_fields, print_json, print_table, relative, shown
 from chronosd.cli.task_actions import cancel, rm, run, run_all
 from chronosd.cli.task_errors import errors
+from chronosd.cli.workflow import print_reasons, print_workflow
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
-from chronosd.errors import BrokerError
+from chronosd.errors import BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.task import State
 from chronosd.wording import json_text, shortened
@@ -106,6 +107,8 @@ def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json:
 def show(named: Named, server: Server, as_json: bool) -> None:
     """Shows everything stored about a task, and why it waits. Without QUEUE, all queues are searched for ID.
 
+    For the id of a chain or group, or of one of its tasks that is not stored, it does `workflow show`.
+
     \b
     Examples:
       chronosd task show 5b1c3c9e-...
@@ -114,7 +117,15 @@ def show(named: Named, server: Server, as_json: bool) -> None:
     from chronosd.inspector.operations import find_task
 
     with server.inspector() as inspector:
-        found = find_task(inspector, server.config, *named)
+        try:
+            found = find_task(inspector, server.config, *named)
+        except TaskNotFound:
+            with suppress(TaskNotFound):
+                workflow = inspector.workflow(named[0])
+                if not any(task.is_stored and task.id == named[0] for task in workflow.tasks):  # elsewhere
+                    print_workflow(workflow, named[0], as_json=as_json)
+                    return
+            raise
         reasons: list[WaitReason] = []
         group = None
         with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
@@ -161,7 +172,10 @@ def _details_as_json(
     found: TaskDetails, group: GroupStatus | None = None, reasons: Sequence[WaitReason] = ()
 ) -> dict[str, Any]:
     """Everything that is stored of the task."""
+    from chronosd.inspector.workflows import workflow_of
+
     facts = asdict(found)
+    facts["fields"].pop("plan", None)  # the options of all later tasks, in an internal format
     for name in ("raw", "message", "places"):
         del facts[name]
     message = None
@@ -175,6 +189,7 @@ def _details_as_json(
         "places": {state.label: at for state, at in found.places.items()},
         "message": message,
         "raw": found.raw.decode("utf-8", "backslashreplace"),
+        "workflow_id": workflow_of(found.id) or None,
         "waiting": [asdict(one) for one in reasons],
         "group": group and {**asdict(group), "failed": [_listed_as_json(one) for one in group.failed]},
     }
@@ -188,12 +203,7 @@ def print_task(
     from chronosd.inspector.describe import facts_of
 
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
-    if reasons:
-        click.echo("\nWhy it waits")
-        for reason in reasons:
-            click.echo(
-                f"  {shown(reason.text)}" + (f"\n      {shown(reason.remedy)}" if reason.remedy else "")
-            )
+    print_reasons(reasons)
     if steps := {name: value for name, value in found.steps.items() if name not in found.sleeps}:
         click.echo("\nSteps that are done")
         for name, value in steps.items():
