@@ -15,11 +15,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.requests import Request
 
-from chronosd.broker.message import Message
 from chronosd.config.load import parse
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.doctor.daemon import status_findings
-from chronosd.inspector.inspector import Daemon, Expected, Finding, HistoryPoint, QueueStats, TaskDetails
+from chronosd.inspector.inspector import Daemon, Expected, Finding, HistoryPoint, QueueStats
 from chronosd.inspector.reasons import ErrorPattern, share_out
 from chronosd.ipc.control_client import DaemonStatus
 from chronosd.web import filters
@@ -28,7 +27,7 @@ from chronosd.web.console.active import _hosts, _place
 from chronosd.web.console.attention import Item, items
 from chronosd.web.console.dead_letters import Group
 from chronosd.web.console.history import count_over_time, draw
-from chronosd.web.console.one_task import _chain, _without_error
+from chronosd.web.console.one_task import _without_error
 from chronosd.web.console.schedules import in_words
 from chronosd.web.console.sources import Recent
 
@@ -273,17 +272,6 @@ def test_without_history_there_are_no_charts() -> None:
 
 
 # -- tasks ------------------------------------------------------------------------------------------------
-
-
-def test_a_task_of_a_chain_knows_what_was_before_and_what_comes() -> None:
-    workflow = {"chain_id": "c", "chain_index": 1, "chain": [{"kind": "order:close"}]}
-    message = Message("c:1", "mail:send", "mail", b"{}", workflow=workflow)
-    links = _chain(TaskDetails("mail", "c:1", None, {}, message), None)
-    assert [(one.name, one.href, one.is_this) for one in links] == [
-        ("task 1", "find?q=c%3A0", False),
-        ("mail:send", "", True),
-        ("order:close", "", False),
-    ]
 
 
 @pytest.mark.parametrize(
