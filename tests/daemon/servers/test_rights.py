@@ -59,6 +59,9 @@ task errors
 task run-all old
 task run-all --all-queues --state retry
 task cancel running
+workflow show WORKFLOW
+workflow run WORKFLOW
+workflow cancel WORKFLOW --yes
 task rm typed --yes
 queue purge old --state archived --yes
 queue purge --all-queues --state completed --yes
@@ -105,11 +108,12 @@ def test_a_daemon_and_every_command_need_no_more_rights_than_the_manual_grants(
     with Client(url) as client:
         use(client, url)
         wait_until(lambda: queue.size(State.ARCHIVED) >= 1, what=f"dead letters:\n{one.log_tail()}")
+        workflow = client.enqueue_chain(Chain().then("noop", {}, delay="1h").then("noop", {}))
         client.enqueue("count", {"sleep": 600}, task_id="running")
         wait_until(lambda: "running" in one.ledger.starts(), what=f"a long task:\n{one.log_tail()}")
     for name, value in one.environment.items():
         monkeypatch.setenv(name, value)
-    for line in COMMANDS.split("\n")[1:-1]:
+    for line in COMMANDS.replace("WORKFLOW", workflow.id).split("\n")[1:-1]:
         code = main([*line.split(), "-c", str(one.config_path)])
         said = capsys.readouterr()
         assert code == 0, f"{line}: {said.out}{said.err}"
