@@ -1,0 +1,62 @@
+"""The page of a workflow and its buttons, in a real browser over a real daemon."""
+
+from __future__ import annotations
+
+import pytest
+
+from chronosd import Chain, Client, Group, Inspector
+from tests.support.browser import Tab, expect, log_in
+from tests.support.daemon import MakeDaemon
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.browser
+
+HANDLERS = """
+    import asyncio
+    from pathlib import Path
+    from chronosd import SkipRetry, Task
+
+    async def fetch(task: Task[dict]) -> None:
+        if not Path(__file__).with_name("works").exists():
+            raise SkipRetry("connection refused")
+
+    async def merge(task: Task[dict]) -> None:
+        await asyncio.sleep(3600)
+"""
+
+
+def test_a_workflow_is_found_unblocked_and_cancelled(
+    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+) -> None:
+    running = daemon(
+        handlers=HANDLERS,
+        config={
+            "handlers": {"fetch": "handlers:fetch", "merge": "handlers:merge"},
+            "http": {"listen": "127.0.0.1:0", "console": True},
+        },
+    ).start()
+    group = Group().add("fetch").add("fetch").on_complete("merge")
+    info = client.enqueue_chain(Chain().then_group(group).then("fetch"))
+    wait_until(lambda: inspector.workflow(info).state == "blocked", what="the dead letters")
+    page = tab(width=390)
+    log_in(page, running, f"find?q={info.last_id}")
+    expect(page.get_by_text("archived, blocks")).to_have_count(2)
+    assert page.evaluate("document.documentElement.scrollWidth") == 390
+
+    (running.directory / "works").touch()
+    for _ in ("ask", "confirm"):
+        page.get_by_role("button", name="Run 2 failed tasks").click()
+    expect(page.locator(".notice")).to_have_text("2 tasks are pending now.")
+    expect(page.locator(".flow li", has_text="merge")).to_contain_text("active")
+
+    page.get_by_role("button", name="Cancel", exact=True).click()
+    page.get_by_role("button", name="Cancel this workflow").click()
+    expect(page.locator(".notice")).to_have_text("The workflow is cancelled, with 1 unfinished task.")
+    expect(page.locator(".flow li", has_text="merge")).to_contain_text("archived")
+    assert [(action.action, action.user, action.count) for action in inspector.actions()] == [
+        ("workflow cancel", "anna", 1),
+        ("workflow run", "anna", 2),
+    ]
+    page.get_by_role("link", name="Log of actions").click()
+    page.get_by_role("link", name=info.id).first.click()
+    expect(page.locator(".head")).to_contain_text("Cancelled")
