@@ -20,13 +20,14 @@ def with_declarations(catalog: Catalog, workflow: W) -> W:
     """The workflow, or a copy in which the declarations apply. Raises InvalidTask, PayloadTooLarge."""
     named = [(task.message.kind, task.given) for task in tasks_of(workflow) if task.given is not None]
     if catalog.applies and named:
-        return _rebuilt(catalog, workflow)
+        rebuilt: W = _rebuilt(catalog, workflow)
+        return rebuilt
     for name, given in named:
         catalog.resolve(name, None, given)  # it only warns
     return workflow
 
 
-def _rebuilt(catalog: Catalog, workflow: W) -> W:
+def _rebuilt(catalog: Catalog, workflow: Chain | Group) -> Any:
     def add(method: Callable[..., Any], task: WorkflowTask, **more: Any) -> None:
         if task.given is None:
             method(task, **more)
