@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Sequence
 from typing import Any, Literal
 
+from chronosd import Client
+from chronosd.broker import server
+from chronosd.broker.commands import in_parts, plain
 from chronosd.broker.tasks.schedule import (
     Fired,
     LeasedSchedules,
@@ -17,6 +21,8 @@ from chronosd.config.cron import parse
 from chronosd.supervisor.maintenance.loop import Done
 from chronosd.supervisor.maintenance.scheduler import Scheduler
 from tests.support.bench import Bench
+from tests.support.daemon import Daemon
+from tests.support.waiting import wait_until
 
 KIND = "mail:send"
 
@@ -74,3 +80,28 @@ def once(bench: Bench, one: Scheduler) -> Done:
 
 def fired(bench: Bench) -> list[int]:
     return [int(task_id.rpartition(":")[2]) for task_id in bench.look().waiting]
+
+
+def fire_all_and_kill(client: Client, names: Sequence[str], survivor: Daemon, victim: Daemon) -> int:
+    """Makes stored schedules of the kind ``count`` due at once, and kills a daemon while both fire them.
+
+    Asserts that each has run once, and returns how many were still due at the kill.
+    """
+    runner, due = client.core.sender.runner, client.core.namespace.queue("default").due
+    victim.ask("quiet")  # it only fires: a task that it ran when it was killed would run again
+    at = int(runner.run(server.time())) + 1
+    for part in in_parts(names):
+        runner.run(plain("ZADD", due, *(word for name in part for word in (at, name))))
+
+    def left() -> int:
+        return int(runner.run(plain("ZCOUNT", due, "-inf", at)))
+
+    wait_until(lambda: left() <= len(names) * 0.7, timeout_s=300, what="the first schedules to fire")
+    victim.kill()
+    left_at_kill = left()
+    wait_until(lambda: not left(), timeout_s=300, what="all schedules to fire")
+    stream = client.core.namespace.queue("default").stream
+    wait_until(lambda: not runner.run(plain("XLEN", stream)), timeout_s=300, what="their tasks to end")
+    starts = survivor.ledger.starts() + victim.ledger.starts()
+    assert starts == dict.fromkeys((f"{name}#stored:{at}" for name in names), 1)
+    return left_at_kill

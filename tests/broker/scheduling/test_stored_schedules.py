@@ -243,8 +243,9 @@ def test_an_unreadable_schedule_stops_no_other_until_it_is_stored_again(
     assert stage.pending() == [f"good#stored:{at}"]
     assert (stage.info("bad").kind, stage.info("bad").is_paused) == ("", False)
     assert "schedule-unreadable" in stage.codes()
-    with pytest.raises(InvalidTask, match="cannot be read; store it again"):
-        client.resume_schedule("bad")
+    for use in (client.resume_schedule, stage.inspector.stored_schedule):
+        with pytest.raises(InvalidTask, match="cannot be read; store it again"):
+            use("bad")
     client.schedule("bad", "k", every="1h")
     assert stage.info("bad").next_times[0] >= at + HOUR
     assert "schedule-unreadable" not in stage.codes()
