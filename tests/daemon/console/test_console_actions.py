@@ -439,6 +439,30 @@ def test_a_schedule_runs_now(tab: Tab, shop: Daemon, inspector: Inspector) -> No
     has(inspector, "timer", archived=1)
 
 
+def test_stored_schedules_are_paged_paused_and_resumed(
+    tab: Tab, shop: Daemon, client: Client, inspector: Inspector
+) -> None:
+    names = [*(f"a{i:02}" for i in range(50)), "z <b>&start=?"]
+    for name in names:
+        client.schedule(name, "wait", every="1000h", queue="timer")
+    try:
+        page = tab()
+        log_in(page, shop, "schedules")
+        assert page.locator("td.first .name").all_inner_texts() == ["nightly", *names[:50]]
+        page.get_by_role("link", name="Next").click()
+        page.wait_for_url("**/schedules?start=*")
+        press(page, "Pause")
+        says(page, "is paused")
+        assert page.locator("td.first .name").all_inner_texts() == names[50:]
+        assert page.locator("td[data-l=next]").inner_text() == "paused"
+        press(page, "Resume")
+        says(page, "is resumed")
+        assert [(one.action, one.detail) for one in inspector.actions(1)] == [("schedule resume", names[50])]
+    finally:
+        for name in names:
+            client.unschedule(name)
+
+
 def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop: Daemon) -> None:
     page = tab()
     log_in(page, shop, "active")

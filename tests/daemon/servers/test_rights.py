@@ -67,6 +67,11 @@ queue purge old --state archived --yes
 queue purge --all-queues --state completed --yes
 schedule ls
 schedule run tick
+schedule pause tick
+schedule resume tick
+schedule pause stored
+schedule resume stored
+schedule rm stored
 actions
 top --once
 status
@@ -129,6 +134,7 @@ def use(client: Client, url: str) -> None:
     stage = Group().add("count", {}).add("noop", {}).on_complete("noop", {})
     client.enqueue_chain(Chain().then("count", {}, delay=0.1).then_group(stage).then("noop", {}))
     client.enqueue_group(group)
+    client.schedule("stored", "noop", every="1s", unique="1h")
     client.enqueue_many([("count", {"fail": i % 2}, {"queue": "limited"}) for i in range(20)])
     client.enqueue_many([("wrong", {}) for _ in range(6)])
     client.enqueue("die", {"times": 1})
