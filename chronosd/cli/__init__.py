@@ -12,7 +12,7 @@ Most commands are in a module or package of the same name. The exceptions and su
     drop_index                      ``queue drop-index``
     manual, markdown                ``help``, and its rendering for a terminal
     check_imports, check_meaning    the import check of ``check``, and its explanation of the settings
-    autoreload                      ``run --reload``
+    autoreload, in_process          ``run --reload``, and ``run --in-process``
     private_daemon                  the daemon of ``demo`` and ``bench``
     starter/                        the files that ``init`` copies
     options, arguments              the options and arguments that several commands share

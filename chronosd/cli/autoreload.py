@@ -1,7 +1,8 @@
 """``chronosd run --reload``: runs the daemon as a child, and sends it SIGHUP after each edit.
 
 The watcher is a process of its own because it needs a thread, which the forking supervisor must not have, and
-because it has to outlive a daemon that cannot start.
+because it has to outlive a daemon that cannot start. A child that runs in process cannot reload, so it is
+drained and started again.
 """
 
 from __future__ import annotations
@@ -17,27 +18,30 @@ from pathlib import Path
 import watchfiles
 
 from chronosd.broker.embedded.tied_process import TiedProcess
+from chronosd.cli.check_imports import import_all
+from chronosd.cli.failure import CONFIG, say
 from chronosd.cli.output import note
-from chronosd.config.load import load_code
-from chronosd.errors import ChronosError
+from chronosd.config.load import load, load_code
+from chronosd.errors import ChronosError, ConfigError
 from chronosd.supervisor import signals
 
 _TICK_MS = 100
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
 
 
-def run(config_file: Path, words: Sequence[str], folders: Sequence[Path]) -> int:
+def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_process: bool) -> int:
     """Runs the daemon until it is stopped, and returns its exit code.
 
     Args:
         words: further options of ``chronosd run``.
         folders: directories to watch besides ``pythonpath``.
+        in_process: runs the child with ``--in-process``.
 
     Raises ChronosError if the files cannot be watched.
     """
     edits = _edits(config_file, folders)
     next(edits)  # the watch is set up before the daemon reads a file
-    daemon = _Daemon(["-c", str(config_file), *words])
+    daemon = _Daemon(config_file, words, in_process)
     while not daemon.has_stopped():
         if edited := next(edits):
             note(f"{os.path.relpath(min(edited))} changed: reloading")
@@ -50,13 +54,16 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path]) -> int
 class _Daemon:
     """The daemon's process. One that has failed is started again after an edit."""
 
-    def __init__(self, words: Sequence[str]) -> None:
-        self._command = [sys.executable, "-P", "-m", "chronosd", "run", *words]
+    def __init__(self, config_file: Path, words: Sequence[str], in_process: bool) -> None:
+        self._config_file = config_file
+        self._in_process = in_process
+        self._command = [sys.executable, "-P", "-m", "chronosd", "run", "-c", str(config_file), *words]
+        self._command += ["--in-process"] if in_process else []
         self._is_stopping = False
         self._start()
 
     def _start(self) -> None:
-        self._is_edited = self._is_reported = False
+        self._is_edited = self._is_reported = self._is_restarting = False
         self._process = TiedProcess(self._command)
 
     @property
@@ -66,26 +73,45 @@ class _Daemon:
 
     def has_stopped(self) -> bool:
         code = self._process.poll()
-        return code == 0 or (code is not None and self._is_stopping)
+        return (code == 0 and not self._is_restarting) or (code is not None and self._is_stopping)
 
     def reload(self) -> None:
         self._is_edited = True  # also if it still runs: it may be about to fail with the earlier code
-        self._process.send_signal(signal.SIGHUP)
+        if not self._in_process:
+            self._process.send_signal(signal.SIGHUP)
+        elif self._process.poll() is None:
+            if problems := _load_problems(self._config_file):
+                say([*problems, "not reloaded: the previous code keeps running"], CONFIG)
+            else:
+                self._is_restarting = True
+                self._process.terminate()
 
     def forward_signals(self) -> None:
         for signum, count in signals.take():
             self._is_stopping |= signum in _STOP_SIGNALS
-            for _ in range(0 if signum == signal.SIGCHLD else count):
-                self._process.send_signal(signum)
+            if signum == signal.SIGHUP and self._in_process:
+                self.reload()
+            elif signum != signal.SIGCHLD:
+                for _ in range(count):
+                    self._process.send_signal(signum)
 
     def restart_if_edited(self) -> None:
-        if not self._process.poll() or self._is_stopping:
+        if self._process.poll() is None or self.has_stopped():
             return
         if self._is_edited:
             self._start()
         elif not self._is_reported:
             self._is_reported = True
             note(f"the daemon ended with exit code {self.exit_code}; it starts again after the next edit")
+
+
+def _load_problems(config_file: Path) -> Sequence[str]:
+    """What would keep a new child from starting, as far as ``chronosd check`` can tell."""
+    try:
+        config = load(config_file)
+    except ConfigError as error:
+        return error.problems
+    return import_all(config, config.reload_timeout).problems
 
 
 def _edits(config_file: Path, folders: Sequence[Path]) -> Iterator[set[str]]:

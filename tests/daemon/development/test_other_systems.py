@@ -1,11 +1,17 @@
 """What happens on a system that is not Linux, simulated by taking away the names that it lacks."""
 
 import os
+import shlex
+import signal
+import subprocess
+import sys
 
 import pytest
 
 from tests.support.daemon import ROOT
 from tests.support.django_project import manage
+from tests.support.documents import blocks
+from tests.support.waiting import at_most, wait_until
 
 TESTS = """
 import asyncio, signal
@@ -35,6 +41,11 @@ def test_testing():
 def test_server(chronosd_server):
     with Client(chronosd_server.url) as client:
         assert client.enqueue("job").id
+
+def test_worker(chronosd_worker):
+    task = chronosd_worker.client.enqueue("count", {}, retention="1h")
+    chronosd_worker.wait_idle(60)
+    assert chronosd_worker.client.status(task).state.label == "completed"
 """
 
 LONG_PATH = """
@@ -60,22 +71,92 @@ with EmbeddedServer(state), EmbeddedServer(state) as attached, Client(f"embedded
 
 
 NOT_LINUX = {"PYTHONPATH": f"{ROOT / 'tests/support/not_linux'}{os.pathsep}{ROOT}"}
+NOT_UNIX = NOT_LINUX | {"NOT_UNIX": "1"}
 
 
 @pytest.fixture(params=["unix", "windows"])
 def elsewhere(request, daemon, proxy):
     if request.param == "unix":
         return daemon(env=NOT_LINUX)
-    return daemon(env=NOT_LINUX | {"NOT_UNIX": "1"}, redis_url=proxy.url)
+    return daemon(env=NOT_UNIX, redis_url=proxy.url)
 
 
-@pytest.mark.parametrize("command", ["run", "run --reload", "demo", "bench"])
-def test_a_command_that_needs_linux_says_so_in_one_line(elsewhere, command):
-    ended = elsewhere.run_command(*command.split())
+@pytest.mark.parametrize(
+    ("system", "command", "code", "reason"),
+    [
+        (NOT_LINUX, "bench", 1, "the benchmark needs Linux"),
+        (NOT_LINUX, "demo --console", 2, "--console needs the Linux daemon"),
+        (NOT_UNIX, "demo", 1, "the demo needs Linux"),
+        (NOT_UNIX, "run --reload", 2, "restart after an edit"),
+    ],
+)
+def test_what_a_system_cannot_do_is_rejected_in_one_line(daemon, system, command, code, reason):
+    ended = daemon(env=system).run_command(*command.split())
     (line,) = ended.stderr.splitlines()
-    assert "needs Linux" in line
-    assert "Clients, chronosd.testing and the commands enqueue, queue and task work" in line
-    assert (ended.returncode, ended.stdout) == (1, "")
+    assert reason in line
+    assert (ended.returncode, ended.stdout) == (code, "")
+
+
+def test_run_works_off_the_queues(elsewhere, client):
+    elsewhere.write_config({"handlers": {"job": "handlers:job"}})
+    elsewhere.write_handlers("def job(task): return 7")
+    task = client.enqueue("job", retention="1h")
+    ended = elsewhere.run_command("run", "--burst")
+    assert ended.returncode == 0, ended.stderr
+    assert client.result(task, timeout=1) == 7
+
+
+def test_the_demo_of_readme_accounts_for_every_task_and_leaves_nothing_behind(daemon, tmp_path):
+    (temporary := tmp_path / ("long" * 30)).mkdir()
+    words = blocks("README", "sh")[0].rpartition("/chronosd ")[2].split()
+    ended = daemon(env=NOT_LINUX | {"TMPDIR": str(temporary)}).run_command(*words, timeout_s=120)
+    assert ended.stdout.endswith("nothing was lost\n"), ended.stdout + ended.stderr
+    assert "started without a daemon" in ended.stdout
+    assert (ended.returncode, ended.stderr, list(temporary.iterdir())) == (0, "", [])
+
+
+def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
+    """Its commands are typed into a shell, apart from the activation of the environment."""
+    env = daemon(env=NOT_LINUX | {"RUNTIME_DIRECTORY": None, "XDG_RUNTIME_DIR": None}).environment
+    prelude = f'chronosd() {{ {shlex.quote(sys.executable)} -m chronosd "$@"; }}\n'
+    start, enqueue = [block.partition("activate\n")[2] for block in blocks("README", "sh")[2:4]]
+    _, program = blocks("README", "python")
+    hello, log = tmp_path / "hello", tmp_path / "terminal"
+
+    def second_terminal(*words):
+        ended = subprocess.run(words, cwd=hello, env=env, capture_output=True, text=True, timeout=120)
+        return ended.stdout + ended.stderr
+
+    def shell(text):
+        return second_terminal("sh", "-c", prelude + text)
+
+    def wait_for(text, count=1):
+        wait_until(lambda: log.read_text().count(text) >= count, timeout_s=60, what=f"{text} in {log}")
+
+    with log.open("w") as output:
+        command = ["sh", "-c", f"trap : INT; {prelude}{start}"]
+        first = subprocess.Popen(
+            command, cwd=tmp_path, env=env, stderr=output, stdout=output, process_group=0
+        )
+    try:
+        wait_for('"ready"')
+        shell(enqueue)
+        wait_for("hello, world")
+        assert second_terminal(sys.executable, "-c", program) == "hello, bob\n"
+        assert "tasks run in process here" in shell("chronosd status")
+        assert shell("chronosd check && chronosd doctor && chronosd top --once; echo $?").endswith("\n0\n")
+
+        source = (hello / "tasks.py").read_text()
+        (hello / "tasks.py").write_text("def greet(:")
+        wait_for("the previous code keeps running")
+        (hello / "tasks.py").write_text(source.replace("hello, {name}", "bye, {name}"))
+        wait_for('"ready"', 2)
+        assert second_terminal(sys.executable, "-c", program) == "bye, bob\n"
+    finally:
+        os.killpg(first.pid, signal.SIGINT)
+        code = first.wait(at_most(60))
+    assert code == 0, log.read_text()
+    assert not (hello / ".chronosd/server.sock").exists()
 
 
 def test_the_other_commands_work(elsewhere):
@@ -86,15 +167,15 @@ def test_the_other_commands_work(elsewhere):
     assert "pending" in ended.stdout
 
 
-def test_clients_and_test_tools_work_and_the_server_fixture_needs_unix(elsewhere):
+def test_clients_and_test_tools_work_and_the_fixtures_with_a_server_need_unix(elsewhere):
     (elsewhere.directory / "test_app.py").write_text(TESTS)
     words = "-m pytest -q -rN -p no:xdist -p no:hypothesispytest --basetemp tmp test_app.py"
     *_, line, summary = manage(elsewhere, *words.split()).stdout.splitlines()
     if "NOT_UNIX" in elsewhere.environment:
-        assert summary.startswith("2 passed, 1 error")
-        assert line.startswith("chronosd_server: embedded:// needs unix sockets")
+        assert summary.startswith("2 passed, 2 errors")
+        assert "embedded:// needs unix sockets" in line
     else:
-        assert summary.startswith("3 passed in")
+        assert summary.startswith("4 passed in")
 
 
 def test_an_embedded_server_is_reached_under_a_long_path(daemon):
@@ -112,6 +193,6 @@ def test_an_embedded_server_is_reached_under_a_long_path(daemon):
 )
 def test_a_command_that_needs_unix_names_the_remedy(daemon, proxy, command, remedy):
     http = {"listen": "127.0.0.1:0", "console": True, "users_file": "users"}
-    windows = daemon(env=NOT_LINUX | {"NOT_UNIX": "1"}, redis_url=proxy.url, http=http)
+    windows = daemon(env=NOT_UNIX, redis_url=proxy.url, http=http)
     (line,) = windows.run_command(*command.split()).stderr.splitlines()
     assert line.endswith(remedy)

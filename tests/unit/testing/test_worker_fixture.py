@@ -1,0 +1,86 @@
+"""The fixture ``chronosd_worker``, in the test suites of applications."""
+
+from tests.support.application import run_pytest
+from tests.unit.testing.test_applications import DJANGO
+
+TASKS = """
+    from chronosd import current_task, handler
+
+    @handler(queue="math", retention="1h")
+    def second_attempt():
+        assert current_task().attempt == 2
+        return "done"
+"""
+TESTS = """
+    import pytest
+    from tasks import second_attempt
+
+    @pytest.mark.parametrize("repeat", range(2))
+    def test_retry(chronosd_worker, chronosd_recorder, repeat):
+        task = second_attempt.using(task_id="only-once").enqueue()
+        chronosd_worker.wait_idle(60)
+        assert (task.result(timeout=1), chronosd_recorder.enqueued) == ("done", [])
+
+    def test_the_recorder_is_back(chronosd_recorder):
+        second_attempt.enqueue()
+        assert len(chronosd_recorder.enqueued) == 1
+"""
+DJANGO_TESTS = """
+    import pytest
+    from django.test import TestCase, TransactionTestCase
+    from shop.models import Order
+    from shop.tasks import order_twice
+
+    class Committing(TransactionTestCase):
+        @pytest.fixture(autouse=True)
+        def worker(self, chronosd_worker):
+            self.chronosd = chronosd_worker
+
+        def test_orders(self):
+            order_twice.enqueue()
+            self.chronosd.wait_idle(60)
+            assert Order.objects.count() == 2
+
+    @pytest.mark.usefixtures("chronosd_worker")
+    class InTransaction(TestCase):
+        def test_nothing(self): ...
+"""
+DJANGO_CONFTEST = """
+    import os, django
+    from django.test.utils import setup_databases
+
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    django.setup()
+    setup_databases(verbosity=0, interactive=False)
+"""
+
+
+def test_each_test_has_an_empty_server_whatever_the_file_names(tmp_path):
+    config = f"redis: unix://{tmp_path}/production\nqueues: [math]\nhandlers: [tasks]\nretry: {{base: 10ms}}"
+    files = {"chronos.yaml": config, "tasks.py": TASKS, "test_app.py": TESTS}
+    output = run_pytest(tmp_path, files | {"pytest.ini": "[pytest]\nusefixtures = chronosd_recorder"})
+    assert "3 passed in" in output, output
+
+
+def test_without_a_file_it_runs_the_imported_functions(tmp_path):
+    tests = """
+        def test_nothing_is_imported(chronosd_worker):
+            pass
+
+        def test_import():
+            import tasks
+
+        def test_task(chronosd_worker):
+            from tasks import seven
+            assert seven.enqueue().result(timeout=60) == 7
+    """
+    tasks = "from chronosd import handler\n@handler(queue='math', retention='1h')\ndef seven(): return 7"
+    output = run_pytest(tmp_path, {"tasks.py": tasks, "test_app.py": tests})
+    assert "2 passed, 1 error" in output, output
+    assert "chronosd_worker: there is no chronos.yaml, and no function with @handler is imported" in output
+
+
+def test_django_tasks_use_the_test_database_and_a_test_in_a_transaction_is_rejected(tmp_path):
+    output = run_pytest(tmp_path, DJANGO | {"conftest.py": DJANGO_CONFTEST, "test_app.py": DJANGO_TESTS})
+    assert "1 passed, 1 error" in output, output
+    assert "chronosd_worker: the test runs in a database transaction" in output
