@@ -218,6 +218,9 @@ def test_tasks_that_wait_behind_a_blocked_loop_are_requeued_and_running_ones_sta
     worker.board.claim(1, waiting, 0, 1)
     worker.board.cells[Cell.LOOP_BEAT] = round((clock.now - 2.5) * 1e9)
     unstarted = Unstarted(ns, [worker], 1.0, Totals(), clock)
+    worker.is_in_process = True  # it may start the task before a command of its supervisor arrives
+    assert next(unstarted.run_once(), None) is None
+    worker.is_in_process = False
     once(runner, unstarted)
     (row,) = redis.xpending_range(queue.stream, GROUP, "-", "+", 10)
     assert row["message_id"] == running

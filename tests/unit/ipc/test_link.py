@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import select
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
-from chronosd.ipc.link import Link
+from chronosd.ipc.link import Link, MemoryLink
 
 
 @pytest.fixture
@@ -97,3 +98,16 @@ def test_a_dead_process_ends_the_line(ends: tuple[Link, Link]) -> None:
 
 def test_descriptors_do_not_pass_an_exec(ends: tuple[Link, Link]) -> None:
     assert not any(os.get_inheritable(end.fileno()) for end in ends)
+
+
+def test_a_memory_link_wakes_its_reader_refuses_when_full_and_reports_the_end() -> None:
+    ours, theirs = MemoryLink.pair()
+    with closing(ours), closing(theirs):
+        sent = 0
+        while theirs.send({"t": "n", "n": (sent,)}):
+            sent += 1
+        assert select.select([ours], [], [], 0)[0]
+        theirs.close()
+        assert ours.receive() == [{"t": "n", "n": [n]} for n in range(sent)]
+        assert ours.receive() is None
+        assert not ours.send({"t": "go"})
