@@ -27,6 +27,7 @@ TESTS = """
 """
 DJANGO_TESTS = """
     import pytest
+    from django.db import transaction
     from django.test import TestCase, TransactionTestCase
     from shop.models import Order
     from shop.tasks import order_twice
@@ -37,7 +38,8 @@ DJANGO_TESTS = """
             self.chronosd = chronosd_worker
 
         def test_orders(self):
-            order_twice.enqueue()
+            with transaction.atomic():
+                order_twice.using(transaction="default").enqueue()  # through the outbox
             self.chronosd.wait_idle(60)
             assert Order.objects.count() == 2
 
@@ -81,6 +83,8 @@ def test_without_a_file_it_runs_the_imported_functions(tmp_path):
 
 
 def test_django_tasks_use_the_test_database_and_a_test_in_a_transaction_is_rejected(tmp_path):
-    output = run_pytest(tmp_path, DJANGO | {"conftest.py": DJANGO_CONFTEST, "test_app.py": DJANGO_TESTS})
+    settings = DJANGO["settings.py"].replace('["shop"]', '["shop", "chronosd.contrib.django"]')
+    files = {"settings.py": settings, "conftest.py": DJANGO_CONFTEST, "test_app.py": DJANGO_TESTS}
+    output = run_pytest(tmp_path, DJANGO | files)
     assert "1 passed, 1 error" in output, output
     assert "chronosd_worker: the test runs in a database transaction" in output
