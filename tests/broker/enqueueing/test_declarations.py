@@ -167,6 +167,14 @@ def test_an_outbox_row_has_them_and_the_relay_adds_none(function, applying, clie
     assert draft_of_row(Outbox(client).add(database, "pay", PAYMENT).row).new.lock_ms == 0
 
 
+def test_an_async_outbox_reads_them_too(published, redis_url, namespace, database):
+    async def add():
+        async with AsyncClient(redis_url, namespace=namespace, timeout=60, declarations=True) as client:
+            return await Outbox(client).aadd(database, "pay", PAYMENT)
+
+    assert asyncio.run(add()).queue == "ledger"
+
+
 def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, database, caplog):
     with Client(f"unix://{tmp_path}/none", declarations=True) as client:
         assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
@@ -226,6 +234,15 @@ def test_a_recording_client_records_them(pay):
     assert (task.queue, task.key, task.args) == ("ledger", str(TENANT), PAYMENT)
     with pytest.raises(DuplicateTask):
         client.enqueue(pay.bind("acme", 5))
+
+
+def test_clients_take_the_setting_from_the_file(pay, tmp_path, redis_url, namespace):
+    path = tmp_path / "chronos.yaml"
+    keys = {"redis": redis_url, "namespace": namespace, "queues": ["ledger"], "handlers": ["tasks"]}
+    path.write_text(json.dumps(keys | {"declarations": True}))
+    for sort in (Client, RecordingClient):
+        with sort.from_config(path, timeout=60) as client:
+            assert client.enqueue("pay", PAYMENT).queue == "ledger"
 
 
 def test_a_client_follows_changes_and_keeps_what_redis_loses(

@@ -454,5 +454,6 @@ def test_the_features_hold_together(topology, daemon, namespace, request):
     assert_limits_and_pauses_hold(model, attempts)
     print(
         f"seed {seed}: {len(model.tasks)} tasks, {len(attempts)} attempts,"
-        f" {len(model.killed_at)} killed workers, {model.cancelled} cancelled workflows, {len(model.pauses)} pauses"
+        f" {len(model.killed_at)} killed workers, {model.cancelled} cancelled workflows,"
+        f" {len(model.pauses)} pauses"
     )
