@@ -66,7 +66,7 @@ def test_commands_and_the_console_show_and_run_them(daemon, client, listed):
         browser.get(link)
         forms = re.findall(r"(?s)<form.*?</form>", browser.get("schedules").text)
         (form,) = (form for form in forms if 'value="yearly"' in form)
-        fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
+        fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form[: form.index("Run now")]))
         answer = browser.post("do", data=fields, headers={"sec-fetch-site": "same-origin"})
         assert answer.status_code == 303, answer.text
     wait_until(lambda: any("Berlin" in task_id for task_id in one.ledger.starts()))
