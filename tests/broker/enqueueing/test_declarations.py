@@ -12,7 +12,7 @@ from datetime import date, timedelta
 import pytest
 
 from chronosd import AsyncClient, BrokerError, Chain, Client, DuplicateTask, Group, InvalidTask, Kind, handler
-from chronosd.broker.admin.kinds import KEPT_S, PublishedKind, publish_kinds, published_kinds
+from chronosd.broker.admin.kinds import KEPT_S, REPLACED_S, PublishedKind, publish_kinds, published_kinds
 from chronosd.client import catalog
 from chronosd.client.catalog import describe
 from chronosd.client.outbox import draft_of_row
@@ -263,6 +263,18 @@ def test_nothing_is_enqueued_if_they_have_never_been_read(published, applying, r
     with pytest.raises(BrokerError, match="could not read the declarations"):
         applying.enqueue("pay", PAYMENT)
     assert not redis.exists(ns.queue("default").stream)
+
+
+def test_workers_with_other_kinds_for_the_same_queues_replace_an_entry_only_after_a_day(runner, redis, ns):
+    def publish(kind):
+        runner.run(publish_kinds(ns, ["q"], {kind: PublishedKind()}))
+        return runner.run(published_kinds(ns)).keys()
+
+    publish("a")
+    ((name, entry),) = redis.hgetall(ns.kinds).items()
+    assert publish("b") == {"a", "b"}
+    redis.hset(ns.kinds, name, b"%d %s" % (redis.time()[0] - REPLACED_S - 9, entry.partition(b" ")[2]))
+    assert publish("b") == {"b"}
 
 
 def test_publishing_deletes_old_entries_and_damaged_ones_are_skipped(runner, redis, ns):
