@@ -267,7 +267,7 @@ def test_a_stuck_handler_keeps_its_lease_and_its_steps_after_the_block(
 ) -> None:
     """The async task beside it is requeued at once, without using up a retry."""
     monkeypatch.setattr(engine, "CLOSING_S", 0.1)
-    with guest(held, waiting, shutdown_timeout=0):
+    with guest(held, waiting, shutdown_timeout=0, kill_grace=0):
         stuck, cut_short = held.enqueue(), waiting.enqueue()
         wait_until(lambda: len(events) == 2)
     wait_until(lambda: counts(inspector) == {"pending": 1, "active": 1})
