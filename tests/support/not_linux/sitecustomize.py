@@ -22,6 +22,10 @@ import sys
 import sysconfig
 import time
 
+IS_UNIX = not os.environ.get("NOT_UNIX")
+if not IS_UNIX:
+    os.supports_dir_fd.clear()  # before shutil is imported, whose rmtree would use O_NONBLOCK
+
 with contextlib.suppress(ImportError):
     import psutil  # noqa: F401 - it chooses its implementation by the platform
 
@@ -47,7 +51,6 @@ UNIX_ONLY = {
     socket: "AF_UNIX MSG_DONTWAIT recv_fds send_fds",
 }
 UNIX_MODULES = ("fcntl", "grp", "pwd", "resource", "termios", "tty")
-IS_UNIX = not os.environ.get("NOT_UNIX")
 
 for module, prefixes in LINUX_ONLY.items():
     for name in dir(module):
