@@ -47,7 +47,8 @@ def test_every_type_of_task_runs_on_a_cluster(program: StartProgram, cluster: Cl
 )
 def test_wait_ends_and_the_running_task_finishes(program: StartProgram, signum: int) -> None:
     process = program("""
-        import signal, threading
+        import signal, sys, threading, traceback
+        from tests.support.waiting import wait_until
         from chronosd import Worker, handler
 
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -55,6 +56,8 @@ def test_wait_ends_and_the_running_task_finishes(program: StartProgram, signum: 
 
         @handler("held")
         def held():
+            main = threading.main_thread().ident
+            wait_until(lambda: "_wait_briefly" in str(traceback.extract_stack(sys._current_frames()[main])))
             print("started", flush=True)
             released.wait(60)
             print("finished")
@@ -62,7 +65,7 @@ def test_wait_ends_and_the_running_task_finishes(program: StartProgram, signum: 
         worker = Worker([held], **KEYS)
         signal.signal(signal.SIGTERM, lambda *_: worker.stop())
         with worker:
-            held.using(delay="300ms").enqueue()  # by then `wait` has begun
+            held.enqueue()
             worker.wait()
             released.set()
     """)

@@ -259,6 +259,21 @@ def test_a_stop_before_the_start_is_not_lost(guest: MakeWorker) -> None:
             wait_until(lambda: worker.wait_idle())
 
 
+def test_a_cancelled_sync_handler_keeps_its_task_until_it_returns(
+    guest: MakeWorker, inspector: Inspector
+) -> None:
+    with guest(held, waiting) as worker:
+        tasks = [held.enqueue(), waiting.enqueue()]
+        wait_until(lambda: len(events) == 2)
+        for task in tasks:
+            worker.client.cancel(task.id)
+        wait_until(lambda: counts(inspector).get("active") == 1)
+        assert inspector.find_task(tasks[0].id).state is State.ACTIVE
+        released.set()
+        worker.wait_idle()
+    assert events.count("started") == 1
+
+
 # -- stop -----------------------------------------------------------------------------------------------
 
 
