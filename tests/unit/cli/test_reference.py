@@ -47,7 +47,7 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
         ("all steps of a task", f"{steps.MAX_STEPS >> 20} MiB"),
         ("with all arguments", f"{workflows.MOST_BYTES >> 20} MiB"),
         ("members of a group", f"{workflows.MOST_MEMBERS:,}"),
-        ("rest of the chain)", f"{workflow.MOST_CARRIED >> 20} MiB"),
+        ("rest of the chain, with their keys)", f"{workflow.MOST_CARRIED >> 20} MiB"),
         ("before the group", f"{workflow.MOST_RESULTS >> 20} MiB"),
         ("`workers`", f"{fields.MOST_WORKERS:,}"),
         ("`chronos.yaml`", f"{load.MAX_BYTES >> 10} KiB"),
