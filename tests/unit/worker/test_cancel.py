@@ -44,7 +44,7 @@ class Rig:
         entry, now_ns = b"1-%d" % number, time.monotonic_ns()
         slot = self.worker.claim((0, entry), now_ns)
         message = Message(f"t{number}", "k", "q", b"{}", max_retry=5, **fields)
-        run = Run(slot, entry, 0, message, make_handler("k", func, timeout=60), 0, now_ns)
+        run = Run(slot, entry, 0, message, make_handler("k", func, timeout=60), 0, now_ns, now_ns)
         self.worker.runs[0, entry] = run
         self.worker.buffer.append(run)
         start(self.worker)

@@ -59,7 +59,7 @@ class Rig:
         now_ns = time.monotonic_ns()
         self.board.claim(slot, b"1-%d" % slot, 0, now_ns)
         message = Message("id", "k", "q", payload, **{"retention": 60, **fields})
-        one = Run(slot, b"1-%d" % slot, 0, message, handler, 0, now_ns)
+        one = Run(slot, b"1-%d" % slot, 0, message, handler, 0, now_ns, now_ns)
         self.executor.start(one)
         return one
 
@@ -497,7 +497,8 @@ def test_every_result_of_a_thread_arrives(board: Board) -> None:
         handler = make_handler("k", lambda task: None)
         count = 2000
         for i in range(count):
-            one = Run(0, b"1-%d" % i, 0, Message("id", "k", "q", b"1"), handler, 0, time.monotonic_ns())
+            now_ns = time.monotonic_ns()
+            one = Run(0, b"1-%d" % i, 0, Message("id", "k", "q", b"1"), handler, 0, now_ns, now_ns)
             rig.executor.start(one)
         await rig.until(lambda: len(rig.ended) == count)
         assert rig.executor.running == set()

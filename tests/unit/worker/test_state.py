@@ -51,7 +51,7 @@ class Rig:
         entry, now_ns = self.entry(), time.monotonic_ns()
         slot = self.state.claim((0, entry), now_ns)
         message = Message(entry.decode(), KIND, "q", b"{}", max_retry=5)
-        run = Run(slot, entry, 0, message, make_handler(KIND, _handler, timeout=60), 0, now_ns)
+        run = Run(slot, entry, 0, message, make_handler(KIND, _handler, timeout=60), 0, now_ns, now_ns)
         self.state.runs[0, entry] = run
         self.board.start(slot, now_ns, 0)
         run.started_ns = now_ns

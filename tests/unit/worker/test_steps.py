@@ -38,7 +38,7 @@ def worker(tmp_path: Path) -> Iterator[Worker]:
 def steps_of(worker: Worker) -> RunSteps:
     worker.step_writer.loop = asyncio.get_running_loop()
     handler = make_handler("k", lambda task: None)
-    return RunSteps(Run(0, b"1-0", 0, Message("id", "k", "q", b"1"), handler, 0, 0), worker.step_writer)
+    return RunSteps(Run(0, b"1-0", 0, Message("id", "k", "q", b"1"), handler, 0, 0, 0), worker.step_writer)
 
 
 def steps_in(cycle: Cycle) -> list[Batch]:
