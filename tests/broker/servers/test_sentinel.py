@@ -254,9 +254,9 @@ def options_of(url: str) -> dict[str, Any]:
     """What a URL says of the server, and of each sentinel."""
     target = parse(url, "file")
     assert target.service is not None
-    sentinels = [(one.host, one.port, one.username, one.password) for one in target.service.sentinels]
+    sentinels = [(one.host, one.port, *one.credentials.get(1)) for one in target.service.sentinels]
     tls = {one.ssl_context() is not None for one in (target, *target.service.sentinels)}
-    server = (target.service.name, target.db, target.username, target.password)
+    server = (target.service.name, target.db, *target.credentials.get(1))
     return {"server": server, "sentinels": sentinels, "tls": tls}
 
 

@@ -37,8 +37,9 @@ def test_a_url_means_what_it_means_to_redis_py(url: str) -> None:
     target = parse(url, "given")
     assert (target.host, target.port) == (expected.get("host", "localhost"), expected.get("port", 6379))
     assert (target.path, target.db) == (expected.get("path", ""), int(expected.get("db", 0)))
-    assert target.username == expected.get("username")
-    assert target.password == expected.get("password", "given")
+    login = target.credentials.get(1)
+    assert login.username == expected.get("username")
+    assert login.password == expected.get("password", "given")
     assert target.tls == {name: value for name, value in expected.items() if name.startswith("ssl_")}
 
 
