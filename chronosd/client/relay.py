@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import isfinite
 from time import monotonic, time
@@ -125,10 +126,8 @@ class Relay:
         """Closes the connection. The next pass opens another one."""
         database, self._database = self._database, None
         if database is not None:
-            try:
+            with suppress(Exception):  # it is broken, and this is why it is closed
                 run(database.close(), self._wait)
-            except Exception:
-                pass  # it is broken, and this is why it is closed
 
     def _wait(self, awaitable: Awaitable[Any]) -> Any:
         async def result() -> Any:
@@ -248,10 +247,8 @@ class Relay:
 
     def _shorten_receipts(self, drafts: Iterable[Draft]) -> None:
         commands = [command for draft in drafts for command in shorten_receipts(draft.queue, [draft.receipt])]
-        try:
+        with suppress(BrokerError):  # they expire later
             self._sender.runner.run_many(commands)
-        except BrokerError:
-            pass  # they expire later
 
 
 def _clear_unknown_options(database: Database) -> Calls[None]:
