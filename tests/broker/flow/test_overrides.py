@@ -65,6 +65,28 @@ def test_a_pause_ends_by_itself_and_leaves_nothing(q, client, name, deleted_firs
     assert stored(q) == []
 
 
+def test_a_paused_key_is_checked_again_so_that_a_downgrade_does_not_strand_its_tasks(q, client, name):
+    q.limit(max_in_flight=5)
+    client.pause_key(name, "a")
+    q.add("a1")
+    for _ in range(2):
+        assert q.drain() == []
+        assert 0 < q.redis.zscore(q.queue.throttled, "a") / 1e6 - q.bench.run(server.time()) <= 600
+        q.redis.zadd(q.queue.throttled, {"a": 1})  # that time has passed
+    q.redis.delete(q.queue.paused_keys)  # earlier versions do not read it
+    assert q.drain() == ["a1"]
+
+
+def test_a_task_that_expires_during_a_pause_is_delivered_as_expired_after_it(q, client, name):
+    client.pause_key(name, "a")
+    task = client.enqueue("mail:send", queue=name, key="a", expires="1h")
+    q.redis.hset(q.queue.task(task.id), "expires_at", 5)
+    assert not q.deliver().tasks
+    client.resume_key(name, "a")
+    (delivered,) = q.deliver().tasks
+    assert (delivered.task_id, delivered.flow.expires_at) == (task.id, 1)
+
+
 def test_a_pause_lasts_for_its_duration_and_is_never_shortened(q, client, name):
     q.add("a1", "b1")
     began = q.bench.run(server.time())
