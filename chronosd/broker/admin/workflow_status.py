@@ -128,6 +128,17 @@ class FoundWorkflow:
         """Whether it goes on without an operator."""
         return self.is_moving or any(task.state not in FINAL_SETS for task in self.tasks.values())
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the tasks that were found account for all its unfinished work."""
+        unfinished = {id_: task for id_, task in self.tasks.items() if task.state is not State.COMPLETED}
+        if awaited := {slot for slots in self.open_slots.values() for slot in slots}:
+            return awaited <= {group_of(task_id)[1] for task_id in unfinished}
+        return any(  # the callback of a group that has lost a member is archived while the others run
+            not group_of(task_id)[1] and not (task_id.endswith(":cb") and task.state is State.ARCHIVED)
+            for task_id, task in unfinished.items()
+        )
+
     def status(self) -> Workflow:
         """Raises TaskNotFound if nothing was found."""
         if not (self.tasks or self.open_slots or self.is_moving or self.is_cancelled):

@@ -380,6 +380,22 @@ def test_a_chain_between_two_nodes_is_found_and_cancelled(
     assert flow.client.workflow(id_).state == "cancelled"
 
 
+def test_a_chain_behind_a_backlog_of_records_is_cancelled(
+    flow: Flow, loop: FollowUps, queues: list[str]
+) -> None:
+    first, second, third = queues
+    id_ = flow.chain(Chain().then("a", queue=first).then("b", queue=second))
+    flow.finish(f"{id_}:0", None, first)
+    group = Group()
+    for _ in range(1001):
+        group.add("other", queue=third)
+    flow.group(group.on_complete("sum", queue=first))
+    flow.client.cancel_workflow(id_)
+    while deliver(flow, loop):
+        pass
+    assert (flow.fetch(second), flow.client.workflow(id_).state) == ([], "cancelled")
+
+
 def test_a_group_that_has_yet_to_begin_on_its_node_is_cancelled(
     flow: Flow, loop: FollowUps, queues: list[str]
 ) -> None:
@@ -390,6 +406,20 @@ def test_a_group_that_has_yet_to_begin_on_its_node_is_cancelled(
     flow.client.cancel_workflow(id_)
     assert deliver(flow, loop) + deliver(flow, loop) == 1
     assert flow.fetch(second) == []
+
+
+def test_a_cancelled_group_whose_members_are_all_on_their_way_leaves_no_set(
+    flow: Flow, loop: FollowUps, cluster: Cluster, queues: list[str]
+) -> None:
+    first, second, _ = queues
+    group = Group().add("x", queue=second).on_complete("y", queue=first)
+    id_ = flow.chain(Chain().then("a", queue=first).then_group(group))
+    flow.finish(f"{id_}:0", None, first)
+    redis, members = cluster.primary_of(first).redis, flow.queue(first).group(f"{id_}:1")
+    assert redis.exists(members)
+    flow.client.cancel_workflow(id_)
+    deliver(flow, loop)
+    assert (redis.exists(members), flow.fetch(second)) == (0, [])
 
 
 def test_delivered_records_do_not_keep_a_workflow_running(

@@ -6,12 +6,14 @@ from datetime import UTC, datetime
 
 import pytest
 
-from chronosd import Chain, Group, Kind, State
+from chronosd import Chain, Group, Inspector, Kind, State
 from chronosd.broker import server
-from chronosd.broker.admin.actions import delete_task, run_task
+from chronosd.broker.admin.actions import delete_task, run_task, trim_members
 from chronosd.broker.admin.failed_members import report_failures
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
+from chronosd.broker.tasks.sweep import trim
+from chronosd.broker.tasks.workflow import nothing_more
 from chronosd.handlers.earlier_results import Earlier
 from tests.support.flow import Flow
 
@@ -146,6 +148,25 @@ def test_a_deleted_member_may_be_the_last(flow: Flow) -> None:
     id_ = flow.group(Group().add("a").on_complete("sum", allow_failures=True))
     flow.client.cancel(f"{id_}:m0")
     assert seen_by(flow, f"{id_}:cb") == ([None], {0: "deleted"})
+
+
+def test_purged_and_trimmed_members_have_failed(flow: Flow, inspector: Inspector) -> None:
+    group = Group().add("trimmed").add("purged dead").add("running").add("pending").add("later", delay="1h")
+    id_, queue = (
+        flow.group(group.on_complete("sum", queue="default", allow_failures=True)),
+        flow.queue("default"),
+    )
+    trimmed, purged, running = flow.fetch(count=3)
+    flow.bury(trimmed)
+    flow.runner.drive(
+        trim_members(queue, flow.run(trim(queue, State.ARCHIVED, -3600, 0)).aged_members, nothing_more)
+    )
+    flow.bury(purged)
+    inspector.delete_task(running.task_id, force=True)
+    inspector.purge("default", [State.PENDING, State.SCHEDULED, State.ARCHIVED])
+    report(flow)
+    assert seen_by(flow, f"{id_}:cb") == ([None] * 5, dict.fromkeys(range(5), "deleted"))
+    assert not flow.redis.exists(queue.failed)
 
 
 def test_a_member_that_is_run_again_before_its_report_has_not_failed(flow: Flow) -> None:

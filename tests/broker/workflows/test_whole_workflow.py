@@ -115,6 +115,64 @@ def test_links_and_callbacks_are_found(flow: Flow) -> None:
     assert states(flow, group_id) == {"m0": "ended", "cb": "scheduled"}
 
 
+def delayed_at(link: int) -> Chain:
+    return chain_of(link).then("late", delay="1h").then("never")
+
+
+@pytest.mark.usefixtures("backlog")
+@pytest.mark.parametrize(
+    "workflow",
+    [
+        Group().add_chain(delayed_at(1)),
+        Group().add("kept", retention="1h").add_chain(delayed_at(1)),
+        Group().add("found", delay="1h").add_chain(delayed_at(1)),
+        Group().add_chain(delayed_at(101)).on_complete("sum"),
+        Chain().then("kept", retention="1h").then_group(Group().add("a").add("late", delay="1h")),
+    ],
+    ids=["unknown", "finished", "in part", "far link", "end of a chain"],
+)
+def test_no_task_that_probing_misses_escapes_a_cancellation(flow: Flow, workflow: Chain | Group) -> None:
+    id_ = flow.group(workflow) if isinstance(workflow, Group) else flow.chain(workflow)
+    while runs := flow.fetch():
+        flow.succeed(runs[0])
+
+    def delayed() -> int:
+        return sum(id_ in task.decode() for task in flow.redis.zrange(flow.queue("default").scheduled, 0, -1))
+
+    before = delayed()
+    assert flow.client.cancel_workflow(id_) == before > 0
+    assert (delayed(), flow.client.workflow(id_).state) == (0, "cancelled")
+
+
+def test_a_link_that_has_just_joined_a_backlog_is_found(flow: Flow) -> None:
+    id_ = flow.group(Group().add_chain(chain_of(2)))
+    flow.client.enqueue_many([("other", {})] * 1001)
+    flow.finish(f"{id_}:m0:0")
+    assert states(flow, id_) == {"m0:0": "ended", "m0:1": "pending"}
+
+
+def test_a_backlog_costs_no_scan_if_all_unfinished_tasks_are_found(flow: Flow) -> None:
+    def scans() -> int:
+        return flow.redis.info("commandstats").get("cmdstat_scan", {}).get("calls", 0)
+
+    flow.client.enqueue_many([("other", {})] * 1001)
+    ids, before = [flow.chain(chain_of(2)), flow.group(group_of(2))], scans()
+    assert [flow.client.cancel_workflow(id_) for id_ in ids] == [1, 2]
+    assert scans() == before
+
+
+def test_a_queue_in_which_a_missing_member_may_be_is_stopped_too(flow: Flow) -> None:
+    """Queues are read one after another, so a chain that changes between two may be seen in neither."""
+    chain = Chain().then("a", queue="other").then("b", queue="other")
+    id_ = flow.group(Group().add("found").add_chain(chain).on_complete("sum"))
+    run, key = flow.take(f"{id_}:m1:0", "other"), flow.queue("other").task(f"{id_}:m1:0")
+    flow.redis.rename(key, f"{key}-hidden")
+    assert flow.client.cancel_workflow(id_) == 1
+    flow.redis.rename(f"{key}-hidden", key)
+    flow.succeed(run, name="other")
+    assert left(flow) == set()
+
+
 def test_a_large_group_is_shown_and_cancelled_whole(flow: Flow, client) -> None:
     group = Group()
     for _ in range(1500):
