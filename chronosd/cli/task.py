@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from dataclasses import asdict
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from chronosd.cli.arguments import Named, check_queues, limit_option, task_argument
+from chronosd.cli.failure import RUNTIME, explain, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.output import instant, note, print_fields, print_json, print_table, relative, shown
 from chronosd.cli.task_actions import cancel, rm, run, run_all
@@ -107,7 +108,7 @@ def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json:
 def show(named: Named, server: Server, as_json: bool) -> None:
     """Shows everything stored about a task, and why it waits. Without QUEUE, all queues are searched for ID.
 
-    For the id of a chain or group, or of one of its tasks that is not stored, it does `workflow show`.
+    It fails if no task is stored under ID. If ID belongs to a chain or group, the error shows that workflow.
 
     \b
     Examples:
@@ -119,13 +120,15 @@ def show(named: Named, server: Server, as_json: bool) -> None:
     with server.inspector() as inspector:
         try:
             found = find_task(inspector, server.config, *named)
-        except TaskNotFound:
-            with suppress(TaskNotFound):
+        except TaskNotFound as error:
+            # Scripts take exit code 1 and an empty stdout for "this task is not stored".
+            code = say([f"chronosd: {explain(error)}"], RUNTIME)
+            with suppress(TaskNotFound, BrokerError), redirect_stdout(sys.stderr):
                 workflow = inspector.workflow(named[0])
                 if not any(task.is_stored and task.id == named[0] for task in workflow.tasks):  # elsewhere
-                    print_workflow(workflow, named[0], as_json=as_json)
-                    return
-            raise
+                    click.echo()
+                    print_workflow(workflow, named[0], as_json=False)
+            raise click.exceptions.Exit(code) from None
         reasons: list[WaitReason] = []
         group = None
         with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down

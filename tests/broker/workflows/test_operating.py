@@ -21,6 +21,7 @@ def call(bench_url: str, namespace: str, capsys: pytest.CaptureFixture[str]):
         found = main([*words, "--redis", bench_url, "--namespace", namespace])
         said = capsys.readouterr()
         assert found == code, said.err
+        assert code == 0 or words[0] != "task" or not said.out
         return said.out or said.err
 
     return run
@@ -38,7 +39,8 @@ def blocked(flow: Flow) -> str:
 
 
 def reasons(call, any_id: str) -> dict[str, str]:
-    return {one["code"]: one["text"] for one in json.loads(call("task", "show", any_id, "--json"))["waiting"]}
+    waiting = json.loads(call("workflow", "show", any_id, "--json"))["waiting"]
+    return {one["code"]: one["text"] for one in waiting}
 
 
 def findings(inspector: Inspector) -> list[tuple[str, str]]:
@@ -63,7 +65,6 @@ def test_a_blocked_workflow_is_shown_and_run_again(flow: Flow, inspector: Inspec
     ]
     assert "group of 3: 2 archived, 1 ended" in text
     assert f"chronosd workflow run {id_} --redis" in text
-    assert call("task", "show", id_) == text
     assert findings(inspector) == [("blocked-workflow", "default"), ("blocked-workflow", "other")]
 
     done = json.loads(call("workflow", "run", f"{id_}:2", "--json"))
@@ -100,6 +101,27 @@ def test_a_stored_task_points_to_its_workflow_and_hides_its_plan(
     assert f'workflows/{member}"' in html
     assert "tenant-7" not in text + as_json + html
     assert "in queue 'other'" in call("task", "show", "other", member, code=1)
+
+
+@pytest.mark.parametrize("flags", [[], ["--json"]])
+def test_task_show_fails_for_an_id_that_is_not_stored_and_shows_its_workflow(flow: Flow, call, flags) -> None:
+    """Scripts poll it until a task is gone."""
+    id_ = blocked(flow)
+    for any_id in (id_, f"{id_}:0", f"{id_}:2"):
+        error, _, rest = call("task", "show", any_id, *flags, code=1).partition("\n\n")
+        assert error.startswith(f"chronosd: no task '{any_id}'")
+        assert rest == call("workflow", "show", any_id)
+    flow.redis.set(flow.queue("other").retry, "damaged")
+    assert "no task" in call("task", "show", "default", f"{id_}:0", *flags, code=1)
+
+
+def test_the_commands_find_a_workflow_that_a_backlog_hides(flow: Flow, inspector: Inspector, call) -> None:
+    flow.client.enqueue_many([("other", {}, {"delay": "1m"})] * 1001)
+    id_ = flow.group(Group().add_chain(Chain().then("a").then("b", delay="1h")))
+    flow.finish(f"{id_}:m0:0")
+    assert "1 scheduled" in call("workflow", "show", id_)
+    assert "cancelled, with 1 unfinished task" in call("workflow", "cancel", id_, "--yes")
+    assert logged(inspector) == [("workflow cancel", id_, 1)]
 
 
 def test_a_plain_task_is_no_workflow(flow: Flow, call) -> None:
