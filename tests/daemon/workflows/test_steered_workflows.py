@@ -7,6 +7,7 @@ from tests.support.waiting import wait_until
 
 HANDLERS = """
     import os
+    import time
     from tests.support.ledger import Ledger
 
     ledger = Ledger.of_environment()
@@ -25,10 +26,15 @@ HANDLERS = """
         os._exit(1)
 
 
+    def hang(task):
+        with ledger.run(task.id, task.attempt):
+            time.sleep(600)
+
+
     def report(task):
         return [task.key, task.group_results(int), sorted(task.group_failures().items())]
 """
-KINDS = {name: f"handlers:{name}" for name in ("step", "fail", "crash", "report")}
+KINDS = {name: f"handlers:{name}" for name in ("step", "fail", "crash", "hang", "report")}
 RARELY = "2s"
 """The forwarder's interval: the queue looks empty for so long before a failure is reported."""
 
@@ -60,6 +66,35 @@ def test_wait_idle_waits_for_the_callback_of_a_failed_member(redis_url, namespac
         info = worker.client.enqueue_group(group)
         worker.wait_idle(60)
         assert worker.client.result(info.callback_id, timeout=0) == "ValueError: no"
+
+
+def test_force_stops_a_member_that_ignores_its_cancellation(daemon, client):
+    one = daemon(handlers=HANDLERS, config={"handlers": KINDS}, workers=1, kill_grace="200ms").start()
+    info = client.enqueue_group(Group().add("hang").on_complete("report", allow_failures=True))
+    wait_until(one.ledger.starts, timeout_s=60, what="the member's start")
+    assert client.cancel_workflow(info) == 1
+    assert one.run_command("workflow", "cancel", info.id, "--force", "--yes").returncode == 0
+
+    def tasks():
+        return [(task.state, task.error) for task in client.workflow(info).tasks]
+
+    wait_until(lambda: one.log_records("worker killed"), timeout_s=60, what="the kill")
+    wait_until(
+        lambda: tasks() == [("archived", "cancelled"), ("cancelled", "")], timeout_s=60, what="its end"
+    )
+
+
+def test_members_with_an_ordered_key_run_in_order_despite_failures(daemon, client):
+    config = {"handlers": KINDS, "queues": {"default": {"per_key": {"ordered": True}}}}
+    one = daemon(handlers=HANDLERS, config=config).start()
+    group = Group()
+    for index in range(12):
+        group.add("fail" if index == 3 else "step", key="k", max_retry=0)
+    group.on_complete("report", key="k", allow_failures=True, retention="1h")
+    info = client.enqueue_chain(Chain().then("step", key="k").then_group(group))
+    assert client.result(info.last_id, timeout=60)[2] == [[3, "ValueError: no"]]
+    started = [entry.id for entry in sorted(one.ledger.entries("start"), key=lambda entry: entry.at_ns)]
+    assert started == [f"{info.id}:0", *(f"{info.id}:1:m{index}" for index in range(12) if index != 3)]
 
 
 def test_no_fast_chain_escapes_its_cancellation(daemon, client):
