@@ -1,34 +1,25 @@
--- Purpose  Stores, pauses, resumes or deletes a stored schedule.
--- KEYS     1 timetable (hash)  2 due (zset; score 'inf' = a daemon could not read the definition)
---          3 listed (zset)  4 fired (hash)
--- ARGV     1 name  2 'store' | 'pause' | 'resume' | 'delete'
---          3 the next occurrence in unix seconds, unless the schedule keeps its own ('' = store it paused)
---          4 to store: the definition  5 its times
--- Returns  1 if anything has changed, else 0
+-- Purpose  Sets the definition and the next occurrence of a stored schedule, unless it has changed since it was read.
+-- KEYS     1 timetable (hash)  2 due (zset)  3 listed (zset)  4 fired (hash)
+-- ARGV     1 name  2 definition ('' = none) and 3 score in due ('' = paused), as they were read
+--          4 the new definition ('' = delete it)  5 the new score
+-- Returns  1 if it is now as given, 0 if it has changed since it was read
 local timetable, due, listed, fired = unpack(KEYS, 1, 4)
-local name, verb, next_at, definition, spec = unpack(ARGV, 1, 5)
-local before, score = redis.call('HGET', timetable, name), redis.call('ZSCORE', due, name)
-local is_listed = redis.call('ZSCORE', listed, name)
+local name, read_definition, read_score, definition, score = unpack(ARGV, 1, 5)
+local found, found_score = redis.call('HGET', timetable, name), redis.call('ZSCORE', due, name)
+redis.call('ZSCORE', listed, name) -- raises, before anything is written, if that is no sorted set
+local function is(a_definition, a_score)
+  return (found or '') == a_definition and (found and found_score or '') == a_score
+end
+if not (is(read_definition, read_score) or is(definition, score)) then return 0 end -- the second: it was sent again
 
-if verb == 'store' then
-  if definition == before and score ~= 'inf' and is_listed then return 0 end
-  local is_read, old = pcall(cjson.decode, before or '')
-  local keeps_time = is_read and type(old) == 'table' and old.spec == spec and score ~= 'inf'
-  local is_paused = next_at == '' or (before and not score)
-  redis.call('HSET', timetable, name, definition)
+-- Removals come first: after one, a server at its memory limit accepts the other writes.
+if definition == '' then redis.call('HDEL', fired, name) end
+if score == '' then redis.call('ZREM', due, name) else redis.call('ZADD', due, score, name) end
+redis.call('HSET', timetable, name, definition) -- in every case, because a confirmation needs a write
+if definition == '' then
+  redis.call('HDEL', timetable, name)
+  redis.call('ZREM', listed, name)
+else
   redis.call('ZADD', listed, 0, name)
-  if not is_paused and not keeps_time then redis.call('ZADD', due, next_at, name) end
-  return 1
 end
-if not before then return 0 end
-if verb == 'pause' then return redis.call('ZREM', due, name) end
-if verb == 'resume' then
-  if score and score ~= 'inf' then return 0 end
-  redis.call('ZADD', due, next_at, name)
-  return 1
-end
-redis.call('HDEL', fired, name)
-redis.call('HDEL', timetable, name)
-redis.call('ZREM', due, name)
-redis.call('ZREM', listed, name)
 return 1

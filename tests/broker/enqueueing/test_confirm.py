@@ -64,6 +64,19 @@ def test_an_unconfirmed_call_raises_and_has_stored_its_task_once(kind, pair):
         assert redis.xlen(QUEUE.stream) == 1
 
 
+def test_a_change_of_a_schedule_is_confirmed_also_when_it_is_repeated(pair):
+    primary, replica = pair
+
+    async def store():
+        async with AsyncClient(primary.url, timeout=3, confirm=ONE) as client:
+            await client.schedule("s", "k", every="1h")
+
+    with paused(replica.pid), Client(primary.url, timeout=30) as client:
+        client.schedule("s", "k", every="1h")
+        with pytest.raises(BrokerUnavailable, match="0 of 1 replicas"):
+            asyncio.run(store())
+
+
 def test_a_call_that_is_sent_again_over_a_new_connection_waits_for_its_first_write(pair):
     primary, replica = pair
     command = enqueue(QUEUE, [NewTask("a", b"{}")])

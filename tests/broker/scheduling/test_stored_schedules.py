@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -16,11 +19,12 @@ import pytest
 from chronosd import AsyncClient, Client, Inspector, InvalidTask, Kind, PayloadTooLarge, UnknownSchedule
 from chronosd.broker import server
 from chronosd.broker.admin.stored_schedules import PAGE, fire_stored, read_stored
-from chronosd.broker.commands import Command, plain
+from chronosd.broker.commands import Attempt, Command, Procedure, plain
 from chronosd.broker.tasks.schedule import fire, lease_schedules
 from chronosd.broker.tasks.sweep import forward
 from chronosd.inspector.inspector import ScheduleInfo
 from chronosd.inspector.operations import list_tasks, run_schedule
+from chronosd.supervisor.maintenance.scheduler import Scheduler
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.task import State
 from chronosd.testing import RecordingClient
@@ -55,6 +59,19 @@ class Stage:
         while (wait_s := self.runner.drive(self.chore.fire(self.queue))) == 0:
             pass
         return wait_s
+
+    def round_trips(self, procedure: Procedure[Any], *, is_resent: bool = False) -> Iterator[bool]:
+        """Drives a procedure, and yields after each round trip. ``is_resent`` sends each of them twice."""
+        replies: Any = None
+        with suppress(StopIteration):
+            while True:
+                step = procedure.send(replies)
+                for _ in range(1 + is_resent):
+                    replies = self.runner.run_many(step.commands if isinstance(step, Attempt) else step)
+                yield True
+
+    def queues_of(self, name: str) -> list[str]:
+        return [info.queue for info in self.inspector.list_schedules().schedules if info.name == name]
 
     def pending(self, queue: str = "default") -> list[str]:
         return [task.id for task in list_tasks(self.inspector, queue, State.PENDING)]
@@ -187,6 +204,113 @@ def test_a_pause_outlasts_replacing_and_resuming_enqueues_nothing(client: Client
     found = stage.run(forward(stage.queue, State.RETRY))
     assert (found.chores, found.is_indexed) == (("due",), False)
     assert (stage.fire(), stage.pending(), stage.info("s").is_paused) == (0.5, [], False)
+
+
+def test_concurrent_moves_leave_one_copy_and_never_none(client: Client, stage: Stage) -> None:
+    rng = random.Random(1)
+    client.schedule("s", "k", every="1h")
+    for _ in range(15):
+        moves = [
+            stage.round_trips(client.core.timetable.store("s", "k", {}, {"every": "1h", "queue": queue}))
+            for queue in ("a", "b", "default")
+        ]
+        while moves:
+            if not next(move := rng.choice(moves), False):
+                moves.remove(move)
+            keys = [stage.namespace.queue(queue).timetable for queue in ("a", "b", "default")]
+            assert any(stage.run(plain("HEXISTS", key, "s")) for key in keys)
+        assert len(stage.queues_of("s")) == 1
+
+
+@pytest.mark.parametrize("event", ["fire", "pause"])
+def test_a_move_keeps_what_happens_between_any_of_its_requests(
+    client: Client, stage: Stage, event: str
+) -> None:
+    other = stage.namespace.queue("other")
+    for requests in count():
+        name = f"s{requests}"
+        client.schedule(name, "k", every="1h", misfire="fire_once")
+        at = stage.make_due(name)
+        options = {"every": "1h", "misfire": "fire_once", "queue": "other"}
+        move = stage.round_trips(client.core.timetable.store(name, "k", {}, options))
+        if len(list(islice(move, requests))) < requests:
+            break
+        if event == "pause":
+            assert client.pause_schedule(name)
+        for rest in (move, ()):
+            for queue in (stage.queue, other):
+                stage.runner.drive(stage.chore.fire(queue))
+            list(rest)
+        ids = [id_ for id_ in stage.pending() + stage.pending("other") if id_.startswith(f"{name}#")]
+        assert ids == ([] if event == "pause" else [f"{name}#stored:{at}"])
+        assert (stage.info(name).queue, stage.info(name).is_paused) == ("other", event == "pause")
+
+
+def test_an_interrupted_move_is_reported_until_the_schedule_is_stored_again(
+    client: Client, stage: Stage
+) -> None:
+    client.schedule("s", "k", every="1h")
+    move = stage.round_trips(client.core.timetable.store("s", "k", {}, {"every": "1h", "queue": "other"}))
+    while len(stage.queues_of("s")) == 1:
+        next(move)
+    assert "schedule-twice" in stage.codes()
+    assert client.schedule("s", "k", every="1h", queue="other")
+    assert stage.queues_of("s") == ["other"]
+    assert "schedule-twice" not in stage.codes()
+
+
+def test_requests_that_are_sent_again_take_effect_once(client: Client, stage: Stage) -> None:
+    timetable, results = client.core.timetable, []
+
+    def noted(procedure: Procedure[list[str]]) -> Procedure[None]:
+        results.append((yield from procedure))
+
+    for procedure in (
+        timetable.store("s", "k", {}, {"every": "1h", "queue": "other"}),
+        timetable.store("s", "k", {}, {"every": "1h"}),
+        timetable.set_paused("s", True),
+        timetable.set_paused("s", False),
+        timetable.delete("s"),
+    ):
+        list(stage.round_trips(noted(procedure), is_resent=True))
+    assert (results, stage.queues_of("s")) == ([["other"], *[["default"]] * 4], [])
+
+
+def test_firing_registers_a_queue_whose_name_was_lost(client: Client, stage: Stage) -> None:
+    client.schedule("s", "k", every="1h")
+    stage.run(plain("DEL", stage.namespace.queues))
+    stage.make_due("s")
+    stage.fire()
+    assert client.unschedule("s")
+
+
+def test_the_pause_of_a_declared_schedule_outlasts_a_change_of_its_queue(
+    client: Client, stage: Stage
+) -> None:
+    daemon = Scheduler(stage.namespace, "a", "file", [])
+
+    def fire_in(queue: str, at: int) -> str:
+        daemon.tune([schedule := make("@every 24h", queue=queue)])
+        for _ in range(2):
+            stage.runner.drive(daemon.run_once())
+        stage.run(plain("DEL", stage.namespace.schedule(schedule.id, queue).last))
+        return str(stage.run(fire(stage.namespace, schedule, at, 5)).word)
+
+    assert fire_in("a", 10) == "fired"
+    assert client.pause_schedule("tick")
+    assert fire_in("b", 11) == "paused"
+    assert client.resume_schedule("tick")
+    assert [fire_in("b", 12), fire_in("a", 13)] == ["fired", "fired"]
+
+
+def test_a_time_that_daylight_saving_skips_gets_one_warning(
+    any_client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.WARNING, "chronosd.client"):
+        for name, hour in (("a", 8), ("b", 2), ("c", 2)):
+            any_client.schedule(name, "k", cron=f"30 {hour} * * *", timezone="Europe/Berlin")
+    (warning,) = [message for message in caplog.messages if "daylight" in message]
+    assert warning.startswith("schedule b: cron: daylight saving in Europe/Berlin ")
 
 
 def test_deleting_leaves_no_key(client: Client, stage: Stage) -> None:
