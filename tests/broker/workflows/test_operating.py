@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import uuid
+from types import SimpleNamespace
 
 import pytest
 
 from chronosd import Chain, Group, Inspector
 from chronosd.broker.admin.failed_members import report_failures
+from chronosd.broker.tasks.consume import create_group
 from chronosd.cli.main import main
 from tests.support.flow import Flow, chain_of, group_of
+from tests.support.go import Go
 from tests.support.views import get, page, visitor
 
 
@@ -141,6 +144,15 @@ def test_cancelling_needs_confirmation_and_is_logged_once(flow: Flow, inspector:
     assert "cancelled, with 0 unfinished tasks" in call("workflow", "cancel", id_, "--yes")
     assert logged(inspector) == [("workflow cancel", id_, 1)]
     assert list(reasons(call, f"{id_}:2")) == ["workflow-cancelled"]
+
+
+def test_cancelling_names_a_task_that_go_runs_on(flow: Flow, inspector: Inspector, call) -> None:
+    id_, queue = flow.group(group_of(2)), flow.queue("default")
+    flow.run(create_group(queue))
+    Go(SimpleNamespace(redis=flow.redis, queue=queue)).dequeue(1)  # type: ignore[arg-type]
+    assert f"except for task {id_}:m0" in call("workflow", "cancel", id_, "--yes", code=1)
+    assert [task.state for task in inspector.workflow(id_).tasks] == ["active", "ended", "cancelled"]
+    assert logged(inspector) == [("workflow cancel", id_, 0)]
 
 
 def test_dead_letters_of_a_cancelled_workflow_block_nothing(flow: Flow, inspector: Inspector) -> None:
