@@ -12,7 +12,14 @@ from datetime import date, timedelta
 import pytest
 
 from chronosd import AsyncClient, BrokerError, Chain, Client, DuplicateTask, Group, InvalidTask, Kind, handler
-from chronosd.broker.admin.kinds import KEPT_S, REPLACED_S, PublishedKind, publish_kinds, published_kinds
+from chronosd.broker.admin.kinds import (
+    KEPT_S,
+    RENEWED_S,
+    REPLACED_S,
+    PublishedKind,
+    publish_kinds,
+    published_kinds,
+)
 from chronosd.client import catalog
 from chronosd.client.catalog import describe
 from chronosd.client.outbox import draft_of_row
@@ -182,6 +189,35 @@ def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, dat
     assert "without declared options" in warning
 
 
+@pytest.mark.parametrize("had_read", [False, True])
+def test_an_outbox_does_not_wait_for_a_silent_server_again(
+    published, had_read, proxy, ns, database, monkeypatch
+):
+    """If it waited for the client's timeout of an hour, the test would time out."""
+    monkeypatch.setattr(catalog, "FRESH_S", -1)
+    with Client(proxy.url, namespace=ns.prefix, timeout="1h", declarations=True) as client:
+        proxy.mode = "pass" if had_read else "refuse"
+        first = Outbox(client).add(database, "pay", PAYMENT)
+        proxy.mode = "mute"
+        assert Outbox(client).add(database, "pay", PAYMENT).queue == first.queue
+    assert first.queue == ("ledger" if had_read else "default")
+
+
+def test_a_call_after_an_outage_of_the_outbox_reads_them_at_once(published, proxy, ns, database):
+    with Client(proxy.url, namespace=ns.prefix, timeout=60, declarations=True) as client:
+        proxy.mode = "refuse"
+        Outbox(client).add(database, "pay", PAYMENT)
+        proxy.mode = "pass"
+        assert client.enqueue("pay", PAYMENT).queue == "ledger"
+
+
+def test_a_call_before_any_publication_gets_one_warning(applying, caplog):
+    assert [applying.enqueue("pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
+    assert warnings_in(caplog) == [
+        "kind 'pay' gets no declared options, because no worker has published any yet"
+    ]
+
+
 def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, applying, redis, ns):
     info = applying.enqueue("book", {"day": "2026-02-03"})
     assert redis.hget(ns.queue("ledger").task(info.id), "key") == b"2026-02-03"
@@ -275,6 +311,18 @@ def test_workers_with_other_kinds_for_the_same_queues_replace_an_entry_only_afte
     assert publish("b") == {"a", "b"}
     redis.hset(ns.kinds, name, b"%d %s" % (redis.time()[0] - REPLACED_S - 9, entry.partition(b" ")[2]))
     assert publish("b") == {"b"}
+
+
+def test_the_renewal_of_an_old_worker_does_not_undo_a_deployment(runner, redis, ns):
+    def publish(queue, **options):
+        runner.run(publish_kinds(ns, ["q"], {"pay": PublishedKind({"queue": queue})}, **options))
+        return runner.run(published_kinds(ns))["pay"].options["queue"]
+
+    assert [publish("old", is_renewal=True), publish("new")] == ["old", "new"]
+    assert publish("old", is_renewal=True) == "new"
+    ((name, entry),) = redis.hgetall(ns.kinds).items()
+    redis.hset(ns.kinds, name, b"%d %s" % (redis.time()[0] - RENEWED_S, entry.partition(b" ")[2]))
+    assert publish("old", is_renewal=True) == "old", "the new workers have stopped"
 
 
 def test_publishing_deletes_old_entries_and_damaged_ones_are_skipped(runner, redis, ns):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+from chronosd import Client, Worker, current_task, handler, log
+from chronosd.handlers.kind import declarations
 from tests.support.waiting import wait_until
 
 HANDLERS = """
@@ -73,3 +75,36 @@ def test_a_schedule_of_the_file_must_name_the_declared_queue(daemon):
     assert rejected.returncode == 78
     assert "schedules.daily: kind pay declares the queue ledger; add `queue: ledger`" in rejected.stderr
     assert check(True, queue="default").returncode == check(None).returncode == 0
+
+
+def test_a_worker_in_the_process_publishes_and_applies_them(redis_url, redis, ns, monkeypatch):
+    monkeypatch.setattr(log, "_is_configured", False)  # by an earlier test in this process
+
+    @handler("declared:inner", queue="ledger")
+    def inner(): ...
+
+    @handler("declared:outer", retention="1h")
+    def outer() -> str:
+        return current_task().client.enqueue("declared:inner").queue
+
+    with (
+        Worker([inner, outer], redis=redis_url, namespace=ns.prefix, declarations=True),
+        Client(redis_url, namespace=ns.prefix, timeout=60, declarations=True) as client,
+    ):
+        wait_until(lambda: redis.exists(ns.kinds), what="the publication")
+        del declarations[-2:]  # so that only the publication is left
+        assert client.result(client.enqueue("declared:outer")) == "ledger"
+
+
+def test_a_worker_whose_publication_is_refused_warns_once_runs_tasks_and_tries_again(
+    daemon, client, redis, ns
+):
+    redis.set(ns.kinds, "no hash")
+    one = daemon(workers=1).start()
+    wait_until(lambda: one.log_records("could not publish the declarations"), what="the warning")
+    task = client.enqueue("count")
+    wait_until(lambda: one.ledger.ends()[task.id], timeout_s=60, what="the task")
+    redis.delete(ns.kinds)
+    wait_until(lambda: redis.exists(ns.kinds), timeout_s=60, what="the publication")
+    assert one.stop() == 0
+    assert len(one.log_records("could not publish the declarations")) == 1

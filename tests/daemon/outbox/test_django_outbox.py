@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chronosd.broker.admin.kinds import PublishedKind, publish_kinds
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.support.daemon import ROOT, Daemon
 from tests.support.waiting import wait_until
@@ -85,3 +86,25 @@ def test_twenty_rows_saved_without_redis_have_their_tasks_when_it_is_back(
     fresh_server.start()
     wait_until(lambda: len(one.ledger.ends()) == 20, timeout_s=30)
     assert one.ledger.ends() == dict.fromkeys(ids, 1)
+
+
+PAY = """
+import sys
+import django; django.setup()
+from django.db import transaction
+from chronosd import Client
+from chronosd.contrib.django import enqueue_on_commit
+
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60, declarations=True)
+with transaction.atomic():
+    print(enqueue_on_commit(client, "pay", 1).queue)
+with transaction.atomic(), transaction.atomic("archive"):
+    print(enqueue_on_commit(client, "pay", 2).queue)
+"""
+
+
+def test_a_name_gets_the_published_options(python, runner, redis, redis_url, ns) -> None:
+    runner.run(publish_kinds(ns, ["ledger"], {"pay": PublishedKind({"queue": "ledger"})}))
+    python("-m", "django", "migrate", "-v0")
+    assert python("-c", PAY, redis_url, ns.prefix).split() == ["ledger"] * 2
+    assert redis.xlen(ns.queue("ledger").stream) == 2
