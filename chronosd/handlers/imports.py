@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from chronosd.errors import ChronosError
+from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import describe, safe_str
 from chronosd.wording import did_you_mean
 
@@ -96,6 +97,8 @@ class Importer:
         except SyntaxError as exc:
             raise _failed(doing, f"{type(exc).__name__}: {exc.msg} ({exc.filename}:{exc.lineno})") from exc
         except BaseException as exc:  # a sys.exit() in a module too: the log must say why the worker ended
+            if is_interrupt(exc):
+                raise
             cause = f"{describe(exc)}{_place(exc)}"
             raise ImportPathError(f"{doing} raised ", permanent=False, cause=cause) from exc
 

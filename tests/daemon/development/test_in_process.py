@@ -83,6 +83,14 @@ def test_it_drains_and_commands_and_signals_of_the_daemon_say_why_they_do_nothin
     assert client.result(task, timeout=1) == 1
 
 
+def test_systemd_is_notified(daemon):
+    one = daemon(config=CONFIG, handlers=HANDLERS, args=["--in-process"], env={"WATCHDOG_USEC": "20000000"})
+    one.start(timeout_s=60)
+    one.wait_notified("WATCHDOG=1")
+    assert one.stop() == 0
+    one.wait_notified("STOPPING=1")
+
+
 @pytest.mark.parametrize(
     ("signals", "code"),
     [([signal.SIGINT, signal.SIGINT], 1), ([signal.SIGQUIT], 1), ([signal.SIGKILL], -signal.SIGKILL)],

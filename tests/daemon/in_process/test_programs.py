@@ -14,6 +14,7 @@ from tests.support.cluster import Cluster
 from tests.support.daemon import ROOT
 from tests.support.django_project import write_project
 from tests.support.proxy import Proxy
+from tests.support.waiting import wait_until
 
 TOUR = """
 import sys
@@ -74,32 +75,66 @@ def test_wait_ends_and_the_running_task_finishes(program: StartProgram, signum: 
     assert output_of(process) == "finished"
 
 
-def test_ctrl_c_in_a_handler_reaches_the_application_and_uses_up_no_retry(
-    program: StartProgram, inspector: Inspector
+@pytest.mark.parametrize("place", ["handler", "validator"])
+@pytest.mark.parametrize("on_signal", ["signal.default_int_handler", "lambda *_: sys.exit(3)"])
+def test_a_signal_that_hits_a_task_ends_the_application_and_uses_up_no_retry(
+    program: StartProgram, inspector: Inspector, on_signal: str, place: str
 ) -> None:
-    process = program("""
-        import asyncio, signal
+    process = program(f"""
+        import asyncio, signal, sys
+        from typing import Annotated
+        from pydantic import AfterValidator
         from chronosd import Worker, handler
 
-        @handler("hit", max_retry=0)
-        async def hit():
+        def hit(value=None):
             worker.stop()
-            signal.default_int_handler(signal.SIGINT, None)
+            signal.raise_signal(signal.SIGTERM)
+
+        @handler("handler", max_retry=0)
+        async def in_handler(value: int):
+            hit()
+
+        @handler("validator", max_retry=0)
+        def in_validator(value: Annotated[int, AfterValidator(hit)]):
+            pass
 
         async def main():
             async with worker:
-                await hit.aenqueue()
-                await asyncio.sleep(60)
+                await worker.async_client.enqueue({place!r}, dict(value=1), max_retry=0)
+                await asyncio.sleep(20)
 
-        worker = Worker([hit], **KEYS)
+        signal.signal(signal.SIGTERM, {on_signal})
+        worker = Worker([in_handler, in_validator], **KEYS)
         try:
             asyncio.run(main())
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, SystemExit):
             print("interrupted")
     """)
     assert output_of(process) == "interrupted"
     stats = inspector.queue_stats("default")
     assert (stats.pending, stats.active, stats.archived) == (1, 0, 0)
+
+
+def test_an_exit_of_the_handler_itself_fails_only_its_task(program: StartProgram) -> None:
+    process = program("""
+        import asyncio, logging, sys
+        from chronosd import TaskFailed, Worker, handler
+
+        @handler("leaving", max_retry=0, retention="1m")
+        async def leaving():
+            sys.exit(3)
+
+        async def main():
+            async with Worker([leaving], **KEYS):
+                await (await leaving.aenqueue()).aresult(timeout=60)
+
+        logging.disable()
+        try:
+            asyncio.run(main())
+        except TaskFailed as failed:
+            print(failed.error)
+    """)
+    assert "SystemExit" in output_of(process)
 
 
 @pytest.mark.parametrize("prefix", ["", "async "], ids=["sync", "async"])
@@ -126,12 +161,17 @@ def test_a_child_that_returns_from_a_handler_does_not_go_on_as_a_worker(
     assert output_of(process) == "7"
 
 
-def test_a_stuck_handler_does_not_hold_up_the_exit(program: StartProgram) -> None:
-    process = program("""
-        import threading
+@pytest.mark.parametrize("shell", ["/bin/sh", "/missing"])
+def test_a_stuck_handler_does_not_hold_up_the_exit_and_the_temporary_server_is_deleted(
+    program: StartProgram, tmp_path: Path, shell: str
+) -> None:
+    source = """
+        import sys, threading
         from chronosd import Worker, handler
+        from chronosd.broker.embedded import tied_process
         from chronosd.in_process import engine
 
+        tied_process._SHELL = sys.argv[1]
         engine.CLOSING_S = 0.1
         started = threading.Event()
 
@@ -140,11 +180,14 @@ def test_a_stuck_handler_does_not_hold_up_the_exit(program: StartProgram) -> Non
             started.set()
             threading.Event().wait()
 
-        with Worker([stuck], shutdown_timeout=0, **KEYS):
+        with Worker([stuck], shutdown_timeout=0, redis="embedded://"):
             stuck.enqueue()
             print(started.wait(60))
-    """)
-    assert output_of(process) == "True"
+    """
+    temporary = tmp_path / "with space"
+    temporary.mkdir()
+    assert output_of(program(source, shell, env={"TMPDIR": str(temporary)})) == "True"
+    wait_until(lambda: not list(temporary.glob("chronosd-*/*")))
 
 
 def test_the_tasks_of_a_loop_that_is_closed_inside_the_block_are_requeued(

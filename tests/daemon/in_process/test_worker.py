@@ -21,6 +21,7 @@ from chronosd import (
     Client,
     ConfigError,
     Inspector,
+    ResultTimeout,
     State,
     Worker,
     connect,
@@ -163,6 +164,12 @@ def test_entering_raises_if_a_handler_is_missing_and_leaves_no_server(guest: Mak
         pytest.fail("entered")
 
 
+def test_ctrl_c_during_an_import_is_raised_as_it_is(guest: MakeWorker, tmp_path: Path) -> None:
+    (tmp_path / "slow_import.py").write_text("raise KeyboardInterrupt")
+    with pytest.raises(KeyboardInterrupt), guest(handlers=["slow_import"], pythonpath=[tmp_path]):
+        pytest.fail("entered")
+
+
 def test_a_start_that_is_cancelled_leaves_nothing_running(guest: MakeWorker) -> None:
     async def main() -> None:
         entering = asyncio.create_task(guest(note, lifespan=hanging_lifespan).__aenter__())
@@ -250,6 +257,16 @@ def test_a_blocking_wait_on_the_loop_of_the_worker_is_rejected(guest: MakeWorker
     asyncio.run(main())
 
 
+def test_a_result_that_times_out_on_the_loop_of_the_worker_names_the_reason(guest: MakeWorker) -> None:
+    async def main() -> None:
+        async with guest(held):
+            with pytest.raises(ResultTimeout, match=r"blocks the event loop.*aresult"):
+                held.enqueue().result(timeout="50ms")
+            released.set()
+
+    asyncio.run(main())
+
+
 def test_a_stop_before_the_start_is_not_lost(guest: MakeWorker) -> None:
     worker = guest(note)
     worker.stop()
@@ -331,6 +348,23 @@ def test_a_worker_that_fails_is_replaced(guest: MakeWorker, monkeypatch: pytest.
         wait_until(lambda: "after" in events and events.count("waiting") == 2, timeout_s=30)
         worker.client.cancel(task.id)
         worker.wait_idle()
+
+
+def test_a_handler_whose_step_was_being_written_does_not_block_the_replacement(
+    guest: MakeWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_at_a_step(worker: Any, cycle: Any, replies: Any) -> None:
+        if any(batch.steps for batch in cycle.batches):
+            monkeypatch.setattr(worker_loop, "apply", apply)
+            raise ZeroDivisionError
+        await apply(worker, cycle, replies)
+
+    apply = worker_loop.apply
+    monkeypatch.setattr(worker_loop, "apply", fail_at_a_step)
+    released.set()
+    with guest(held, shutdown_timeout=0):
+        held.enqueue().result(timeout=30)
+    assert events == ["started", "step", "started", "finished"]
 
 
 # -- the log --------------------------------------------------------------------------------------------
