@@ -228,7 +228,7 @@ def test_the_handler_in_steps_calls_each_step_once() -> None:
 
 
 def test_the_workflows_in_the_manual_come_to_their_ends() -> None:
-    functions, calls = blocks("workflows", "python")
+    functions, calls, *_ = blocks("workflows", "python")
     names: dict[str, Any] = {}
     execute(functions, names)
     kinds = {"page:fetch": "fetch", "page:total": "total", "report:publish": "publish"}
