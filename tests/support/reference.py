@@ -18,7 +18,7 @@ from chronosd.cli.commands import chronosd as root_command
 from chronosd.supervisor.signals import CAUGHT
 from tests.support.daemon import ROOT
 
-CLASSES = ("Client", "Function", "Enqueued", "Task", "Chain", "Group", "Inspector")
+CLASSES = ("Client", "Function", "Enqueued", "Task", "Chain", "Group", "Inspector", "Worker")
 MODULES = ("", ".inspector", ".testing", ".headers", ".contrib.outbox", ".contrib.django")
 INTERNAL_MEMBERS = {
     "Chain": {"check", "first", "links", "steps"},
