@@ -96,9 +96,9 @@ from chronosd import Client
 from chronosd.contrib.django import enqueue_on_commit
 
 client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60, declarations=True)
-with transaction.atomic():
-    print(enqueue_on_commit(client, "pay", 1).queue)
 with transaction.atomic(), transaction.atomic("archive"):
+    print(enqueue_on_commit(client, "pay", 1).queue)
+with transaction.atomic():
     print(enqueue_on_commit(client, "pay", 2).queue)
 """
 
