@@ -75,7 +75,7 @@ async def wrong() -> None:
     welcome.using(countdown=5)  # wrong
     welcome.using(max_retry="3")  # wrong
     welcome.using(key=4.2)  # wrong
-    Chain().then(welcome.bind(7), priority=5)  # wrong
+    Chain().then(welcome.bind(7), debounce="5s")  # wrong
     handler(queu="mail")  # wrong
     handler(retry_on=("OSError",))  # wrong
     handler(misfire="all")  # wrong

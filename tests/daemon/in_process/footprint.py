@@ -29,6 +29,11 @@ def settings() -> dict[str, Any]:
     }
 
 
+def check_settings(before: dict[str, Any]) -> None:
+    changed = {name: (before[name], now) for name, now in settings().items() if now != before[name]}
+    assert not changed, changed
+
+
 def resources() -> dict[str, Any]:
     """What a worker must give back when its block ends."""
     process, loop = psutil.Process(), asyncio._get_running_loop()

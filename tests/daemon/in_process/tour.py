@@ -82,7 +82,7 @@ def check_events(task: Any) -> None:
 def unchanged() -> Iterator[dict[str, Any]]:
     settings, resources = footprint.settings(), footprint.resources()
     yield settings
-    assert footprint.settings() == settings
+    footprint.check_settings(settings)
     assert (left := footprint.resources()) == resources, (left, resources)
 
 
@@ -91,7 +91,7 @@ def in_threads(worker: Worker) -> None:
         task = enqueue_all(worker)
         worker.wait_idle(60)
         check_events(task)
-        assert footprint.settings() == settings
+        footprint.check_settings(settings)
 
 
 async def on_this_loop(worker: Worker) -> None:
@@ -103,7 +103,7 @@ async def on_this_loop(worker: Worker) -> None:
             while "tick" not in events and time.monotonic() < until:  # noqa: ASYNC110 - a thread appends
                 await asyncio.sleep(0.01)
             check_events(task)
-            assert footprint.settings() == settings
+            footprint.check_settings(settings)
 
 
 def main(**keys: Any) -> None:

@@ -92,7 +92,10 @@ def test_a_lost_lease_cancels_an_async_handler_and_drops_its_result(worker: Make
     probe = one.enqueue("tick")
     wait_until(lambda: one.hash(probe) == {})
     after = one.hash(task_id)
-    assert {k: v for k, v in after.items() if k != "run"} == {k: v for k, v in before.items() if k != "run"}
+    for late in ("run", "started_at"):  # the worker may write its mark of a running task after `before`
+        before.pop(late, None)
+        after.pop(late, None)
+    assert after == before
     assert one.pending() == 1
     assert one.count(Cell.LEASES_LOST) == 1
     assert one.drain() == 0
