@@ -28,7 +28,7 @@ NOT_LINUX = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/not_linux"
 def test_every_type_of_task_runs_and_nothing_is_left_behind(
     program: StartProgram, tmp_path: Path, env
 ) -> None:
-    temporary = tmp_path / "tmp"
+    temporary = tmp_path / ("long" * 25)  # too long for the path of a socket, as on macOS
     temporary.mkdir()
     assert output_of(program(TOUR, "embedded://", env={**env, "TMPDIR": str(temporary)})) == "done"
     assert not list(temporary.glob("chronosd-*/*"))
