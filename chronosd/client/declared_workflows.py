@@ -12,12 +12,18 @@ from typing import Any, TypeVar
 
 from chronosd.client.catalog import Catalog
 from chronosd.client.workflows import Chain, Group, WorkflowTask, tasks_of
+from chronosd.errors import InvalidTask
 
 W = TypeVar("W", Chain, Group)
 
 
-def with_declarations(catalog: Catalog, workflow: W) -> W:
+def with_declarations(catalog: Catalog, workflow: W, expected: type[W]) -> W:
     """The workflow, or a copy in which the declarations apply. Raises InvalidTask, PayloadTooLarge."""
+    if not isinstance(workflow, expected):
+        raise InvalidTask(
+            f"expected a {expected.__name__}, got {type(workflow).__name__};"
+            " use enqueue_chain for a Chain, and enqueue_group for a Group"
+        )
     named = [(task.message.kind, task.given) for task in tasks_of(workflow) if task.given is not None]
     if catalog.applies and named:
         rebuilt: W = _rebuilt(catalog, workflow)

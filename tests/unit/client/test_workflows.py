@@ -446,3 +446,12 @@ def test_a_step_that_fails_in_a_recording_client_is_followed_by_nothing() -> Non
     client.enqueue_group(Group().add("step").add("fail").on_complete("merge"))
     client.enqueue_chain(Chain().then("fail").then("step"))
     assert [one.kind for one in client.enqueued] == ["step", "fail", "fail"]
+
+
+def test_a_group_is_no_chain_and_a_chain_no_group() -> None:
+    client = RecordingClient()
+    with pytest.raises(InvalidTask, match="expected a Chain, got Group; use enqueue_chain"):
+        client.enqueue_chain(Group().add("a"))
+    with pytest.raises(InvalidTask, match="expected a Group, got Chain"):
+        asyncio.run(AsyncRecordingClient().enqueue_group(Chain().then("a")))
+    assert client.enqueued == []
