@@ -217,7 +217,6 @@ def test_the_tasks_of_a_loop_that_is_closed_inside_the_block_are_requeued(
 
 
 def test_green_threads_are_rejected_with_the_reason(program: StartProgram) -> None:
-    pytest.importorskip("gevent")
     process = program("""
         import gevent.monkey
         gevent.monkey.patch_all()
