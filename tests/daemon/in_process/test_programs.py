@@ -116,8 +116,7 @@ def test_a_signal_that_hits_a_task_ends_the_application_and_uses_up_no_retry(
     """)
     output, stats = output_of(process), inspector.queue_stats("default")
     assert (stats.active, stats.archived) == (0, 0)
-    assert (output, stats.pending) != ("interrupted after 1", 0)
-    assert output in ("interrupted after 1", "interrupted after 2")
+    assert output == "interrupted after 2" or (output, stats.pending) == ("interrupted after 1", 1)
 
 
 def test_an_exit_of_the_handler_itself_fails_only_its_task(program: StartProgram) -> None:
