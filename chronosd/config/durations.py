@@ -44,6 +44,7 @@ _NUMBER = re.compile(f"[+-]?{_DECIMAL}")
 _TERM = re.compile(rf"({_DECIMAL})\s*([A-Za-zµμ]+)")
 _TERMS = re.compile(rf"[+-]?{_TERM.pattern}(?:(?:,\s)?\s*{_TERM.pattern})*")
 _DAY_S = 86_400
+_UNITS_S = ((_DAY_S, "d"), (3600, "h"), (60, "m"), (1, "s"))
 
 
 # For editors, which need not know every spelling: a unit is recognized by its first letter.
@@ -139,7 +140,7 @@ def parse_size(value: str | int) -> int:
 def format_duration(seconds: float) -> str:
     """Returns ``seconds`` in the form that `parse_duration` reads: ``1m30s``, ``250ms``, ``90d``, ``0s``.
 
-    Rounded to microseconds.
+    Rounded to microseconds. Messages and tables use `span` instead.
     """
     if not math.isfinite(seconds):
         return str(seconds)
@@ -152,14 +153,27 @@ def format_duration(seconds: float) -> str:
 
 
 def span(seconds: float) -> str:
-    """A short duration for tables, rounded down to two units; milliseconds only under a second."""
-    if seconds >= 86_400:
-        return format_duration(seconds // 3600 * 3600)
-    if seconds >= 3600:
-        return format_duration(seconds // 60 * 60)
-    if seconds >= 1:
-        return format_duration(float(int(seconds)))
-    return format_duration(round(seconds, 3))
+    """Formats a duration for people: ``0.4ms``, ``400ms``, ``1.5s``, ``12s``, ``1m 48s``, ``1h``, ``3d 2h``.
+
+    From ten seconds on, it is rounded down to two units. `format_duration` is exact, for values that are
+    stored, compared or pasted into a command.
+    """
+    if not math.isfinite(seconds):
+        return str(seconds)
+    if seconds < 0:
+        return f"-{span(-seconds)}"
+    milliseconds = round(1000 * seconds, 3)
+    if 0 < milliseconds < 999.5:
+        return f"{milliseconds:.2g}ms" if milliseconds < 10 else f"{milliseconds:.0f}ms"
+    if seconds < 10:
+        return f"{seconds:.1f}".removesuffix(".0") + "s"
+    units = [(size, name) for size, name in _UNITS_S if size <= seconds][:2]
+    terms, left = [], int(seconds)
+    for size, name in units:
+        count, left = divmod(left, size)
+        if count:
+            terms.append(f"{count}{name}")
+    return " ".join(terms)
 
 
 def format_size(size: int) -> str:

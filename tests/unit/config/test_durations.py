@@ -127,7 +127,24 @@ def test_a_size_is_shown_in_the_largest_unit_that_divides_it(size: int, text: st
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
-    [(0, "0s"), (0.25, "250ms"), (1.9, "1s"), (90, "1m30s"), (3700, "1h1m"), (90_061, "1d1h")],
+    [
+        (0, "0s"),
+        (1e-9, "0s"),
+        (0.00004, "0.04ms"),
+        (0.00254, "2.5ms"),
+        (0.25, "250ms"),
+        (0.9996, "1s"),
+        (1.9, "1.9s"),
+        (9.99, "10s"),
+        (59.9, "59s"),
+        (90, "1m 30s"),
+        (3600, "1h"),
+        (3659, "1h"),
+        (3700, "1h 1m"),
+        (90_061, "1d 1h"),
+        (-90, "-1m 30s"),
+        (float("inf"), "inf"),
+    ],
 )
 def test_times_are_shown_as_short_as_they_are_read(seconds: float, text: str) -> None:
     assert span(seconds) == text
