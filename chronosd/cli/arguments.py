@@ -171,13 +171,18 @@ def check_queues(
 
 
 limit_option = click.option(
-    "--limit", type=click.IntRange(1), default=50, show_default=True, metavar="N", help="List at most N."
+    "--limit",
+    type=click.IntRange(1),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of entries to list.",
 )
 
 since_option = click.option(
     "--since",
     metavar="TIME",
-    help="Only tasks archived since TIME: 2h (ago), or a time like 2026-03-01T09:00:00Z.",
+    help="Only tasks archived since TIME: a duration such as 2h, or a time such as 2026-03-01T09:00:00Z.",
 )
 
 

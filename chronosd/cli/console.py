@@ -31,17 +31,17 @@ if TYPE_CHECKING:
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
 @click.pass_context
 def console(ctx: click.Context, config_file: str | None, pool: str | None, no_browser: bool) -> None:
-    """Prints a link that logs you in to the console of the running daemon, and opens it on a desktop.
+    """Prints a login link for the running daemon's console and, on a desktop, opens it in a browser.
 
-    The link works once, within five minutes, and gives you the role operate. Anyone who may use the daemon's
-    control socket can get one. See also `chronosd help console`.
+    The link is valid for one use within five minutes, and grants the operate role. Anyone with access to the
+    daemon's control socket can get a link. See also `chronosd help console`.
 
     \b
     Examples:
       chronosd console
       chronosd console add-user anna --role operate
 
-    Exit codes: 0 the link is printed; 1 no daemon found, or its console is off.
+    Exit codes: 0 the link is printed; 1 no daemon found, or its console is disabled.
     """
     ctx.obj = config_file
     if ctx.invoked_subcommand is not None:
@@ -68,22 +68,22 @@ def _is_desktop() -> bool:
     return sys.stdout.isatty() and has_screen and "SSH_CONNECTION" not in os.environ
 
 
-@console.command("add-user", short_help="Add a user, or change one.")
+@console.command("add-user", short_help="Add or update a user.")
 @click.argument("name")
 @click.option(
     "--role",
     type=click.Choice(users.ROLES),
     default="read",
     show_default=True,
-    help="read: see everything, also arguments; operate: also change tasks, queues and the daemon.",
+    help="read: view everything, including arguments; operate: also change tasks, queues and the daemon.",
 )
-@click.option("--proxy", "by_proxy", is_flag=True, help="A proxy logs this user in: set no password.")
+@click.option("--proxy", "by_proxy", is_flag=True, help="Set no password; a proxy authenticates this user.")
 @config_option
 @click.pass_obj
 def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, config_file: str | None) -> None:
-    """Adds a user to `http.users_file`, or changes the user's role and password. Takes effect at once.
+    """Adds a user to `http.users_file`, or updates the user's role and password, with immediate effect.
 
-    Asks for the password; without a terminal, reads it from stdin. Ends all sessions of the user.
+    Prompts for the password; without a terminal, reads it from stdin. Ends all of the user's sessions.
 
     \b
     Examples:
@@ -105,7 +105,7 @@ def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, con
 @config_option
 @click.pass_obj
 def remove_user(group_config: str | None, name: str, config_file: str | None) -> None:
-    """Removes a user from `http.users_file`, and ends all sessions of the user.
+    """Removes a user from `http.users_file`, and ends all of the user's sessions.
 
     \b
     Examples:

@@ -28,7 +28,7 @@ _MANY_PER_CORE = 8
 
 
 _wait_option = click.option(
-    "--wait", is_flag=True, help="Wait until it is done, and return its result as the exit code."
+    "--wait", is_flag=True, help="Wait for completion, and report the result in the exit code."
 )
 
 
@@ -39,14 +39,14 @@ _wait_option = click.option(
 def status(config_file: str | None, pool: str | None, as_json: bool) -> None:
     """Shows the state of the daemon, its pools and workers, and the last reload.
 
-    HELD is the number of tasks that a worker has fetched, running ones included.
+    HELD is the number of tasks that a worker has fetched, including running tasks.
 
     \b
     Examples:
       chronosd status
       chronosd status --json | jq .workers
 
-    Exit codes: 0 the daemon answers; 1 no daemon found.
+    Exit codes: 0 the daemon responded; 1 no daemon found.
     """
     answer = DaemonStatus(ControlClient.find(config_file, pool).ask("status"))
     if as_json:
@@ -143,9 +143,9 @@ def reload_line(last: dict[str, Any]) -> str:
 @_wait_option
 @json_option
 def reload(config_file: str | None, pool: str | None, wait: bool, as_json: bool) -> int:
-    """Reads the configuration again, checks every import, and replaces the workers without a pause.
+    """Rereads the configuration, checks every import, and replaces the workers without downtime.
 
-    If anything is wrong, the daemon keeps the workers and the configuration it has; --wait prints the errors.
+    If the reload fails, the daemon keeps its current workers and configuration; --wait prints the errors.
 
     \b
     Examples:
@@ -195,8 +195,8 @@ def _replaced(answer: dict[str, Any]) -> str:
 def scale(config_file: str | None, pool: str | None, count: int, yes: bool, as_json: bool) -> int:
     """Sets the number of workers to COUNT. Surplus workers finish their tasks first.
 
-    This lasts until the daemon stops, or until a reload finds another value of `workers` in the file. More
-    than 8 workers per CPU core need confirmation on a terminal.
+    The setting lasts until the daemon stops, or until a reload finds that `workers` has changed in the file.
+    On a terminal, more than 8 workers per CPU core require confirmation.
 
     \b
     Examples:
@@ -228,10 +228,10 @@ def scale(config_file: str | None, pool: str | None, count: int, yes: bool, as_j
 @_wait_option
 @json_option
 def restart(config_file: str | None, pool: str | None, wait: bool, as_json: bool) -> None:
-    """Replaces every worker, one at a time, without reading the configuration again.
+    """Replaces every worker, one at a time, without rereading the configuration.
 
-    Exit codes: 0 done (without --wait: requested); 1 no daemon found, or too many replaced workers still run
-    tasks; 4 a worker could not load its handlers; 78 configuration or import error.
+    Exit codes: 0 done (without --wait: requested); 1 no daemon found, or too many replaced workers are still
+    running tasks; 4 a worker could not load its handlers; 78 configuration or import error.
     """
     began_at = time.monotonic()
     answer = ControlClient.find(config_file, pool).demand("restart", **_by(), wait=wait, timeout_s=_WAIT_S)
@@ -257,12 +257,12 @@ def quiet(config_file: str | None, pool: str | None, as_json: bool) -> None:
     _done(answer, as_json, f"fetching stopped; running tasks continue; `{command('resume')}` fetches again")
 
 
-@click.command(short_help="Fetch tasks again after `quiet`.")
+@click.command(short_help="Resume fetching tasks after `quiet`.")
 @config_option
 @pool_option
 @json_option
 def resume(config_file: str | None, pool: str | None, as_json: bool) -> None:
-    """Fetches tasks again after `chronosd quiet`.
+    """Resumes fetching tasks after `chronosd quiet`.
 
     Exit codes: 0 requested; 1 no daemon found.
     """
@@ -277,14 +277,14 @@ def resume(config_file: str | None, pool: str | None, as_json: bool) -> None:
 def stacks(task_id: str, config_file: str | None, pool: str | None, as_json: bool) -> None:
     """Shows the tasks and the Python stack of every worker, even if its event loop is blocked.
 
-    With the ID of a running task, only where that one is.
+    With ID, shows only the stack of that running task.
 
     \b
     Examples:
       chronosd stacks
       chronosd stacks 5b1c3c9e-...
 
-    Exit codes: 0 shown; 1 no daemon found, or it does not run the task.
+    Exit codes: 0 shown; 1 no daemon found, or it is not running the task.
     """
     answer = ControlClient.find(config_file, pool).demand("stacks")
     workers = answer["workers"]

@@ -33,25 +33,24 @@ _LOGIN_REFUSED = ("NOAUTH", "WRONGPASS")
 _STACK_LINES = 6
 
 
-@click.command(short_help="Find problems, and how to fix them.")
-@click.option("--deep", is_flag=True, help="Check every single task.")
-@click.option("--each", is_flag=True, help="Print each finding; do not merge those with one cause.")
+@click.command(short_help="Diagnose problems and suggest fixes.")
+@click.option("--deep", is_flag=True, help="Also check every stored task.")
+@click.option("--each", is_flag=True, help="Print findings separately, even if they share a cause.")
 @server_options
 @json_option
 def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
-    """Checks the Redis server, the daemon and every queue, and says how to fix what is wrong.
+    """Checks the Redis server, the daemon and every queue, and suggests a fix for each problem.
 
     \b
-    Server   version, user rights, memory, eviction, persistence, clock
-    Daemon   workers, blocked event loops, stuck maintenance, last reload, edits since
+    Server   version, permissions, memory, eviction, persistence, clock
+    Daemon   workers, blocked event loops, stuck maintenance, last reload, changes not yet loaded
     Queues   paused, not served, overdue tasks, tasks of dead workers
     Tasks    kinds without a handler, tasks that crash or block a worker
 
-    An error stops tasks, or soon will. A warning may be intended, or goes away by itself. Nothing is changed.
-    Findings with one cause in several queues are merged, and the most severe come first.
+    An error stops tasks from running, or soon will. A warning may be intentional or temporary. Findings that
+    share a cause are merged across queues, and the most severe come first. The command is read-only.
 
-    With --deep every task is read, in pages, and its data is checked for contradictions. Daemons may keep
-    running meanwhile.
+    With --deep, every task is read, in pages, and checked for consistency. Daemons can keep running.
 
     \b
     Examples:
@@ -59,9 +58,9 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
       chronosd doctor --deep --json
       chronosd doctor --redis redis://db:6379/0 --namespace mail
 
-    If Redis does not answer, only the daemon of this host is checked.
+    If Redis is unreachable, only the daemon on this host is checked.
 
-    Exit codes: 0 no errors, perhaps warnings; 1 errors; 3 Redis or a node of its cluster does not answer.
+    Exit codes: 0 no errors, but possibly warnings; 1 errors found; 3 Redis or a cluster node is unreachable.
     """
     daemons = LocalDaemons() if server.config is None else LocalDaemons.ask(server.config)
     answer = daemons.first

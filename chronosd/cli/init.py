@@ -22,7 +22,7 @@ _SOURCES = {"test_tasks.py": "test_tasks.py.txt"}  # as .py, pytest would collec
 def init(directory: Path) -> None:
     """Creates a starter project in DIR: a configuration, a handler, a test and a README.
 
-    If one of the files exists, nothing is written.
+    If any of these files already exists, nothing is written.
 
     \b
     Example:

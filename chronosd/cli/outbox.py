@@ -13,9 +13,9 @@ from chronosd.client.outbox_table import DDL
 from chronosd.config.durations import span
 
 
-@click.group(short_help="Print the SQL for a table of tasks in your database.")
+@click.group(short_help="Print the SQL for the transactional outbox.")
 def outbox() -> None:
-    """For tasks that are enqueued with a database transaction: see `chronosd help transactions`."""
+    """Sets up the outbox, for enqueueing within database transactions. See `chronosd help transactions`."""
 
 
 @outbox.command(short_help="Print the statement that creates the table.")

@@ -48,21 +48,21 @@ for _command in (errors, run, run_all, cancel, rm):
     task.add_command(_command)
 
 
-@task.command("ls", short_help="List the tasks of a queue that are in one state.")
+@task.command("ls", short_help="List the tasks of a queue in a given state.")
 @click.argument("queue", shell_complete=complete_queues)
 @click.argument("state", metavar="STATE", type=click.Choice([state.label for state in State]))
 @limit_option
-@click.option("--brief", is_flag=True, help="With --json: print only the beginning of long arguments.")
+@click.option("--brief", is_flag=True, help="With --json: truncate long arguments.")
 @server_options
 @json_option
 def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json: bool) -> None:
     """Lists the tasks of QUEUE that are in STATE.
 
-    Pending and active tasks are sorted by age, scheduled and retry tasks by the time they are due, archived
-    tasks by the time they were archived, completed tasks by the time they expire. The list is read in pages:
-    a task that changes state meanwhile may be missing or appear twice.
+    Pending and active tasks are sorted by age, scheduled and retry tasks by due time, archived tasks by time
+    of archiving, and completed tasks by expiry. The list is read in pages, so a task that changes state
+    meanwhile may be missing or appear twice.
 
-    With Django, it lists the tasks of QUEUE.high, QUEUE and QUEUE.low, in that order.
+    With Django, the tasks of QUEUE.high, QUEUE and QUEUE.low are listed, in that order.
 
     \b
     Examples:
@@ -106,9 +106,10 @@ def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json:
 @server_options
 @json_option
 def show(named: Named, server: Server, as_json: bool) -> None:
-    """Shows everything stored about a task, and why it waits. Without QUEUE, all queues are searched for ID.
+    """Shows everything stored about a task, and why it is waiting.
 
-    It fails if no task is stored under ID. If ID belongs to a chain or group, the error shows that workflow.
+    Without QUEUE, all queues are searched for ID. The command fails if no task has this ID. If ID belongs to
+    a chain or group, the error shows that workflow.
 
     \b
     Examples:

@@ -43,20 +43,19 @@ _all_queues_option = click.option("--all-queues", is_flag=True, help="Act on eve
 
 @click.command("run", short_help="Run a task now, or run it again.")
 @task_argument
-@click.option("--from-start", is_flag=True, help="Repeat the steps that are already done.")
+@click.option("--from-start", is_flag=True, help="Repeat the steps that have already completed.")
 @yes_option
 @server_options
 @json_option
 def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool) -> int:
-    """Runs a task now. Without QUEUE, every queue is searched for ID.
+    """Runs a task now. Without QUEUE, all queues are searched for ID.
 
-    A task that is scheduled, or waits for a retry, becomes pending at once. An archived or completed task
-    starts again with the same id and all its retries; in a chain, the tasks after it follow. For a completed
-    task it asks on a terminal, because the task has already done its work. A task is refused if another one
-    holds its unique lock.
+    A scheduled or retry task becomes pending immediately. An archived or completed task starts again with the
+    same id and its retry count reset; in a chain, its successors follow. On a terminal, repeating a completed
+    task requires confirmation. The command fails if another task holds the task's unique lock.
 
-    An archived task continues after the steps that are done. With --from-start it repeats them; this always
-    needs confirmation.
+    An archived task resumes after its completed steps. --from-start repeats those steps, and always requires
+    confirmation.
 
     \b
     Examples:
@@ -92,10 +91,10 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
     type=click.Choice(("archived", "retry")),
     multiple=True,
     default=("archived",),
-    help="Run tasks in this state; may be given twice. Default: archived.",
+    help="Run tasks in this state; can be repeated. Default: archived.",
 )
 @click.option("--kind", metavar="KIND", help="Only tasks of this kind.")
-@click.option("--error", metavar="TEXT", help="Only tasks whose error contains TEXT; case does not matter.")
+@click.option("--error", metavar="TEXT", help="Only tasks whose error contains TEXT, ignoring case.")
 @click.option("--reason", metavar="NAME", help="Only tasks that failed for this reason: see `task errors`.")
 @since_option
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Run at most N tasks.")
@@ -121,12 +120,13 @@ def run_all(
     server: Server,
     as_json: bool,
 ) -> int:
-    """Runs the archived tasks of QUEUE again, oldest first, each with all its retries.
+    """Runs the archived tasks of QUEUE again, oldest first, with their retry counts reset.
 
-    With --state retry it runs the tasks that wait for a retry now; each keeps its remaining retries. Tasks in
-    task.sleep are never woken. With --all-queues it asks for confirmation on a terminal.
+    With --state retry, tasks that are waiting for a retry run now and keep their retry counts. Tasks in
+    task.sleep are never woken. On a terminal, --all-queues requires confirmation.
 
-    Skips tasks that fail while this command runs, and tasks whose unique lock another task holds.
+    Tasks that fail while this command runs are skipped, as are tasks whose unique lock is held by another
+    task.
 
     \b
     Examples:
@@ -195,26 +195,26 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
         click.echo(f"... and {total - len(tasks)} more")
 
 
-@click.command("cancel", short_help="Cancel a task, even while it runs.")
+@click.command("cancel", short_help="Cancel a task, even while it is running.")
 @task_argument
-@click.option("--force", is_flag=True, help="Kill the worker if the task still runs after a second.")
+@click.option("--force", is_flag=True, help="Kill the worker if the task is still running after a second.")
 @server_options
 @json_option
 def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
-    """Cancels a task. Without QUEUE, every queue is searched for ID.
+    """Cancels a task. Without QUEUE, all queues are searched for ID.
 
-    A task that has not started (pending, scheduled, retry) is deleted. A running task is archived with the
-    error "cancelled": an async handler is interrupted at its next `await`. A sync handler is interrupted only
-    in a named pool with `concurrency: 1`; if it succeeds, so does the task. With --force its worker is
-    killed. The other tasks of that worker finish within `kill_grace`, or start again without losing an
-    attempt.
+    A pending, scheduled or retry task is deleted. An active task is archived with the error "cancelled". An
+    async handler is interrupted at its next `await`. A sync handler is interrupted only in a named pool with
+    `concurrency: 1`; if the handler succeeds, so does the task. --force kills the worker. The worker's other
+    tasks finish within `kill_grace`, or start again without using up a retry.
 
     \b
     Examples:
       chronosd task cancel 5b1c3c9e-...
       chronosd task cancel reports report-2026-02 --force
 
-    Exit codes: 0 cancelled, or being cancelled; 1 no such task, or it has ended; 3 Redis does not answer.
+    Exit codes: 0 cancelled, or being cancelled; 1 no such task, or it has already finished; 3 Redis is
+    unreachable.
     """
     from chronosd.inspector import operations
 
@@ -235,17 +235,17 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
 
 @click.command("rm", short_help="Delete a task.")
 @task_argument
-@click.option("--force", is_flag=True, help="Delete it even while it is running.")
+@click.option("--force", is_flag=True, help="Delete the task even if it is active.")
 @yes_option
 @server_options
 @json_option
 def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> int:
-    """Deletes a task and its unique lock. Without QUEUE, every queue is searched for ID.
+    """Deletes a task and its unique lock. Without QUEUE, all queues are searched for ID.
 
-    A running task is refused, because its handler would not stop: use `task cancel`. With --force the task
-    is deleted anyway: the handler runs to its end, and its result is dropped. Deletion breaks a
-    workflow: the rest of the task's chain never runs, and the callback of its group is archived unless it
-    has allow_failures.
+    An active task is not deleted, because its handler would keep running: use `task cancel`. --force deletes
+    it anyway; the handler runs to completion, and its result is discarded. Deletion breaks a workflow: the
+    rest of the task's chain never runs, and the callback of its group is archived unless the group has
+    allow_failures.
 
     \b
     Examples:
@@ -270,7 +270,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     return OK
 
 
-@click.command("purge", short_help="Delete the tasks of a queue that have not started.")
+@click.command("purge", short_help="Delete the waiting tasks of a queue.")
 @_queue_argument
 @_all_queues_option
 @click.option(
@@ -278,10 +278,10 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     "states",
     type=click.Choice(_PURGEABLE),
     multiple=True,
-    help="Delete tasks in this state instead; may be given several times.",
+    help="Delete tasks in this state instead; can be repeated.",
 )
 @click.option("--reason", metavar="NAME", help="Delete archived tasks with this reason: see `task errors`.")
-@click.option("--keep-sleeping", is_flag=True, help="Keep the retry tasks that only wait in task.sleep.")
+@click.option("--keep-sleeping", is_flag=True, help="Keep retry tasks that are in task.sleep.")
 @yes_option
 @server_options
 @json_option
@@ -297,11 +297,11 @@ def purge(
 ) -> int:
     """Deletes the pending, scheduled and retry tasks of QUEUE, and their unique locks.
 
-    Archived and completed tasks are deleted only with --state or --reason, running tasks never. Deletion
-    breaks a workflow: the rest of a task's chain never runs, and the callback of its group is archived
-    unless it has allow_failures.
+    Archived and completed tasks are deleted only with --state or --reason, and active tasks never. Deletion
+    breaks a workflow: the rest of a task's chain never runs, and the callback of its group is archived unless
+    the group has allow_failures.
 
-    It counts the tasks first and deletes only those: tasks that arrive while it asks or works are kept.
+    The tasks are counted first, and only those are deleted: tasks that arrive in the meantime are kept.
 
     \b
     Examples:

@@ -30,10 +30,10 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     """Shows why tasks were archived, in QUEUE or in all queues.
 
     Tasks with similar errors are counted together; `…` stands for the words that differ. Without QUEUE, an
-    error that several queues or kinds share is listed once. Below each error are the commands to show its
-    newest task, to run that task again, and to run or delete all tasks.
+    error that several queues or kinds share is listed once. Each error is followed by commands to show or
+    rerun its newest task, and to rerun or delete all its tasks.
 
-    Only the newest 20,000 tasks are read. If that leaves some out, the counts begin with "at least".
+    Only the newest 20,000 tasks are read. If there are more, the counts begin with "at least".
 
     \b
     Examples:
