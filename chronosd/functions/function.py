@@ -257,7 +257,7 @@ class Function(Generic[P, R, V]):
             values = self._arguments.parameters.bind(args, kwargs)
             payload = self._arguments.encode(values) if any_client else self._for_default_client(values)
         except (InvalidTask, PayloadTooLarge) as error:
-            raise type(error)(f"{self.kind}: {error}") from None
+            raise type(error)(f"{self.kind}: {str(error).removeprefix('args.')}") from None
         options = dict(given)
         transaction = options.pop("transaction", None)
         defaults = self._arguments.parameters.omitted(args, kwargs)

@@ -2,13 +2,14 @@
 
 A conversion to the declared type, such as ``"5"`` to an ``int`` or a dict to a model, is normally not a
 difference: the application asked for it. Each difference has a `Severity`, and the caller decides which
-severities are errors. Messages name types but never values, which may be private.
+severities are errors. Messages name types, but no values that may be private.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import re
 import types
 import typing
 from collections.abc import Container, Iterator, Mapping
@@ -18,6 +19,9 @@ from typing import Any, NamedTuple
 
 from chronosd.values.payload_checks import COLLECTIONS, child_path, field_values, has_fields, is_model
 from chronosd.values.serializers import field_hints, has_serializer, is_excluded
+
+_SHOWN_VALUE = re.compile(r"True|False|'?(-?[0-9.]{0,5}|[Tt]rue|[Ff]alse)'?")
+_SECRET_NAME = re.compile(r"pass|pwd|secret|token|key|pin|code|otp|cv[cv]|auth", re.IGNORECASE)
 
 
 class Severity(IntEnum):
@@ -60,13 +64,13 @@ class _Place(NamedTuple):
     is_exact: bool = False
     is_serialized: bool = False
     """A serializer of the application writes it, or a value that contains it."""
+    root: str = ""
+    """The name of the whole value."""
 
     def child(self, key: Any, hints: list[Any]) -> _Place:
         found = [one for hint in hints for one in _alternatives(hint)] or [Any]
         is_input = self.is_input or (typing.Annotated in found and not self.is_validated)
-        return _Place(
-            child_path(self.path, key), found, is_input, self.is_validated, self.is_exact, self.is_serialized
-        )
+        return self._replace(path=child_path(self.path, key), hints=found, is_input=is_input)
 
 
 def is_equal(sent: Any, arrived: Any) -> bool:
@@ -77,19 +81,30 @@ def is_equal(sent: Any, arrived: Any) -> bool:
         return False
 
 
+def mismatch(expected: str, value: Any, path: str) -> str:
+    """``expected int, got str '1'``. Shows only a boolean or a short number, unless named like a secret."""
+    if value is None:
+        return f"expected {expected}, got None"
+    is_short = type(value) in (bool, int, float) or (type(value) is str and len(value) < 8)
+    is_shown = is_short and _SHOWN_VALUE.fullmatch(repr(value)) and not _SECRET_NAME.search(path)
+    return f"expected {expected}, got {type(value).__name__}{f' {value!r}' if is_shown else ''}"
+
+
 def differences(
-    sent: Any, arrived: Any, declared: Any, *, exact_keys: bool = False, exact: bool = False
+    sent: Any, arrived: Any, declared: Any, *, exact_keys: bool = False, exact: bool = False, name: str = ""
 ) -> Iterator[Difference]:
     """The differences that are not conversions to the ``declared`` type.
 
     Args:
         exact_keys: a key that arrives as text is `Severity.UNSTORABLE`, even if it has no declared type.
         exact: conversions count too, except between collections and by the application's validators.
+        name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
         return iter(())  # the usual conversion
     hints = list(_alternatives(declared))
-    return _compare(sent, arrived, _Place("", hints, typing.Annotated in hints, is_exact=exact), exact_keys)
+    place = _Place("", hints, typing.Annotated in hints, is_exact=exact, root=name)
+    return _compare(sent, arrived, place, exact_keys)
 
 
 def _compare(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterator[Difference]:
@@ -125,7 +140,7 @@ def _compare(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterat
 
 
 def _compare_types(sent: Any, arrived: Any, place: _Place) -> Iterator[Difference]:
-    reason = f"{type(sent).__name__} would arrive as {type(arrived).__name__}"
+    reason = _type_change(sent, arrived, place)
     if Any in place.hints and arrived is not None:
         yield Difference(place.path, reason, Severity.CHANGED if place.is_exact else Severity.HARMLESS)
     elif isinstance(sent, Enum) and is_equal(sent.value, arrived) and not _is_declared(arrived, place.hints):
@@ -134,6 +149,16 @@ def _compare_types(sent: Any, arrived: Any, place: _Place) -> Iterator[Differenc
         place.is_exact and not place.is_input and not all(isinstance(x, COLLECTIONS) for x in (sent, arrived))
     ):
         yield Difference(place.path, reason)
+
+
+def _type_change(sent: Any, arrived: Any, place: _Place) -> str:
+    old, new = type(sent).__name__, type(arrived).__name__
+    if not place.is_exact or arrived is None or _is_declared(sent, place.hints):
+        return f"{old} would arrive as {new}"
+    if Any in place.hints:
+        return f"expected a JSON value, got {old}, which would arrive as {new}"
+    advice = f"; pass {new}(**data)" if isinstance(sent, dict) and has_fields(arrived) else ""
+    return mismatch(new, sent, place.root + place.path) + advice
 
 
 def _compare_subclass(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterator[Difference]:

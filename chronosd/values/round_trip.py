@@ -15,10 +15,10 @@ import logging
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Any
+from typing import Annotated, Any, get_args, get_origin
 
 from chronosd.errors import InvalidTask
-from chronosd.values.differences import Difference, Severity, differences, is_equal
+from chronosd.values.differences import Difference, Severity, differences, is_equal, mismatch
 from chronosd.values.payload import MAX_RESULT_BYTES, Encoder, encode_plain
 from chronosd.values.payload_checks import (
     COLLECTIONS,
@@ -37,6 +37,7 @@ _log = logging.getLogger("chronosd.client")
 
 _DECLARE_KEYS = "; for other keys declare the type, such as dict[int, str], in a Kind or as the return type"
 _STATEFUL = re.compile(r"(value|assertion|import)_error|path_(not_.*|exists)|parent_does_not_exist|.*_past")
+_WRONG_TYPE = re.compile(r"(?!json).*_type|(int|float|bool)_parsing|int_from_float")
 _MOST_WARNINGS = 1000
 _warned: set[tuple[str, str, str]] = set()
 
@@ -100,9 +101,9 @@ def encode_exactly(
     try:
         arrived = read(raw)
     except Exception as error:  # the application's validators may raise anything
-        raise ValueChanged(name + _rejection(error, declared)) from None
+        raise ValueChanged(name + _argument_rejection(error, declared, value, name)) from None
     least_fault = Severity.INTENDED if is_default else Severity.CHANGED
-    found = differences(value, arrived, declared, exact_keys=encoder.has_other_keys, exact=True)
+    found = differences(value, arrived, declared, exact_keys=encoder.has_other_keys, exact=True, name=name)
     _report_differences(encoder, value, declared, found, least_fault)
     return raw
 
@@ -203,7 +204,20 @@ def _depends_on_the_process(error: Exception) -> bool:
     return all(_STATEFUL.fullmatch(one["type"]) for one in error.errors(include_input=False))
 
 
-def _rejection(error: Exception, declared: Any) -> str:
+def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) -> str:
+    from pydantic import ValidationError
+
+    problems = error.errors(include_input=False) if isinstance(error, ValidationError) else []
+    is_scalar = not (isinstance(value, (dict, *COLLECTIONS)) or has_fields(value))  # a location is in a union
+    if problems and all(
+        _WRONG_TYPE.fullmatch(one["type"]) and (is_scalar or not one["loc"]) for one in problems
+    ):
+        bare = get_args(declared)[0] if get_origin(declared) is Annotated else declared
+        return f": {mismatch(type_name(bare).replace('typing.', ''), value, name)}"
+    return _rejection(error)
+
+
+def _rejection(error: Exception, declared: Any = None) -> str:
     from pydantic import ValidationError
 
     path, reason = "", error_line(error)
@@ -212,7 +226,8 @@ def _rejection(error: Exception, declared: Any) -> str:
         reason = first["msg"][:200]
         for key in first["loc"][:10]:
             path = child_path(path, key)
-    return f"{path}: would be rejected when read as {type_name(declared)}: {reason}"
+    problem = "invalid value" if declared is None else f"does not match {type_name(declared)}"
+    return f"{path}: {problem}: {reason}"
 
 
 def reader_of(declared: Any) -> Callable[[bytes], Any] | None:

@@ -90,21 +90,26 @@ def test_a_value_arrives_equal(hint, value):
 @pytest.mark.parametrize(
     ("hint", "value", "problem"),
     [
-        (int, "seven", "valid integer"),
-        (int, "7", "str would arrive as int"),
-        (int, None, "valid integer"),
+        (int, "seven", "expected int, got str$"),
+        (int, "7", "expected int, got str '7'$"),
+        (int, None, "expected int, got None$"),
+        (int, 1.5, "expected int, got float 1.5$"),
+        (int, "4111111111111111", "expected int, got str$"),
+        (int | None, "x" * 9999, r"expected (Optional\[int\]|int \| None), got str$"),
+        (str, [1], "expected str, got list$"),
+        (dict[str, int], {"pin": "1234"}, "pin: expected int, got str$"),
         (int, 2**70, "beyond 64 bits"),
-        (dict, None, "would be rejected"),
-        (str, ID, "UUID would arrive as str"),
+        (dict, None, "expected dict, got None"),
+        (str, ID, "expected str, got UUID"),
         (float, float("nan"), "cannot be stored"),
         (bytes, b"\xff", "cannot be stored"),
-        (Literal["a"], "b", "would be rejected"),
+        (Literal["a"], "b", "invalid value: Input should be 'a'"),
         (Annotated[int, Field(gt=0)], 0, "greater than 0"),
-        (list[int], [1, "2"], r"\[1\]: str would arrive as int"),
+        (list[int], [1, "2"], r"\[1\]: expected int, got str '2'"),
         (list[str], {ID}, "items would not arrive equal"),
-        (Point, {"y": 1, "x": 2}, "dict would arrive as Point"),
+        (Point, {"y": 1, "x": 2}, r"expected Point, got dict; pass Point\(\*\*data\)"),
         (Row, {"at": NOW.date(), "more": 1}, "the key would not arrive"),
-        (dict[str, Any], {"at": NOW}, "datetime would arrive as str"),
+        (dict[str, Any], {"at": NOW}, "expected a JSON value, got datetime"),
         (dict, {1: 2}, "the key must be a string"),
         (SecretStr, SecretStr("x"), "asterisks"),
         (UNTYPED, SecretStr("x"), "asterisks"),
@@ -119,7 +124,7 @@ def test_a_value_arrives_equal(hint, value):
     ],
 )
 def test_a_value_that_would_change_is_refused(hint, value, problem):
-    with pytest.raises(InvalidTask, match=f"^take: args.value.*{problem}"):
+    with pytest.raises(InvalidTask, match=f"^take: value.*{problem}"):
         taking(hint)[0].bind(value)
 
 

@@ -219,7 +219,7 @@ def test_without_validation_arguments_are_plain_json_values():
     with connect(RecordingClient(inline=True)):
         assert legacy.enqueue(7, "2026-01-01", pages=[1]).result() == date(2026, 1, 1)
     assert legacy.declaration.arguments.warnings == []
-    with pytest.raises(InvalidTask, match=r"args\.day.*with validate=False"):
+    with pytest.raises(InvalidTask, match=r": day.*with validate=False"):
         legacy.bind("7", date(2026, 1, 1))
     with pytest.raises(InvalidTask, match="missing argument 'job_id'"):
         legacy.bind()

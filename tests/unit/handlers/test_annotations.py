@@ -78,7 +78,7 @@ def test_a_parameter_has_the_type_that_is_defined_further_down(app):
     """)
     early, late = tasks.Invoice(date(2027, 1, 1)), tasks.Invoice(date(2027, 2, 1))
     assert testing.run(tasks.remind.bind(early, [late])) == testing.Succeeded(b'{"due":"2027-02-01"}')
-    with pytest.raises(InvalidTask, match=r"args\.last"):
+    with pytest.raises(InvalidTask, match="last: "):
         tasks.remind.bind(early, [], 7)
     report = app.check()
     assert (report.problems, report.warnings) == ([], [])
@@ -113,7 +113,7 @@ def test_constraints_hold_beside_an_annotation_that_cannot_be_evaluated(app, con
             return copies
     """)
     assert testing.run(tasks.copy.bind([], 3)) == testing.Succeeded(b"3")
-    with pytest.raises(InvalidTask, match=r"args\.copies: would be rejected"):
+    with pytest.raises(InvalidTask, match=r"copies: invalid value"):
         tasks.copy.bind([], 4)
 
 

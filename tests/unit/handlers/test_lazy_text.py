@@ -101,7 +101,7 @@ def test_a_header_may_be_lazy_text():
 
 
 def test_other_lazy_values_are_not_turned_into_text():
-    with pytest.raises(InvalidTask, match=r"args\.ids: cannot be stored"):
+    with pytest.raises(InvalidTask, match="ids: cannot be stored"):
         RecordingClient().enqueue("k", {"ids": lazy(lambda: [1], list)()})
 
 

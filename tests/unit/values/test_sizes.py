@@ -187,7 +187,7 @@ def test_250_levels_are_accepted_and_much_more_is_refused(route):
 
 
 def test_a_deep_value_is_still_validated():
-    with pytest.raises(InvalidTask, match="tuple would arrive as list"):
+    with pytest.raises(InvalidTask, match="got tuple, which would arrive as list"):
         as_argument_of_a_function([nested(248), [(1,)]])
     with pytest.raises(InvalidPayload, match="valid integer"):
         validator(list[int])(encode_json(nested(250), "args"))

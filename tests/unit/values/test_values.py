@@ -213,9 +213,9 @@ def test_json_that_others_have_written_is_validated_as_before():
         (Memo("hunter2"), None, "args.draft: is excluded"),
         (model(Slip, Slip("hunter2")), None, "args.x.draft: is excluded"),
         (Nested(outer=["hunter2"]), None, "args.x: is left out, so its default would arrive"),
-        (Form(n="hunter2"), Form, "args.n: would be rejected when read as Form"),
-        (Copy(), Purge, "args.sort: would be rejected when read as Purge"),
-        ({"n": "hunter2"}, Form, "args.n: would be rejected when read as Form"),
+        (Form(n="hunter2"), Form, "args.n: does not match Form"),
+        (Copy(), Purge, "args.sort: does not match Purge"),
+        ({"n": "hunter2"}, Form, "args.n: does not match Form"),
         ({1: "a"}, None, "args: the key 1 must be a string; for other keys declare the type"),
         ({1: "a"}, dict, "args[1]: the key must be a string"),
         ({"counts": {1: {2: 3}}}, Form, "args.counts[1][2]: the key must be a string"),
@@ -386,7 +386,7 @@ def test_a_serializer_excuses_only_its_own_field():
     class Order(Receipt):
         price: Price
 
-    with pytest.raises(InvalidTask, match=r"args\.value\.price\.cents"):
+    with pytest.raises(InvalidTask, match=r": value\.price\.cents"):
         as_argument_of_a_function(Order(amount="0.001", at=NOON, price=Price(1)), Order)
 
 
@@ -424,9 +424,9 @@ def test_a_class_that_is_written_for_another_reader_is_refused_only_by_functions
         day: Annotated[date, PlainSerializer(lambda day: f"{day:%d.%m.%Y}")]
 
     assert payload(ForGo(day=DAY)) == b'{"day":"01.03.2027"}'
-    assert "args.day: would be rejected when read as ForGo" in caplog.text
+    assert "args.day: does not match ForGo" in caplog.text
     assert payload([ForGo(day=DAY)], list[ForGo]) == b'[{"day":"01.03.2027"}]'
-    with pytest.raises(InvalidTask, match=r"args\.value\.day: would be rejected"):
+    with pytest.raises(InvalidTask, match=r"value\.day: invalid value"):
         as_argument_of_a_function(ForGo(day=DAY), ForGo)
 
 
