@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,10 +63,15 @@ def interpreter(name: str) -> str:
     """The Python of a peer's environment, which is created at first use."""
     if name == OURS:
         return sys.executable
-    place, packages = CACHE / name, PEERS[name].packages
+    return environment(name, PEERS[name].packages, PEERS[name].python)
+
+
+def environment(name: str, packages: Sequence[str], oldest: tuple[int, int] = (3, 9)) -> str:
+    """The Python of an environment with only these packages, which is created at first use."""
+    place = CACHE / name
     ready = place / "ready"
     if not ready.exists() or ready.read_text() != " ".join(packages):
-        quietly(python(PEERS[name].python), "-m", "venv", "--clear", str(place))
+        quietly(python(oldest), "-m", "venv", "--clear", str(place))
         quietly(str(place / "bin/python"), "-m", "pip", "install", *packages)
         ready.write_text(" ".join(packages))
     return str(place / "bin/python")

@@ -194,15 +194,18 @@ def measure(workload, peers, repeat, *, aof):
                 for figure, value in method(trial).items():
                     rounds[figure][name].append(value)
                     print(f"{workload}, {name}: {figure} {value:,.2f}", file=sys.stderr, flush=True)
+    return medians(rounds)
+
+
+def medians(rounds):
     return {
         figure: {name: round(statistics.median(values), 2) for name, values in row.items()}
         for figure, row in rounds.items()
     }
 
 
-def compare(workloads, peers, repeat, *, aof, as_json):
-    names = WORKLOADS if "all" in workloads else workloads
-    found = {name: measure(name, peers, repeat, aof=aof) for name in names}
+def report(found, *, as_json):
+    """Prints {workload: {figure: {queue: value}}}, with the ratio of the first queue to each other."""
     if as_json:
         print(json.dumps(found, indent=1))
         return

@@ -4,7 +4,8 @@
     python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
     python -m tests.bench.peers [PEER ...] --work NAME [--repeat R] [--aof] [--json]
 
-`--work` runs a workload of peer_workloads.py. Without it, one worker runs empty tasks.
+`--work` runs a workload of peer_workloads.py, or `producer` or `idle` of peer_costs.py. Without it,
+one worker runs empty tasks.
 
 In each round every queue in turn, chronosd first, gets a fresh server with the same settings, its tasks by
 the fastest way its public interface has, then one worker. Tasks are counted by their handlers in a shared
@@ -28,12 +29,20 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
-from tests.bench import peer_workloads
+from tests.bench import peer_costs, peer_workloads
 from tests.bench.peer_setup import CODE, LIMIT_S, OURS, PEERS, command, end, server
 
 _POLL_S = 0.002
+# workload: the function that measures it, and the peers that take part
+_WORK = {
+    name: (partial(peer_workloads.measure, name), peer_workloads.RIVALS) for name in peer_workloads.WORKLOADS
+} | {
+    "producer": (peer_costs.producer, peer_costs.PRODUCERS),
+    "idle": (peer_costs.idle, tuple(peer_costs.IDLE_QUEUES)[1:]),
+}
 
 
 @dataclass
@@ -100,26 +109,32 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("peers", nargs="*", help=f"of {', '.join(list(PEERS)[1:])}; by default all")
-    parser.add_argument("--work", action="append", choices=[*peer_workloads.WORKLOADS, "all"])
+    parser.add_argument("--work", action="append", choices=[*_WORK, "all"])
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
-    parser.add_argument("--repeat", type=int, default=1)
+    parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
     parser.add_argument("--aof", action="store_true", help="let every server keep an append-only file")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    unknown = set(args.peers) - set(PEERS)
-    if unknown:
-        parser.error(f"no peer {', '.join(sorted(unknown))}; there are {', '.join(list(PEERS)[1:])}")
     if args.work:
         if args.tasks or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks and concurrency")
-        if not set(args.peers) <= {OURS, *peer_workloads.RIVALS}:
-            parser.error(f"workloads run on {', '.join(peer_workloads.RIVALS)}")
-        peer_workloads.compare(args.work, args.peers, args.repeat, aof=args.aof, as_json=args.json)
+        chosen = {name: _WORK[name] for name in (_WORK if "all" in args.work else args.work)}
+        for name, (_, rivals) in chosen.items():
+            if not set(args.peers) <= {OURS, *rivals}:
+                parser.error(f"the workload {name} runs on {', '.join(rivals)}")
+        found = {
+            name: measure(args.peers, args.repeat or (7 if name == "producer" else 1), aof=args.aof)
+            for name, (measure, _) in chosen.items()
+        }
+        peer_workloads.report(found, as_json=args.json)
         return 0
+    unknown = set(args.peers) - set(PEERS)
+    if unknown:
+        parser.error(f"no peer {', '.join(sorted(unknown))}; there are {', '.join(list(PEERS)[1:])}")
     names = [OURS, *(name for name in args.peers or PEERS if name != OURS)]
     rates = {name: Rates() for name in names}
-    for turn in range(args.repeat):
+    for turn in range(args.repeat or 1):
         for name in list(rates):
             count = (args.tasks or PEERS[name].tasks) // 100 * 100
             try:

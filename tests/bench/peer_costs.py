@@ -1,0 +1,149 @@
+"""The cost of a producer and of idle workers: `python -m tests.bench.peers --work producer --work idle`.
+
+Every queue runs in an environment that has only what its documentation tells a user to install. That includes
+chronosd, because redis-py imports optional packages if it finds them. Only chronosd requires hiredis, so the
+other producers are measured both without and with it. All bytecode is compiled before the first measurement.
+The applications are in cost_code/.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import redis
+
+import chronosd
+from chronosd.cli.bench.lab import cpu_s
+from tests.bench.peer_setup import CACHE, LIMIT_S, OURS, end, environment, server
+from tests.bench.peer_workloads import medians
+
+CODE = Path(__file__).with_name("cost_code")
+_PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+PACKAGES = {
+    OURS: _PROJECT["dependencies"],
+    "dramatiq": ["dramatiq[redis]"],
+    "huey": ["huey", "redis"],
+    "celery": ["celery[redis]"],
+}
+PRODUCERS = ("dramatiq", "huey", "celery")
+ENQUEUES = 2_000
+IDLE_QUEUES = {OURS: (1, 100, 1_000), "celery": (1, 100, 1_000), "dramatiq": (1, 100)}
+"""dramatiq would need 2,000 threads for 1,000 queues."""
+SETTLE_S = 10
+IDLE_S = 60
+"""Long enough to include the maintenance that runs once a minute."""
+
+
+class Application(ExitStack):
+    """The application of one queue, such as `huey` or `huey hiredis`, on a fresh server."""
+
+    def __init__(self, name, *, aof):
+        super().__init__()
+        queue, *extras = name.split()
+        self._python = environment("-".join(["plain", queue, *extras]), [*PACKAGES[queue], *extras])
+        self._module = f"{queue}_app"
+        self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
+        port = self.enter_context(server(self._folder, aof=aof))
+        self.redis = self.enter_context(redis.Redis("127.0.0.1", port))
+        self.server_pid = self.redis.info("server")["process_id"]
+        self._env = {key: value for key, value in os.environ.items() if not key.startswith("CHRONOSD_")}
+        self._env |= dict.fromkeys(["PEERS_URL", "CHRONOSD_REDIS_URL"], f"redis://127.0.0.1:{port}/0")
+        self._env |= {
+            "RUNTIME_DIRECTORY": str(self._folder / "run"),
+            "PYTHONPATH": os.pathsep.join([str(CODE), str(Path(chronosd.__file__).parents[1])]),
+            "PYTHONPYCACHEPREFIX": str(CACHE / "bytecode"),
+            "PYTHONDONTWRITEBYTECODE": "",
+        }
+
+    def probe(self, *arguments):
+        words = [self._python, CODE / "probe.py", self._module, *map(str, arguments)]
+        return subprocess.check_output(words, env=self._env, cwd=self._folder, timeout=LIMIT_S, text=True)
+
+    def start_worker(self, queues):
+        """Returns when the worker has run one task."""
+        self._env["PEERS_QUEUES"] = " ".join(["default", *(f"q{i}" for i in range(1, queues))])
+        words = [self._python, "-m", *self.probe("command").split()]
+        with (self._folder / "log").open("wb") as log:
+            self.parent = subprocess.Popen(
+                words, env=self._env, cwd=self._folder, stdout=log, stderr=log, start_new_session=True
+            )
+        self.callback(end, self.parent)
+        self.probe("send")
+        deadline = time.monotonic() + LIMIT_S
+        while not (self._folder / "ran").exists():
+            if time.monotonic() > deadline or self.parent.poll() is not None:
+                log = (self._folder / "log").read_text(errors="replace")[-1500:]
+                raise RuntimeError(f"{self._module} did not run its task: {log}")
+            time.sleep(0.1)
+
+
+def producer(peers, repeat, *, aof):
+    """{figure: {queue: median}} of a function with three typed parameters, enqueued one call at a time."""
+    names = [OURS]
+    for peer in PRODUCERS:
+        names += [peer, f"{peer} hiredis"] if peer in (peers or PRODUCERS) else []
+    for name in names:
+        with Application(name, aof=aof) as application:
+            application.probe("send")  # compiles the bytecode
+    rounds = defaultdict(lambda: defaultdict(list))
+    for name in names * repeat:
+        with Application(name, aof=aof) as application:
+            for pair in application.probe("measure", ENQUEUES, application.server_pid).split():
+                figure, _, value = pair.partition("=")
+                rounds[figure][name].append(float(value))
+    return medians(rounds)
+
+
+class IdleMeter:
+    """Counts from its creation the commands of a server, and the CPU time of the server and a process tree.
+
+    Commands that scripts call are included.
+    """
+
+    def __init__(self, client, parent_pid):
+        parent = psutil.Process(parent_pid)
+        self._client = client
+        self._workers = [process.pid for process in [parent, *parent.children(recursive=True)]]
+        self._server = [client.info("server")["process_id"]]
+        self._began = self._totals()
+
+    def _totals(self):
+        commands = self._client.info("stats")["total_commands_processed"]
+        return time.monotonic(), commands, cpu_s(self._workers), cpu_s(self._server)
+
+    def read(self):
+        seconds, commands, workers_s, server_s = (
+            now - began for now, began in zip(self._totals(), self._began, strict=True)
+        )
+        return {
+            "commands_per_s": (commands - 1) / seconds,  # without the meter's own INFO
+            "workers_cpu_percent": workers_s / seconds * 100,
+            "server_cpu_percent": server_s / seconds * 100,
+        }
+
+
+def idle(peers, repeat, *, aof):
+    """{figure: {queue: median}} of one idle worker process with its parent. All run at the same time."""
+    rounds = defaultdict(lambda: defaultdict(list))
+    for _ in range(repeat):
+        with ExitStack() as stack:
+            running = {}
+            for name, sizes in IDLE_QUEUES.items():
+                for queues in sizes if name in (OURS, *(peers or IDLE_QUEUES)) else ():
+                    running[name, queues] = stack.enter_context(Application(name, aof=aof))
+                    running[name, queues].start_worker(queues)
+            print(f"idle: measuring for {IDLE_S} s", file=sys.stderr, flush=True)
+            time.sleep(SETTLE_S)
+            meters = {key: IdleMeter(app.redis, app.parent.pid) for key, app in running.items()}
+            time.sleep(IDLE_S)
+            for (name, queues), meter in meters.items():
+                for figure, value in meter.read().items():
+                    rounds[f"{figure}, queues={queues}"][name].append(value)
+    return medians(rounds)
