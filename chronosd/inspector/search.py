@@ -22,6 +22,7 @@ from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import Row, describe_in_full, queue_stats, read_page
 from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_each, call, number, plain, text
 from chronosd.broker.keys import Field, QueueKeys
+from chronosd.broker.tasks.options import checked_key
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.inspector.reasons import check_reason, has_reason
 from chronosd.task import FINAL_SETS, SET_STATES, State
@@ -79,7 +80,7 @@ class Snapshot:
             digests = frozenset(data[i : i + _DIGEST_BYTES] for i in range(0, len(data), _DIGEST_BYTES))
             return cls(float(at), _numbers(entry), digests if ids else None)
         except ValueError:
-            raise ValueError("the list of counted tasks is damaged; start the action again") from None
+            raise ValueError("the list of counted tasks is corrupt; start the action again") from None
 
 
 def digest(task_id: str) -> bytes:
@@ -130,7 +131,7 @@ def _numbers(entry: str) -> tuple[int, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Matching:
-    """Selects tasks; every condition that is given has to hold. Upper and lower case do not differ."""
+    """Selects tasks; every given condition must hold. ``error`` and ``text`` are case-insensitive."""
 
     kind: str | None = None
     error: str | None = None
@@ -146,8 +147,12 @@ class Matching:
     sleeping: bool | None = None
     """Whether it is in `Task.sleep`."""
     among: Snapshot | None = None
+    key: str | None = None
+    """The fairness key, which must be equal, also in case. An empty key is rejected."""
 
     def __post_init__(self) -> None:
+        if self.key is not None:
+            object.__setattr__(self, "key", checked_key("key", self.key))  # an int or UUID is stored as text
         if self.reason is not None:
             check_reason(self.reason)
 
@@ -157,6 +162,8 @@ class Matching:
         if self.sleeping is not None and task.is_sleeping != self.sleeping:
             return False
         if self.kind is not None and task.kind != self.kind:
+            return False
+        if self.key is not None and task.key != self.key:
             return False
         if self.since is not None and (task.at is None or task.at < self.since):
             return False
@@ -272,5 +279,5 @@ def seen_before(after: str) -> int:
 def _parse(after: str, state: State) -> tuple[str, int]:
     place, _, seen = after.partition("_")
     if after and not (seen.isdecimal() and (place.isdecimal() or state not in SET_STATES)):
-        raise ValueError(f"after: {after!r} is not the end of a search")
+        raise ValueError(f"after: expected the value of next from an earlier search, got {after!r}")
     return place, int(seen or 0)

@@ -44,8 +44,8 @@ class LocalDaemons:
             answer = daemon.ask("measures", timeout_s=_ANSWER_S)
         except DaemonNotResponding as error:
             remedy = (
-                "check whether the process is stopped (SIGSTOP) or gets no CPU time; if it still does not"
-                " answer, restart it"
+                "check whether the process is stopped (SIGSTOP) or starved of CPU time; if it still does not"
+                " respond, restart it"
             )
             self.unanswered.append(Finding("daemon-not-responding", str(error), remedy))
         except NoDaemon:

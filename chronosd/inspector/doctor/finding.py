@@ -28,13 +28,27 @@ _MANY = 3
 """A finding without an error pattern is merged only if it is repeated in this many queues."""
 _NAMED = 5
 
+_STOPS_A_QUEUE = {"blocked-loop", "hidden-backlog", "redis-unavailable", "stream-exhausted", "wrong-type"}
+"""Errors that affect every task of a queue or worker, however few were counted."""
+_HARMFUL_WARNINGS = {
+    "blocked-workflow",
+    "new-dead-letters",
+    "poison",
+    "pool-not-running",
+    "quiet",
+    "reload-failed",
+}
+"""Warnings about work that is not done until an operator acts."""
+_DELAYS_PER_FAILURE = 100
+"""This many delayed tasks rank like one task that has failed or cannot run."""
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:
     """One thing that is wrong, or will go wrong."""
 
     code: str
-    """A word for programs that does not change between versions."""
+    """An identifier for programs, stable between versions."""
     problem: str
     """What is wrong, in one sentence."""
     remedy: str
@@ -42,7 +56,7 @@ class Finding:
     queue: str = ""
     task_id: str = ""
     is_error: bool = True
-    """False for a warning: it stops no task yet, or passes by itself."""
+    """False for a warning: it stops no task yet, or resolves by itself."""
     kinds: tuple[str, ...] = ()
     """The kinds of the tasks that have the problem; empty if it concerns any kind."""
     count: int = 0
@@ -53,6 +67,10 @@ class Finding:
     """The error with which the tasks failed; findings with similar errors have one cause."""
     is_estimate: bool = False
     """Whether ``count`` is a lower bound, because only some of the tasks were read."""
+    key: str = ""
+    """The key that has the problem, if the remedy acts on a key."""
+    workflow: str = ""
+    """The id of the workflow that has the problem; of several, the latest."""
 
     @property
     def what(self) -> str:
@@ -129,7 +147,7 @@ def wrong_type(key: str, kind: str, right: str) -> Finding:
     return Finding(
         "wrong-type",
         f"{key} is a {kind}, but must be a {right}",
-        f"find out which program writes it, then rename it: {redis_cli('RENAME', key, key + '.foreign')}",
+        f"find the program that writes this key, then rename the key: {redis_cli('RENAME', key, key + '.foreign')}",
     )
 
 
@@ -202,10 +220,10 @@ class Problem:
 
 
 def problems(findings: Iterable[Finding]) -> list[Problem]:
-    """Groups findings by cause, most severe first.
+    """Groups findings by cause, the most harmful first.
 
-    Errors of the server, daemons and workers come first, as they may explain the rest; then errors of queues,
-    dead letters, and other warnings. Within a class, more queues and then more tasks rank higher.
+    Errors that stop a server, a daemon or a whole queue come first, because they may explain the rest. The
+    others are ranked by the number of affected tasks; a task that is only delayed counts for a hundredth.
     """
     given = list(findings)
     places = {id(one): place for place, one in enumerate(given)}
@@ -236,9 +254,11 @@ def _repeated(findings: Iterable[Finding]) -> Iterator[Problem]:
             yield from (Problem((one,)) for one in some)
 
 
-def _rank(problem: Problem) -> tuple[int, int, int]:
-    if problem.is_error:
-        severity = 0 if not problem.queues or problem.findings[0].code == "blocked-loop" else 1
-    else:
-        severity = 2 if problem.count_of("new-dead-letters") else 3
-    return severity, -max(len(problem.queues), 1), -sum(one.count for one in problem.findings)
+def _rank(problem: Problem) -> tuple[bool, float, bool]:
+    is_outage = problem.is_error and (not problem.queues or problem.findings[0].code in _STOPS_A_QUEUE)
+    return not is_outage, -sum(map(_harm, problem.findings)), not problem.is_error
+
+
+def _harm(finding: Finding) -> float:
+    tasks = max(finding.count, 1)
+    return tasks if finding.is_error or finding.code in _HARMFUL_WARNINGS else tasks / _DELAYS_PER_FAILURE
