@@ -133,6 +133,7 @@ def _no_group(queue: QueueKeys, length: int, expected: Expected) -> Finding:
         "no-group",
         f"no daemon has ever served this queue, and {counted(length, 'task', 'is')} waiting in it{similar}",
         mistyped if similar else served,
+        count=length,
     )
 
 
@@ -194,6 +195,7 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Fin
             "late",
             f"{counted(late, f'{state.label} task', 'is')} overdue by more than {format_duration(_LATE_S)}",
             "start a daemon that serves this queue: it moves them into the queue when they are due",
+            count=late,
         )
     if far:
         newest = redis_cli("ZRANGE", queue.set_of(state), -far, -1, "WITHSCORES")
@@ -294,6 +296,7 @@ def _paused(stats: QueueStats, by: str) -> Finding:
         f"{f'it was paused {by}' if by else 'it is paused'}: {waiting} {verb}{since}",
         f"to resume it: {command('queue resume', stats.queue)}",
         is_error=False,
+        count=stats.pending,
     )
 
 
@@ -307,6 +310,7 @@ def _unserved(stats: QueueStats, consumers: tuple[Consumer, ...], pool: str | No
         if pool
         else f"start a daemon that has {stats.queue} under `queues`; if one runs ({command('status')}), add"
         f" the queue there, then: {command('reload', wait=True)}",
+        count=stats.pending,
     )
 
 
@@ -317,6 +321,7 @@ def _behind(stats: QueueStats, pool: str | None) -> Finding:
         f"start more workers: {command('scale', 'NUMBER', pool=pool)}; see whether they are busy, or the"
         f" queue's weight or limit holds them back: {command('top', pool=pool)}",
         is_error=False,
+        count=stats.pending,
     )
 
 
