@@ -1,4 +1,4 @@
-"""How many attempts ended and how long tasks waited, minute by minute: for the charts of the console.
+"""Counts of attempts, wait times and run times, minute by minute: for the console's charts and its kinds.
 
 Every daemon adds what it has counted, so Redis holds the sums over all daemons. One hash has the minutes of
 an hour, another the quarters of an hour of a day. ``17`` is the number of the minute or quarter in::
@@ -7,17 +7,19 @@ an hour, another the quarters of an hour of a day. ``17`` is the number of the m
     17 failed mail    those of them that have failed
     17 wait 0.025     tasks that started after at most so many seconds, and not within the next lower bound
     17 reports        how often a daemon has added to it: without any it is not known what has ended
+    kind 17 resize    the `KindCounts` of the kind ``resize``, separated by spaces; earlier releases ignore it
     by <daemon>       the newest minute that this daemon has added, so that none is added twice
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any
 
-from chronosd.broker.commands import Command, Steps, ask, ask_all, by_name, call, number, plain
+from chronosd.broker.commands import Command, Steps, ask, ask_all, by_name, call, number, plain, text
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import time as server_time
 
@@ -32,6 +34,41 @@ _LATE_S = 10
 _FINISHED_S = 300
 """By then also one that had lost its connection."""
 
+_MOST_KINDS = 100
+"""How many kinds a daemon names in one minute: the busiest. The rest are added up under the empty name."""
+
+
+@dataclass(frozen=True, slots=True)
+class KindCounts:
+    """The attempts of one kind, in all queues."""
+
+    ended: int = 0
+    failed: int = 0
+    run_ms: int = 0
+    """The sum of the run times."""
+    run_times: tuple[int, ...] = ()
+    """A histogram with the buckets of the metric ``chronos_task_duration_seconds``; not cumulative."""
+
+    @property
+    def numbers(self) -> tuple[int, ...]:
+        """All counts, in their stored order."""
+        return self.ended, self.failed, self.run_ms, *self.run_times
+
+    @classmethod
+    def of(cls, numbers: Iterable[int]) -> KindCounts:
+        """The reverse of `numbers`."""
+        rest = iter(numbers)
+        return cls(next(rest, 0), next(rest, 0), next(rest, 0), tuple(rest))
+
+    @classmethod
+    def total(cls, parts: Iterable[KindCounts]) -> KindCounts:
+        """The sum of the parts."""
+        return cls.of(map(sum, zip_longest(*(part.numbers for part in parts), fillvalue=0)))
+
+    def __sub__(self, earlier: KindCounts) -> KindCounts:
+        pairs = zip_longest(self.numbers, earlier.numbers, fillvalue=0)
+        return KindCounts.of(max(now - then, 0) for now, then in pairs)
+
 
 @dataclass(frozen=True, slots=True)
 class Counts:
@@ -43,6 +80,19 @@ class Counts:
     """Those of them that have failed, by queue."""
     waits: Counter[float] = field(default_factory=Counter)
     """How many tasks have started, by the upper bound in seconds of the time that they had waited."""
+    kinds: dict[str, KindCounts] = field(default_factory=dict, kw_only=True)
+    """By kind; the empty name has the kinds that are not counted by name. Daemons of earlier releases count
+    no kinds."""
+
+    def since(self, earlier: Counts) -> Counts:
+        """The increase since an earlier reading of the same counters."""
+        kinds = {kind: counts - earlier.kinds.get(kind, KindCounts()) for kind, counts in self.kinds.items()}
+        return Counts(
+            self.ended - earlier.ended,
+            self.failed - earlier.failed,
+            self.waits - earlier.waits,
+            kinds={kind: counts for kind, counts in kinds.items() if any(counts.numbers)},
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +127,19 @@ def add_history(namespace: Namespace, daemon: str, minute: int, counts: Counts) 
         args: list[Any] = [span + kept_s, f"by {daemon}", minute, f"{place} reports", 1]
         for what, count in _fields(counts):
             args += (f"{place} {what}", count)
+        for kind, of_kind in _busiest(counts.kinds).items():
+            args += (f"kind {place} {kind}", " ".join(map(str, of_kind.numbers)))
         key = namespace.history(seconds, begin)
         commands.append(call("add_history", (key,), args, lambda _: None))
     return commands
+
+
+def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
+    if len(kinds) <= _MOST_KINDS:
+        return kinds
+    names = sorted(filter(None, kinds), key=lambda kind: -kinds[kind].ended)
+    named = {kind: kinds[kind] for kind in names[:_MOST_KINDS]}
+    return {**named, "": KindCounts.total(kinds[kind] for kind in kinds.keys() - named.keys())}
 
 
 def _place(at: int, seconds: int) -> tuple[int, int]:
@@ -144,11 +204,15 @@ def read_history(
 def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, HistoryPoint]:
     """The points of one hash, by time."""
     found: defaultdict[int, defaultdict[str, Counter[str]]] = defaultdict(lambda: defaultdict(Counter))
+    kinds: defaultdict[int, dict[str, KindCounts]] = defaultdict(dict)
     for name, value in fields.items():
         place, _, rest = name.partition(" ")
         if place.isdecimal():
             what, _, of = rest.partition(" ")
             found[begin + int(place) * seconds][what][of] = number(value)
+        elif place == "kind":
+            place, _, kind = rest.partition(" ")
+            kinds[begin + number(place) * seconds][kind] = KindCounts.of(map(number, text(value).split()))
     return {
         at: HistoryPoint(
             parts["ended"],
@@ -157,6 +221,7 @@ def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, Hi
             at,
             seconds,
             is_known=True,
+            kinds=kinds[at],
         )
         for at, parts in found.items()
     }

@@ -1,12 +1,26 @@
 -- Purpose  Adds to the history what a daemon has counted in one minute. Once: a call without an answer is sent again.
 -- KEYS     1 history (hash, see admin/history.py)
 -- ARGV     1 seconds until the hash expires  2 field of the daemon  3 the minute (unix time / 60)
---          then pairs: field, count
+--          then pairs: field, count; for the field of a kind, several counts separated by spaces
 -- Returns  1, or 0 if this daemon had added that minute or a later one
 local history, ttl_s, daemon, minute = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
 
+local function add_counts(field, counts)
+  local stored, sums = string.gmatch(redis.call('HGET', history, field) or '', '%d+'), {}
+  for count in string.gmatch(counts, '%d+') do sums[#sums + 1] = string.format('%.0f', count + (stored() or 0)) end
+  for count in stored do sums[#sums + 1] = count end -- a later release may have more buckets
+  redis.call('HSET', history, field, table.concat(sums, ' '))
+end
+
 if tonumber(redis.call('HGET', history, daemon) or 0) >= minute then return 0 end
 redis.call('HSET', history, daemon, minute)
-for i = 4, #ARGV, 2 do redis.call('HINCRBY', history, ARGV[i], ARGV[i + 1]) end
+for i = 4, #ARGV, 2 do
+  local field, counts = ARGV[i], ARGV[i + 1]
+  if string.sub(field, 1, 5) == 'kind ' then
+    add_counts(field, counts)
+  else
+    redis.call('HINCRBY', history, field, counts)
+  end
+end
 redis.call('EXPIRE', history, ttl_s)
 return 1

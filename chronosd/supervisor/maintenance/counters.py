@@ -8,9 +8,11 @@ to see are counted here when they are settled.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
+from chronosd.broker.admin.history import KindCounts
 from chronosd.broker.tasks.settle import Settled
 from chronosd.ipc import tally
 from chronosd.ipc.board import Board, Cell
@@ -28,6 +30,10 @@ from chronosd.ipc.tally import Histogram
 
 _MOST_PAIRS = 2000
 """Pairs of queue and kind that are counted by name, over all reloads; later ones count as other."""
+
+ENDED = {end.label for end in End} - {End.POSTPONED.label, End.LOST.label}
+"""The outcomes that the console counts. A postponed task has not run, and a lost one is counted elsewhere."""
+FAILED = {end.label for end in (End.RETRIED, End.ARCHIVED, End.DISCARDED, End.CRASHED)}
 
 Labels = tuple[str, ...]
 Unconfirmed = dict[tuple[str, str], tuple[str, End]]
@@ -54,6 +60,17 @@ class Values:
         """A copy that can be added to."""
         histograms = {key: Histogram(list(h.buckets), h.sum_s) for key, h in self.histograms.items()}
         return Values(dict(self.counters), histograms)
+
+    def by_kind(self) -> dict[str, KindCounts]:
+        """The attempts and run times of each kind; the empty name stands for the label ``other``."""
+        parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
+        for (name, labels), count in self.counters.items():
+            if name == PROCESSED and count and labels[2] in ENDED:
+                parts[labels[1]].append(KindCounts(count, count if labels[2] in FAILED else 0))
+        for (name, labels), runs in self.histograms.items():
+            if name == DURATION:
+                parts[labels[1]].append(KindCounts(0, 0, round(1000 * runs.sum_s), tuple(runs.buckets)))
+        return {"" if kind == OTHER else kind: KindCounts.total(some) for kind, some in parts.items()}
 
 
 class Totals:
