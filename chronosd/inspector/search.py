@@ -22,7 +22,7 @@ from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import Row, describe_in_full, queue_stats, read_page
 from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_each, call, number, plain, text
 from chronosd.broker.keys import Field, QueueKeys
-from chronosd.broker.tasks.options import checked_key
+from chronosd.broker.tasks.options import Key, checked_key
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.inspector.reasons import check_reason, has_reason
 from chronosd.task import FINAL_SETS, SET_STATES, State
@@ -147,7 +147,7 @@ class Matching:
     sleeping: bool | None = None
     """Whether it is in `Task.sleep`."""
     among: Snapshot | None = None
-    key: str | None = None
+    key: Key | None = None
     """The fairness key, which must be equal, also in case. An empty key is rejected."""
 
     def __post_init__(self) -> None:
@@ -155,6 +155,11 @@ class Matching:
             object.__setattr__(self, "key", checked_key("key", self.key))  # an int or UUID is stored as text
         if self.reason is not None:
             check_reason(self.reason)
+
+    @property
+    def detail(self) -> str:
+        """What the log of actions records of the conditions."""
+        return "" if self.key is None else f"key {self.key!r}"
 
     def __call__(self, task: ListedTask) -> bool:
         if self.among is not None and task not in self.among:
