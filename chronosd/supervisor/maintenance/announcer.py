@@ -26,18 +26,14 @@ from chronosd.broker.server import Announced
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.options import Declared
 from chronosd.errors import BrokerError
-from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED, End
-from chronosd.supervisor.maintenance.counters import Values
+from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED
+from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Values
 from chronosd.supervisor.maintenance.loop import Done
 
 _MOST_QUEUES = 50
 """How many queues are counted by name, over all reloads."""
 _MOST_UNSENT = 60
 _RATE_S = 60.0
-
-_ENDED = {end.label for end in End} - {End.POSTPONED.label, End.LOST.label}
-"""A postponed task has not run, and a lost one is counted by the worker that has it."""
-_FAILED = {end.label for end in (End.RETRIED, End.ARCHIVED, End.DISCARDED, End.CRASHED)}
 
 
 class Announcer:
@@ -149,10 +145,7 @@ class ConsoleData:
         self._unsent.clear()
 
     def _take(self, minute: int, counts: Counts) -> None:
-        written = self._written or counts
-        new = Counts(
-            counts.ended - written.ended, counts.failed - written.failed, counts.waits - written.waits
-        )
+        new = counts.since(self._written or counts)
         self._unsent = [*self._unsent, (minute, new)][-_MOST_UNSENT:]
         self._written = counts
 
@@ -173,12 +166,13 @@ class ConsoleData:
 
     def _counts(self) -> Counts:
         """Everything that was counted since the daemon started."""
-        values, counts = self._values(), Counts()
+        values = self._values()
+        counts = Counts(kinds=values.by_kind())
         for (name, labels), count in values.counters.items():
-            if name == PROCESSED and count and labels[2] in _ENDED:
+            if name == PROCESSED and count and labels[2] in ENDED:
                 queue = self._named(labels[0])
                 counts.ended[queue] += count
-                if labels[2] in _FAILED:
+                if labels[2] in FAILED:
                     counts.failed[queue] += count
         for (name, _), waits in values.histograms.items():
             if name == LATENCY:
