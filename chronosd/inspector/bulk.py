@@ -106,7 +106,7 @@ def not_active(states: Iterable[State | str]) -> list[State]:
     """The states for a purge. Raises ValueError for the state ``active``."""
     chosen = [state_named(state) for state in states]
     if State.ACTIVE in chosen:
-        raise ValueError("states: running tasks cannot be purged; cancel them, or stop the workers")
+        raise ValueError("states: active tasks cannot be purged; cancel them, or stop the workers")
     return chosen
 
 
@@ -436,7 +436,7 @@ def _purge_page(
         ToDelete(row.task.id, row.task.entry, state, ended_groups(queue, row.raw, state, then))
         for row in chosen
     ]
-    words = (yield from ask(delete_tasks(queue, to_delete))) if to_delete else []
+    words = (yield from ask(delete_tasks(queue, to_delete, key=str(matching.key or "")))) if to_delete else []
     page.moved = [row.task for row, word in zip(chosen, words, strict=True) if word == "deleted"]
     gone = [row for row, word in zip(chosen, words, strict=True) if word not in ("active", "changed")]
     page.next = "" if is_last else _next(after, rows, gone)

@@ -174,8 +174,8 @@ class Supervised:
     def written(self) -> dict[str, int]:
         """What ended by minute and queue, as ``12 mail``, in the hour after 1970 began."""
         fields = self.bench.redis.hgetall(self.bench.namespace.history(60, 0))
-        counts = {name.decode(): int(count) for name, count in fields.items()}
-        return {name.replace("ended ", ""): n for name, n in counts.items() if " ended " in name}
+        counts = {name.decode(): int(count) for name, count in fields.items() if b" ended " in name}
+        return {name.replace("ended ", ""): count for name, count in counts.items()}
 
 
 @pytest.fixture
