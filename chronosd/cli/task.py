@@ -52,10 +52,13 @@ for _command in (errors, run, run_all, cancel, rm):
 @click.argument("queue", shell_complete=complete_queues)
 @click.argument("state", metavar="STATE", type=click.Choice([state.label for state in State]))
 @limit_option
+@click.option("--key", metavar="KEY", help="List only tasks with this fairness key.")
 @click.option("--brief", is_flag=True, help="With --json: truncate long arguments.")
 @server_options
 @json_option
-def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json: bool) -> None:
+def ls(
+    queue: str, state: str, limit: int, key: str | None, brief: bool, server: Server, as_json: bool
+) -> None:
     """Lists the tasks of QUEUE that are in STATE.
 
     Pending and active tasks are sorted by age, scheduled and retry tasks by due time, archived tasks by time
@@ -67,6 +70,7 @@ def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json:
     \b
     Examples:
       chronosd task ls default archived
+      chronosd task ls mail pending --key acme
       chronosd task ls default pending --limit 1000 --json
     """
     from chronosd.inspector.describe import options_in
@@ -76,7 +80,7 @@ def ls(queue: str, state: str, limit: int, brief: bool, server: Server, as_json:
     brief = brief or not as_json
     with server.inspector() as inspector:
         # one more than is listed shows whether there are more
-        lists = [list_tasks(inspector, level, wanted, limit + 1, brief=brief) for level in levels]
+        lists = [list_tasks(inspector, level, wanted, limit + 1, brief=brief, key=key) for level in levels]
         tasks = list(islice(chain(*lists), limit + 1))
         if not tasks:
             check_queues(server, inspector, [queue])

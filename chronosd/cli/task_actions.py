@@ -281,6 +281,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     help="Delete tasks in this state instead; can be repeated.",
 )
 @click.option("--reason", metavar="NAME", help="Delete archived tasks with this reason: see `task errors`.")
+@click.option("--key", metavar="KEY", help="Delete only tasks with this fairness key.")
 @click.option("--keep-sleeping", is_flag=True, help="Keep retry tasks that are in task.sleep.")
 @yes_option
 @server_options
@@ -290,6 +291,7 @@ def purge(
     all_queues: bool,
     states: tuple[str, ...],
     reason: str | None,
+    key: str | None,
     keep_sleeping: bool,
     yes: bool,
     server: Server,
@@ -306,6 +308,7 @@ def purge(
     \b
     Examples:
       chronosd queue purge low
+      chronosd queue purge mail --key acme
       chronosd queue purge low --state retry --keep-sleeping
       chronosd queue purge low --state archived --yes
       chronosd queue purge --all-queues --reason 3bf4609b
@@ -321,6 +324,7 @@ def purge(
     progress = Progress("deleted", is_quiet=as_json)
     by_queue: Counter[str] = Counter()
     sleeping = 0
+    with_key = "" if key is None else f" with key {key!r}"
 
     def report(page: Page) -> None:
         nonlocal sleeping
@@ -330,11 +334,13 @@ def purge(
 
     with server.inspector() as inspector:
         queues = _queues(server, inspector, queue)
-        selection = Selection(queues, chosen, reason=reason, sleeping=False if keep_sleeping else None)
+        selection = Selection(
+            queues, chosen, reason=reason, sleeping=False if keep_sleeping else None, key=key
+        )
         counts = selection.count(inspector, workflows=not yes)
         if not yes:
             _warn(counts.workflow_warning)
-        if not confirmed("delete", _described(counts, chosen, queue), yes):
+        if not confirmed("delete", _described(counts, chosen, queue, with_key), yes):
             return RUNTIME
         done = selection.delete(inspector, counts.snapshots, report)
     progress.end()
@@ -343,7 +349,8 @@ def purge(
         print_json({**result, "queues": by_queue} if all_queues else result)
     else:
         details = _by_state(done.states, sleeping)
-        click.echo(f"{_place(queue, len(by_queue))}: deleted {counted(done.moved, 'task')} ({details})")
+        deleted = counted(done.moved, "task") + with_key
+        click.echo(f"{_place(queue, len(by_queue))}: deleted {deleted} ({details})")
     return OK
 
 
@@ -368,9 +375,9 @@ def _place(queue: str | None, queues: int) -> str:
     return counted(queues, "queue") if queue is None else f"queue {queue}"
 
 
-def _described(counts: Counts, states: Sequence[State], queue: str | None) -> str:
+def _described(counts: Counts, states: Sequence[State], queue: str | None, with_key: str = "") -> str:
     details = _by_state({state.label: counts.in_state(state) for state in states}, counts.sleeping)
-    return f"{counted(counts.total, 'task')} of {_place(queue, len(counts.queues))} ({details})"
+    return f"{counted(counts.total, 'task')}{with_key} of {_place(queue, len(counts.queues))} ({details})"
 
 
 def _warn(warning: str) -> None:
