@@ -65,6 +65,11 @@ class Failures:
             _log.info("queue recovered", queue=self._queues[part])
         return True
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether any part has failed, and has not worked since."""
+        return bool(self._counts)
+
     def is_resting(self, part: Part) -> bool:
         """Whether a part is left alone for now."""
         return self._retry_at.get(part, 0.0) > time.monotonic()

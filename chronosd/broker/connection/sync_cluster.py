@@ -7,7 +7,7 @@ from collections.abc import Generator, Sequence
 from typing import Any, TypeVar
 
 from chronosd.broker.commands import Command, Confirm, plain
-from chronosd.broker.connection.cluster import Answers, Asked, Nodes
+from chronosd.broker.connection.cluster import Answers, Asked, Nodes, slot_of
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import Password, no_answer
@@ -43,6 +43,10 @@ class SyncClusterRunner(SyncRunner):
         """A runner for each node that has keys."""
         self._drive_nodes(self._nodes.read_slots(), time.monotonic() + self.timeout_s)
         return [self._runner(node) for node in self._nodes.slots.primaries]
+
+    def node_of(self, key: str) -> SyncRunner | None:
+        slots = self._nodes.slots
+        return self._runners.get(slots.owner(slot_of(key))) if slots.owners else None
 
     def unavailable_nodes(self) -> Sequence[str]:
         return self._nodes.unavailable

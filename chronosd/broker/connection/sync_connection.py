@@ -87,6 +87,11 @@ class SyncConnection:
         except OSError:
             return True
 
+    def nonblocking_socket(self) -> Any:
+        """The socket, for a caller that from now on reads and writes it directly."""
+        self._socket.setblocking(False)
+        return self._socket
+
     def close(self) -> None:
         """Disconnects. In a forked child it only closes the descriptor: the connection is the parent's."""
         connection, self._redis = self._redis, None

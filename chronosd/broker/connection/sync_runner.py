@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import hiredis
 
 from chronosd.broker.commands import Attempt, Command, Confirm, Procedure, checked
-from chronosd.broker.connection.addresses import Place, remember
+from chronosd.broker.connection.addresses import Address, Place, remember
 from chronosd.broker.connection.pool import MAX_CONNECTIONS, IdleConnections, Turns
 from chronosd.broker.connection.replies import merge, results_of, unknown_scripts
 from chronosd.broker.connection.sentinel import FRESH_S, PrimaryTracker
@@ -207,6 +207,27 @@ class SyncRunner:
     def primaries(self) -> Sequence[SyncRunner]:
         """A runner for each server that has keys: this one, unless it is a cluster's. Raises BrokerError."""
         return [self]
+
+    def node_of(self, key: str) -> SyncRunner | None:
+        """The runner of the server that has a key, as far as that is known without a call."""
+        return self
+
+    @property
+    def server(self) -> Address:
+        """Host and port; with sentinels, those that they last named."""
+        named = self.target.service or self.target
+        return named.host, named.port
+
+    def open_connection(self, name: str, timeout_s: float) -> SyncConnection:
+        """A connection outside the pool, which the caller closes. Raises OSError, BrokerError."""
+        connection = SyncConnection(self.target, self.server, address=self._address, client_name=name)
+        connection.deadline.at = time.monotonic() + timeout_s
+        try:
+            connection.connect()
+        except BaseException:
+            connection.close()
+            raise
+        return connection
 
     def unavailable_nodes(self) -> Sequence[str]:
         """The error of each primary of a cluster that did not answer when it was last asked."""
