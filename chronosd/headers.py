@@ -79,7 +79,7 @@ def checked(headers: Any, source: str = "headers") -> Headers:
         raise InvalidTask(f"{source}: must be a mapping of names to strings (got {type(headers).__name__})")
     for name, value in headers.items():
         if not (isinstance(name, str) or is_lazy_text(name)) or not name:
-            raise InvalidTask(f"{source}: a name must be a non-empty string (got {ascii(name)[:60]})")
+            raise InvalidTask(f"{source}: a header name must be a non-empty string (got {ascii(name)[:60]})")
         if value is not None and not isinstance(value, str) and not is_lazy_text(value):
             raise InvalidTask(f"{source}: {ascii(name)[:60]} must be a string (got {type(value).__name__})")
     return headers
@@ -104,14 +104,14 @@ def encode(headers: Headers) -> str:
     characters = sum(map(len, present)) + sum(map(len, present.values()))
     if characters > MAX_BYTES:  # orjson crashes if it does not get the memory for a long string
         raise InvalidTask(
-            f"headers: must have at most {MAX_BYTES} bytes as JSON (got more than {characters})"
+            f"headers: must be at most {MAX_BYTES} bytes when encoded as JSON (got more than {characters})"
         )
     try:
         raw = orjson.dumps(present, option=orjson.OPT_NON_STR_KEYS)  # a name may be a StrEnum
     except TypeError:
         raise InvalidTask("headers: must not contain lone surrogates") from None
     if len(raw) > MAX_BYTES:
-        raise InvalidTask(f"headers: must have at most {MAX_BYTES} bytes as JSON (got {len(raw)})")
+        raise InvalidTask(f"headers: must be at most {MAX_BYTES} bytes when encoded as JSON (got {len(raw)})")
     return raw.decode()
 
 

@@ -50,12 +50,12 @@ def checked(traceparent: str, tracestate: str = "") -> str:
     match = _PARENT.fullmatch(traceparent) if isinstance(traceparent, str) else None
     if match is None or match[1] == _NOTHING[0] or match[2] == _NOTHING[1]:
         raise InvalidTask(
-            f"trace: {ascii(traceparent)[:80]} is not a traceparent (00-<trace id>-<span id>-01)"
+            f"trace: expected a traceparent (00-<trace id>-<span id>-01), got {ascii(traceparent)[:80]}"
         )
     if not tracestate:
         return traceparent
     if not isinstance(tracestate, str) or not _STATE.fullmatch(tracestate):
-        raise InvalidTask("trace: a tracestate has at most 512 printable ASCII characters")
+        raise InvalidTask("trace: tracestate must be a string of at most 512 printable ASCII characters")
     return f"{traceparent} {tracestate}"
 
 

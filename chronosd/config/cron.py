@@ -37,8 +37,9 @@ from cronsim import CronSim, CronSimError
 
 from chronosd.config.durations import format_duration, parse_duration
 from chronosd.config.timezones import find_zone
+from chronosd.wording import counted
 
-EXPECTED = "must be five cron fields such as 0 3 * * *"
+EXPECTED = "must be a five-field cron expression such as 0 3 * * *"
 _LONGEST_SPEC = 1000
 _EPOCH = datetime(1970, 1, 1)
 _DAY_S = 86_400
@@ -153,11 +154,11 @@ def parse(spec: str, timezone: str | None = None) -> Rule:
         ValueError: the spec is wrong. The message is one sentence, without the spec.
     """
     if len(spec) > _LONGEST_SPEC:  # any program may have written the one in Redis
-        raise ValueError(f"{EXPECTED}, and at most {_LONGEST_SPEC} characters")
+        raise ValueError(f"{EXPECTED}, and at most {_LONGEST_SPEC} characters long")
     words = spec.split()
     if words and words[0].startswith(("TZ=", "CRON_TZ=")):
         if timezone is not None:
-            raise ValueError("must not contain a time zone if timezone is set; keep one of the two")
+            raise ValueError("must not contain a time zone if timezone is set; remove one of them")
         timezone = words.pop(0).partition("=")[2]
     zone = None if timezone is None else find_zone(timezone)
     timezone = None if zone is None else zone.key
@@ -250,8 +251,8 @@ def _expression(fields: str) -> str:
     if words[0].startswith("@"):
         raise ValueError(f"{EXPECTED}, or one of {', '.join(_DESCRIPTORS)}, @every")
     if len(words) != 5:
-        seconds = "; for seconds use every" if len(words) == 6 else ""
-        raise ValueError(f"{EXPECTED}, not {len(words)}{seconds}")
+        seconds = "; for an interval in seconds, use every" if len(words) == 6 else ""
+        raise ValueError(f"{EXPECTED}, but has {counted(len(words), 'field')}{seconds}")
     return " ".join(_field(word, *field) for word, field in zip(words, FIELDS, strict=True))
 
 
@@ -260,7 +261,7 @@ FIELDS: tuple[tuple[str, int, int, dict[str, int], str], ...] = (
     ("hour", 0, 23, {}, "0 to 23"),
     ("day of month", 1, 31, {}, "1 to 31"),
     ("month", 1, 12, _MONTHS, "1 to 12 or JAN to DEC"),
-    ("day of week", 0, 6, _DAYS, "0 to 7 or SUN to SAT, Sunday being 0 or 7"),
+    ("day of week", 0, 6, _DAYS, "0 to 7 or SUN to SAT, where 0 and 7 are Sunday"),
 )
 
 

@@ -29,7 +29,7 @@ def daylight_warning(rule: Cron, now: float) -> str | None:
         return None
     hours = " and ".join(map(str, sorted(unsafe_hours)))
     return (
-        f"daylight saving in {rule.timezone} {' and '.join(effects.values())};"
+        f"daylight saving time in {rule.timezone} {' and '.join(effects.values())};"
         f" choose an hour other than {hours}, or use UTC"
     )
 

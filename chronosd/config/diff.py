@@ -27,10 +27,10 @@ from chronosd.config.schema import (
 
 _FIXED = {
     "redis.url": "running tasks are stored on the old server",
-    "redis.sentinel_password_file": "new connections read the old file; write the new password there",
-    "namespace": "running tasks are stored under the old one",
-    "control_socket": "commands use the old one",
-    "name": "commands find the daemon by the old one",
+    "redis.sentinel_password_file": "new connections read the old file (update that file instead)",
+    "namespace": "running tasks are stored under the old namespace",
+    "control_socket": "the daemon listens on the old socket",
+    "name": "commands find the daemon by its old name",
 }
 """Settings that a running daemon cannot change, and why."""
 

@@ -74,14 +74,14 @@ def select_pools(config: Config, names: Collection[str]) -> Config:
         raise ConfigError([f"{config.where('pools')}: --pool: {no_such_pool(one, pools)}" for one in unknown])
     if len("+".join(set(names))) > _LONGEST_SELECTION:
         raise ConfigError(
-            [f"--pool: the names together must be at most {_LONGEST_SELECTION} characters long"]
+            [f"--pool: the combined length of the pool names must be at most {_LONGEST_SELECTION} characters"]
         )
     return config.serving({queue for name in names for queue in pools[name].queues}, selected_pools=names)
 
 
 def no_such_pool(name: str, pools: Collection[str]) -> str:
     """The error for a name that is not among ``pools``."""
-    return f"there is no pool {name!r}, only {', '.join(pools)}"
+    return f"unknown pool {name!r}; available pools: {', '.join(pools)}"
 
 
 def has_named_pools(names: Collection[str]) -> bool:

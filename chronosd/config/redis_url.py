@@ -98,19 +98,19 @@ _TEXTS = (
 _OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     **dict.fromkeys(_TEXTS, (str, "")),
     **dict.fromkeys(("ssl", "tls", "ssl_check_hostname", "socket_keepalive"), (_boolean, "true or false")),
-    "db": (_database, "the number of a database"),
-    "max_connections": (_count, "a number above 0"),
+    "db": (_database, "a database number"),
+    "max_connections": (_count, "a positive integer"),
     "socket_connect_timeout": (_seconds, "a number of seconds"),
     "ssl_cert_reqs": (_cert_reqs, "none, optional or required"),
-    "ssl_min_version": (_tls_version, "a version of TLS such as TLSv1_3"),
+    "ssl_min_version": (_tls_version, "a TLS version such as TLSv1_3"),
     "ssl_include_verify_flags": (_verify_flags, "names such as VERIFY_X509_STRICT"),
     "ssl_exclude_verify_flags": (_verify_flags, "names such as VERIFY_X509_STRICT"),
 }
 """The parser of each option, and the expected value in words."""
 
 _UNUSED = {
-    **dict.fromkeys(("socket_timeout", "timeout"), "the client's timeout limits a whole call"),
-    **dict.fromkeys(("retry_on_timeout", "retry_on_error"), "chronosd decides which calls to send again"),
+    **dict.fromkeys(("socket_timeout", "timeout"), "the client's own timeout applies to the whole call"),
+    **dict.fromkeys(("retry_on_timeout", "retry_on_error"), "chronosd decides which calls to retry"),
     **dict.fromkeys(("ssl_validate_ocsp", "ssl_validate_ocsp_stapled"), "OCSP is not supported"),
     "health_check_interval": "connections use TCP keepalive",
     "protocol": "chronosd always uses RESP2",
@@ -143,7 +143,7 @@ def _check_options(url: str) -> None:
         is_tls = name.lower().startswith(("ssl", "tls")) and text.lower() not in _OFF
         if is_tls and options.get(name) not in (False, "none"):
             raise ValueError(
-                "must begin with rediss if it has options for TLS: otherwise nothing is encrypted"
+                "has TLS options, so it must begin with rediss; otherwise the connection is not encrypted"
             )
 
 
@@ -156,22 +156,22 @@ def url_warnings(url: str) -> list[str]:
         if name not in _OPTIONS:
             reason = _UNUSED.get(name) or "it is unknown" + did_you_mean(name, _OPTIONS, "; did you mean {}?")
         elif name not in options:
-            reason = f"it must be {_OPTIONS[name][1]}"
+            reason = f"expected {_OPTIONS[name][1]}"
         elif name.startswith("ssl_") and not has_tls:
-            reason = "the connection is not encrypted; for TLS begin the URL with rediss"
+            reason = "the connection is not encrypted; to use TLS, begin the URL with rediss"
         elif name in ("ssl", "tls") and has_tls and not options[name]:
             reason = f"{scheme}:// always uses TLS"
         elif name in ("ssl_keyfile", "ssl_password") and "ssl_certfile" not in options:
             reason = "ssl_certfile is missing"
         elif name.startswith("sentinel_") and not scheme.endswith("+sentinel"):
-            reason = "the URL names no sentinels"
+            reason = "this is not a Sentinel URL"
         elif name == "db" and re.match(r"\w+\+sentinel://[^/?]*/[^/?]+/0*[1-9]", url):
-            reason = "the path names the database"
+            reason = "the path already selects the database"
         elif name.startswith("socket_") and scheme == "unix":
-            reason = "it applies to TCP"
+            reason = "it applies only to TCP connections"
         else:
             if len(set(values)) > 1:
-                lines.append(f"option {name!r} is repeated: its first value applies")
+                lines.append(f"option {name!r} is repeated; the first value is used")
             if name in TLS_FILES and not os.path.exists(values[0]):
                 lines.append(f"option {name!r}: cannot find {values[0]}")
             continue
@@ -203,7 +203,7 @@ def check_url(url: str) -> str:
         hint = did_you_mean(scheme, SCHEMES, "; did you mean {}://?") or ", such as redis://127.0.0.1:6379/0"
         raise ValueError(f"must begin with {_FORMS}{hint}")
     if not url.isprintable() or " " in url:
-        raise ValueError("must not contain white space or control characters; write a space as %20")
+        raise ValueError("must not contain whitespace or control characters; write a space as %20")
     if "#" in url:
         raise ValueError("must not contain #; write it as %23 in a password")
     if "+" in scheme:
@@ -240,7 +240,7 @@ def _join_sentinels(rest: str) -> str:
     names = [one for one in options if one.startswith("master_name=")]
     if not names:
         raise ValueError(
-            "must have the name of the master, which is master_name in Celery's broker_transport_options:"
+            "must include the master name (master_name in Celery's broker_transport_options);"
             " add ?master_name=mymaster"
         )
     first, slash, database = urls[0][0].partition("/")
@@ -262,23 +262,23 @@ def _check_server(url: str) -> None:
         if parts.netloc:
             raise ValueError("must be embedded:// alone or embedded:///directory (three slashes)")
         if parts.query and (parts.query != "access=group" or not parts.path.strip("/")):
-            raise ValueError("must have no parameter, or be embedded:///directory?access=group")
+            raise ValueError("must have no parameters, except embedded:///directory?access=group")
     elif parts.scheme == "unix":
         if not parts.path.strip("/"):
             raise ValueError("must have the path of a socket, such as unix:///run/redis/redis.sock")
     elif not host:
         raise ValueError(f"must have a host, such as {parts.scheme}://127.0.0.1:6379/0")
     elif not re.fullmatch(r"/*[0-9]{0,5}/*", parts.path):
-        raise ValueError("must have the number of a database as its path, such as /0")
+        raise ValueError("must have a database number as its path, such as /0")
     else:
         _check_host(host, port)
 
 
 def _check_host(host: str, port: int | None) -> None:
     if port == 0:
-        raise ValueError("must not have the port 0")
+        raise ValueError("must not use port 0")
     if len(host) > 253:
-        raise ValueError("must have a host of at most 253 characters")
+        raise ValueError("must have a host name of at most 253 characters")
     try:
         host.encode("idna")  # Python does this before it resolves a name, and the error is not an OSError
     except UnicodeError:
@@ -300,7 +300,7 @@ def servers_of(url: str, port: int) -> list[tuple[str, int]]:
         ) from None
     if not all(host for host, _ in found):
         scheme = url.partition("://")[0]
-        raise ValueError(f"must name the servers, such as {scheme}://10.0.0.1:{port},10.0.0.2")
+        raise ValueError(f"must list the servers, such as {scheme}://10.0.0.1:{port},10.0.0.2")
     return found
 
 
@@ -326,8 +326,8 @@ def split_service(url: str) -> tuple[str, int, str]:
     found = re.fullmatch(r"([^/]*[^/0-9][^/]*)(?:/([0-9]{1,5}))?/?", path)
     if found is None:
         raise ValueError(
-            "must have as its path the name that the sentinels use for the server: /mymaster, or with a"
-            " database /mymaster/0"
+            "must have the Sentinel master name as its path, such as /mymaster, or /mymaster/0 to select a"
+            " database"
         )
     return unquote(found[1]), int(found[2] or 0), f"{scheme}://{servers}{mark}{query}"
 
@@ -348,5 +348,5 @@ def read_password(path: str | Path) -> str:
         raise ConfigError([f"cannot read {path}: {reason}"]) from None
     password, _, rest = content.partition("\n")
     if not password or rest.strip():
-        raise ConfigError([f"{path} must contain one line, the password"])
+        raise ConfigError([f"{path} must contain only the password, on a single line"])
     return password

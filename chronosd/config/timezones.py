@@ -48,7 +48,7 @@ def _hint(name: str) -> str:
     if len(meant) == 1:
         return f"; did you mean {meant[0]}?"
     if re.fullmatch("[a-z]{2,4}[tz]", name):
-        return ", not an abbreviation, which does not say when daylight saving time applies"
+        return ", not an abbreviation, because an abbreviation has no daylight saving rules"
     return ""
 
 

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from chronosd.config.command_line import shell_line
 from chronosd.config.redis_url import credential
 from chronosd.config.schema import HttpConfig
 from chronosd.errors import ConfigError
@@ -98,9 +99,9 @@ def read_users(path: Path) -> tuple[dict[str, User], list[str]]:
             continue
         user = _parse(line)
         if user is None:
-            problems.append(f"{path}:{number}: must be a name, read or operate, and a hash or -")
+            problems.append(f"{path}:{number}: expected a name, a role (read or operate), and a hash or -")
         elif user.name in found:
-            problems.append(f"{path}:{number}: {user.name} has a line already")
+            problems.append(f"{path}:{number}: duplicate user {user.name}")
         else:
             found[user.name] = user
     return found, problems
@@ -117,7 +118,7 @@ def _read_private(path: Path) -> bytes:
     # systemd protects credentials itself, with an access list that shows as permissions of the group
     is_credential = str(path.parent) == os.environ.get("CREDENTIALS_DIRECTORY")
     if not is_credential and mode & 0o077:
-        raise ConfigError([f"other users can read {path}: chmod 600 {path}"])
+        raise ConfigError([f"other users can read {path}; run: chmod 600 {shell_line([path])}"])
     return data
 
 
@@ -125,7 +126,12 @@ def read_session_key(path: str) -> bytes:
     """The key in ``http.session_key_file``. Raises ConfigError."""
     data = _read_private(Path(path))
     if len(data) < _SHORTEST_KEY:
-        raise ConfigError([f"{path} must have at least {_SHORTEST_KEY} bytes: openssl rand -hex 32 > {path}"])
+        raise ConfigError(
+            [
+                f"{path} must contain at least {_SHORTEST_KEY} bytes;"
+                f" generate a key with: openssl rand -hex 32 > {shell_line([path])}"
+            ]
+        )
     return hashlib.sha256(data).digest()
 
 

@@ -104,7 +104,7 @@ def _describe(handler: Handler) -> dict[str, Any]:
 def _warnings(config: Config, registry: Registry) -> Iterator[str]:
     yield from registry.warnings
     if config.max_payload > LONGEST_PAYLOAD:
-        problem = f"{format_size(LONGEST_PAYLOAD)} applies, the upper limit for the arguments of a task"
+        problem = f"capped at {format_size(LONGEST_PAYLOAD)}, the upper limit for a task's arguments"
         yield f"{config.where('max_payload')}: max_payload: {problem}"
     for path, text in (*_unknown_names(config, registry), *lapsed_settings(config, registry)):
         yield f"{config.where(path)}: {path}: {text}"
@@ -136,7 +136,7 @@ def _unknown_names(config: Config, registry: Registry) -> Iterator[tuple[str, st
             problem = f"queue {queue!r} is not in this configuration{did_you_mean(queue, config.queues)}"
             yield (
                 f"{path}.queue",
-                f"{problem}: these tasks would wait forever, unless another daemon serves it",
+                f"{problem}; these tasks will wait forever unless another daemon serves the queue",
             )
 
 
@@ -151,7 +151,7 @@ def _unserved(config: Config, registry: Registry) -> Iterator[str]:
         is_enqueued_here = one.arguments is not None and (one.kind.queue or "default") in config.all_queues
         if is_beside_others or is_enqueued_here:
             entry = f"{kind}: {one.source}" if config.all_kinds else one.module
-            yield f'kind {kind} is missing, so {one.source} is never called; add "{entry}"'
+            yield f'kind {kind} is not listed, so {one.source} is never called; add "{entry}"'
 
 
 def _other_queues(config: Config) -> Iterator[str]:
@@ -160,7 +160,7 @@ def _other_queues(config: Config) -> Iterator[str]:
         found = declared(kind)
         if found is not None and found.kind.queue not in (None, queue):
             place = config.where(f"{path}.queue")
-            yield f"{place}: {path}.queue: is {queue}, but kind {kind} declares {found.kind.queue}"
+            yield f"{place}: {path}.queue: is {queue}, but kind {kind} declares the queue {found.kind.queue}"
 
 
 def _unused_options(config: Config, registry: Registry) -> Iterator[str]:
@@ -193,7 +193,7 @@ def _function_warnings(config: Config, registry: Registry) -> Iterator[str]:
         if queue not in config.all_queues:
             yield (
                 f"{first}: queue {queue!r} is not in this configuration, so its tasks wait until another"
-                f" daemon serves it{did_you_mean(queue, config.all_queues)}"
+                f" daemon serves the queue{did_you_mean(queue, config.all_queues)}"
             )
 
 

@@ -57,4 +57,4 @@ def _lambda_for(value: str, names: Collection[str], access: str) -> str:
     used = dict.fromkeys(match[1] for match in _PLACEHOLDER.finditer(value))
     template = _PLACEHOLDER.sub(lambda match: f"{{{read(match[1])}{match[2] or ''}}}", value)
     text = f'lambda {"args" if access else ", ".join(used)}: f"{template}"'
-    return f"{text}, with names from ({', '.join(names)})" if names and used.keys() - names else text
+    return f"{text}, using only the arguments ({', '.join(names)})" if names and used.keys() - names else text

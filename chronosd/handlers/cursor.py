@@ -62,8 +62,8 @@ def cursor_fields(value: Any, max_bytes: int, *, had_types: bool = False) -> dic
         return typed
     if is_first_warning("cursor", value):
         _log.warning(
-            "the cursor comes back as plain JSON: cursor%s; to keep its types, use numbers, text, dates, or"
-            " tuples and dicts of them",
+            "the cursor will be restored as plain JSON: cursor%s;"
+            " to preserve its types, use only numbers, strings, dates, and tuples or dicts of these",
             difference,
         )
     return fields

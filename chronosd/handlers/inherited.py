@@ -68,15 +68,13 @@ def import_hazards(config: Config, before: Resources) -> list[str]:
                 (listening if opened.is_listening else shared).append(opened.text)
     key = "django" if config.django else "handlers"
     found = [
-        f"{config.where(key)}: {key}: the imports listen on {address}; if that address is fixed, a reload"
-        ' and every further process that imports the application fail with "Address already in use";'
-        f" listen with SO_REUSEPORT in `lifespan`, as in `chronosd help metrics`"
+        f"{config.where(key)}: {key}: the application listens on {address} at import time; if that address"
+        ' is fixed, reloads and additional workers will fail with "Address already in use"; listen with'
+        " SO_REUSEPORT in `lifespan` instead (see `chronosd help metrics`)"
         for address in listening
     ]
     if config.preload:
-        texts = [
-            f"the imports left {text} open, which all workers share; open it in `lifespan`" for text in shared
-        ]
+        texts = [f"all workers share {text}, opened at import time; open it in `lifespan`" for text in shared]
         texts += _missing_threads(before, has_server=bool(listening))
         found += [f"{config.where('preload')}: preload: {text}" for text in texts]
     return found
@@ -90,7 +88,10 @@ def _missing_threads(before: Resources, *, has_server: bool) -> Iterator[str]:
     for thread in in_python:
         is_reported = has_server and thread.name.endswith("(serve_forever)")  # with other advice
         if thread is not threading.main_thread() and thread.name not in restarted and not is_reported:
-            yield f"the imports started thread {thread.name!r}, which workers lack; start it in `lifespan`"
+            yield (
+                f"the application starts thread {thread.name!r} at import time, but forked workers do not"
+                " inherit threads; start it in `lifespan` instead"
+            )
     known = {*before.threads, *(thread.native_id for thread in in_python)}
     native = [
         name for tid, name in _threads().items() if tid not in known and name not in _DISPENSABLE_THREADS
@@ -98,9 +99,9 @@ def _missing_threads(before: Resources, *, has_server: bool) -> Iterator[str]:
     if native:
         names = ", ".join(sorted(set(native))[:4])
         yield (
-            f"the imports started {counted(len(native), 'native thread')} ({names}), which workers lack, so"
-            " calls into that library may hang; make its first call in a handler or in `lifespan`, or turn"
-            " preload off"
+            f"a library starts {counted(len(native), 'native thread')} ({names}) at import time, but forked"
+            " workers do not inherit threads, so calls into the library may hang; initialize it in a handler"
+            " or in `lifespan`, or turn preload off"
         )
 
 

@@ -48,8 +48,8 @@ class AttemptPolicy:
         """Raises InvalidTask."""
         retry = {} if options.get("retry") is None else options["retry"]
         if not isinstance(retry, Mapping) or retry.keys() - Backoff.__annotations__:
-            hint = "; the number of retries is max_retry" if isinstance(retry, int) else ""
-            raise InvalidTask(f'retry: must be like {{"base": "5s", "cap": "15m"}} (got {retry!r}){hint}')
+            hint = "; use max_retry to set the number of retries" if isinstance(retry, int) else ""
+            raise InvalidTask(f'retry: must look like {{"base": "5s", "cap": "15m"}} (got {retry!r}){hint}')
         base, cap = _seconds("retry.base", retry.get("base")), _seconds("retry.cap", retry.get("cap"))
         if base and cap and base > cap:
             raise InvalidTask("retry.base: must not be longer than cap")

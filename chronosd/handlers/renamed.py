@@ -53,13 +53,13 @@ def _daemon_tasks(
     in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]
     options = sorted(name for name in declaration.kind.options if not name.startswith(("queue", "debounce")))
     for path, kind, _ in config.enqueued:
-        effects = [f"lacks the declared {', '.join(options)}"] if options else []
+        effects = [f"does not get the declared {', '.join(options)}"] if options else []
         if in_code and path != "on_dead_letter":
             effects.append(f"cannot replace schedule {in_code[0]} in code")
         if kind == old and effects:
             yield (
                 f"{path}.kind",
-                f"is not the function's own kind, so it {' and '.join(effects)}; write {new}",
+                f"is a previous kind of the function, so this entry {' and '.join(effects)}; write {new}",
             )
     if old in config.schedules and new in in_code:
-        yield f"schedules.{old}", f"does not replace the schedule in code, so both fire; name it {new}"
+        yield f"schedules.{old}", f"does not replace the schedule in code, so both fire; rename it to {new}"

@@ -55,7 +55,7 @@ def _failure(error: BaseException) -> BaseException | None:
         # a library in between may have dropped the reason
         deadline_at = getattr(running_task.get(None), "deadline_at", None)
         if reason == "timeout" or (deadline_at is not None and time() >= deadline_at - _EARLY_S):
-            timeout = TimeoutError("the attempt has reached its timeout")
+            timeout = TimeoutError("the attempt timed out")
             timeout.__cause__ = error
             return timeout
         return error

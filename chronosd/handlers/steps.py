@@ -131,7 +131,7 @@ class Steps:
             if inspect.isawaitable(value):
                 if inspect.iscoroutine(value):
                     value.close()
-                raise InvalidTask(f"step {name!r}: its function is async, but the handler is not")
+                raise InvalidTask(f"step {name!r}: an async function requires an async handler")
             raw, refusal = self._encoded(step, value)
             if self._store is not None:
                 self._store.store_from_thread(field, raw)
@@ -185,7 +185,7 @@ class Steps:
             self._not_begun.popitem()[1].close()
         if forgotten:
             names = ", ".join(map(repr, forgotten))
-            raise SkipRetry(f"not called, because the handler did not await it: task.step({names})")
+            raise SkipRetry(f"task.step({names}) was never awaited, so the step did not run; add `await`")
 
     def _check_awake(self) -> None:
         """Nothing goes on after a sleep, except the ``finally`` blocks that its exception passes."""
@@ -200,14 +200,17 @@ class Steps:
         """Checks the name of a step, and that it is the first of that name in this attempt."""
         self._check_awake()
         if is_lazy_text(name):
-            raise InvalidTask("step: its name must not be lazy text; in another language it would run again")
+            raise InvalidTask(
+                "step: the name must not be a lazy translation, because the step would run again under"
+                " another language"
+            )
         if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME or not name.isprintable():
             raise InvalidTask(
-                f"step: its name must have 1 to {MAX_NAME} printable characters (got {name!r:.250})"
+                f"step: the name must be a string of 1 to {MAX_NAME} printable characters (got {name!r:.250})"
             )
         if name in self._used:
             raise InvalidTask(
-                f"step {name!r}: this attempt already has a step of that name; in a loop, add an id to it"
+                f"step {name!r}: duplicate step name in this attempt; in a loop, include an id in the name"
             )
         self._used.add(name)
         return Field.STEP + name
@@ -226,16 +229,14 @@ class Steps:
             refusal = f"step {name!r} was called, but its result changed when it was stored: {error}"
         except PayloadTooLarge:
             _refuse(
-                name, f"it is longer than {MAX_STEP // 1024} KiB; store the data elsewhere and return its key"
+                name, f"it is larger than {MAX_STEP // 1024} KiB; store the data elsewhere and return its key"
             )
         except Exception as error:  # the application's serialisers may raise anything
             _refuse(name, str(error))
         self._size += len(Field.STEP + name) + len(raw)
         if self._size > MAX_STEPS:
             most = f"{MAX_STEPS >> 20} MiB"
-            _refuse(
-                name, f"the results of all steps of a task may take {most}; for a long loop use task.cursor"
-            )
+            _refuse(name, f"the task's step results exceed {most} in total; for a long loop, use task.cursor")
         return raw, refusal
 
     def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
@@ -248,8 +249,8 @@ class Steps:
             return _Done()
         if self._size > MAX_STEPS:
             raise SkipRetry(
-                f"sleep {name!r}: all steps of a task may have {MAX_STEPS >> 20} MiB; to wait in a loop,"
-                " raise RetryIn(delay, charge=False)"
+                f"sleep {name!r}: the task's step results exceed {MAX_STEPS >> 20} MiB in total;"
+                " to wait in a loop, raise RetryIn(delay, charge=False)"
             )
         self._sleep = name, delay_s
         raise Sleep(name, delay_s)
@@ -323,7 +324,7 @@ def _reader(name: str, func: Callable[..., Any], args: Any) -> tuple[Any, Callab
         try:
             return read(raw)
         except InvalidPayload as error:
-            raise InvalidPayload(f"{error}; rename the step, or accept the old form") from None
+            raise InvalidPayload(f"{error}; rename the step, or accept the old type too") from None
 
     return result_type, read_stored
 

@@ -119,7 +119,7 @@ OUTBOX_UP = "chronos_outbox_up"
 REDIS_UP = "chronos_redis_up"
 
 FAMILIES: Sequence[Family] = (
-    Family(PROCESSED, "counter", ("queue", "kind", "outcome"), "Attempts that have ended, by outcome."),
+    Family(PROCESSED, "counter", ("queue", "kind", "outcome"), "Finished attempts, by outcome."),
     Family(DURATION, "histogram", ("queue", "kind"), "Duration of handler calls."),
     Family(LATENCY, "histogram", ("queue",), "Time from a task becoming pending to the call of its handler."),
     Family(
@@ -140,7 +140,7 @@ FAMILIES: Sequence[Family] = (
     Family(QUEUE_PAUSED, "gauge", ("queue",), "1 if the queue is paused."),
     Family(QUEUE_UNSERVED, "gauge", ("queue",), "1 if tasks wait in the queue and no daemon serves it."),
     Family(OLDEST_PENDING, "gauge", ("queue",), "Time since the oldest lease was renewed."),
-    Family(WORKER_EXITS, "counter", ("reason", "signal"), "Worker processes that have ended, by reason."),
+    Family(WORKER_EXITS, "counter", ("reason", "signal"), "Worker process exits, by reason."),
     Family(
         WORKER_RSS,
         "gauge",
@@ -148,13 +148,13 @@ FAMILIES: Sequence[Family] = (
         'Resident memory, including shared pages; worker="leaving" is the sum of all draining workers.',
     ),
     Family(WORKER_LAG, "gauge", ("worker",), "How long the worker's event loop has been blocked."),
-    Family(RECYCLES, "counter", ("reason",), "Workers replaced on purpose, one at a time."),
+    Family(RECYCLES, "counter", ("reason",), "Planned worker replacements, one at a time."),
     Family(WORKERS, "gauge", ("state",), "Workers that are running (ready) and configured (target)."),
     Family(
-        POOL_WORKERS, "gauge", ("pool", "state"), "Workers of the pool: running (ready), wanted (target)."
+        POOL_WORKERS, "gauge", ("pool", "state"), "Workers of the pool: running (ready), desired (target)."
     ),
     Family(POOL_ACTIVE, "gauge", ("pool",), "Tasks that the pool is running."),
-    Family(POOL_CAPACITY, "gauge", ("pool",), "Tasks that the pool may run at once."),
+    Family(POOL_CAPACITY, "gauge", ("pool",), "Maximum number of concurrent tasks in the pool."),
     Family(QUEUE_POOL, "gauge", ("queue", "pool"), "1 for the pool that serves the queue."),
     Family(WORKER_POOL, "gauge", ("worker", "pool"), "1 for the pool of the worker."),
     Family(RELOADS, "counter", ("result",), "Finished reloads, by result."),
@@ -167,10 +167,10 @@ FAMILIES: Sequence[Family] = (
         "Archived and completed tasks deleted because there were too many.",
     ),
     Family(LEADER, "gauge", ("schedule",), "1 if this daemon fires the schedule."),
-    Family(LAST_FIRED, "gauge", ("schedule",), "Unix time for which a schedule last fired."),
-    Family(OUTBOX_AGE, "gauge", (), "Age of the oldest row that waits in the outbox."),
-    Family(OUTBOX_REFUSED, "gauge", (), "Rows of the outbox that have an error and are not sent."),
+    Family(LAST_FIRED, "gauge", ("schedule",), "Unix time of the schedule's last enqueued occurrence."),
+    Family(OUTBOX_AGE, "gauge", (), "Age of the oldest unsent row in the outbox."),
+    Family(OUTBOX_REFUSED, "gauge", (), "Outbox rows that cannot be sent because of an error."),
     Family(OUTBOX_UP, "gauge", (), "1 if the last check of the outbox succeeded, within five minutes."),
-    Family(REDIS_UP, "gauge", (), "1 while Redis answers and takes writes."),
+    Family(REDIS_UP, "gauge", (), "1 while Redis responds and accepts writes."),
 )
 """In the order in which they are served."""

@@ -135,4 +135,4 @@ def web_problem(config: Config) -> str | None:
 
         found = find_problem(config.http) if config.http.console else None
         return None if found is None else f"{config.where(found[0])}: {found[0]}: {found[1]}"
-    return f"{config.where('http')}: http: needs {names}: {INSTALL_WEB}"
+    return f"{config.where('http')}: http: requires {names}; run: {INSTALL_WEB}"

@@ -371,7 +371,7 @@ def _describe_draining(fleet: Fleet, task_lookup: TaskLookup) -> str:
     workers = counted(len(fleet.leaving), "replaced worker", "is")
     tasks = _draining_tasks(fleet)
     if not tasks:
-        return f"{workers} still ending"
+        return f"{workers} still shutting down"
     now = time.monotonic()
     named = [
         f"{task_lookup.describe([entry])[0]} (queue {entry[0]}, for {span(now - started_at)})"

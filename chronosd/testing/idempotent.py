@@ -100,7 +100,7 @@ def compare(attempt: Attempt, new_client: Callable[[], RecordingClient | AsyncRe
 
 def _check(when: str, differences: list[str]) -> None:
     if differences:
-        text = f"the handler does something else if it is interrupted {when} and run again:"
+        text = f"the handler behaves differently if it is interrupted {when} and run again:"
         raise AssertionError("\n  ".join([text, *differences]))
 
 

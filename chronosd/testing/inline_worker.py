@@ -53,7 +53,7 @@ class InlineWorker:
         handlers = self._registry.handlers
         if kind not in handlers:
             hint = did_you_mean(kind, handlers) or "; list its module under handlers"
-            raise LookupError(f"a worker of {self.config.source} has no handler for kind {kind!r}{hint}")
+            raise LookupError(f"{self.config.source} has no handler for kind {kind!r}{hint}")
         return handlers[kind]
 
     def attempt(self, handler: Handler, payload: bytes, task: Task[Any], on_error: OnError) -> Outcome:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosd import log
+from chronosd.config.durations import span
 
 THREADS_S = 2.0
 """How long non-daemon threads are waited for. The hooks run even if a thread never ends."""
@@ -152,4 +153,4 @@ def _stop_waiting(*_: object) -> None:
     """Interrupts the wait, as Ctrl-C does at the end of a program."""
     names = [one.name for one in threading.enumerate()[1:] if not one.daemon]
     _log.warning("threads still running at exit", threads=names[:20])
-    raise KeyboardInterrupt(f"threads did not end within {THREADS_S:g} s")
+    raise KeyboardInterrupt(f"threads did not finish within {span(THREADS_S)}")

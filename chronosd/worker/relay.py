@@ -96,7 +96,7 @@ class OutboxThread:
     def _run(self) -> None:
         # else status and doctor would say nothing while a database hangs from the start
         nothing = {"t": "outbox", "at": time.time(), "oldest_at": None, "refused": 0, "refusal": ""}
-        self._report({**nothing, "error": "the database has not answered yet"})
+        self._report({**nothing, "error": "the database has not responded yet"})
         self._report(self._pass())
         while not self._stopped.wait(self._every_s):
             self._report(self._pass())

@@ -69,7 +69,7 @@ def test_a_file_in_memory_has_its_name_and_is_closed_on_exec():
 def test_a_kernel_without_a_call_is_named(tmp_path, command, call, number, code):
     ended = run(tmp_path, WITHOUT_A_CALL + MAIN, str(number), str(code), command)
     (line,) = ended.stderr.splitlines()
-    assert line.startswith(f"the daemon needs Linux 5.4 or later, but {call} fails on this kernel")
+    assert line.startswith(f"the daemon requires Linux 5.4 or later, but {call} fails on this kernel")
     assert ended.returncode == 78
 
 
@@ -77,7 +77,7 @@ def test_a_kernel_without_a_call_is_named(tmp_path, command, call, number, code)
 def test_a_build_without_an_optional_module_is_named(tmp_path, command, module):
     ended = run(tmp_path, f"import sys; sys.modules['_{module}'] = None; {MAIN}", command)
     (line,) = ended.stderr.splitlines()
-    assert f"needs the module {module}, but {sys.executable} was built without" in line
+    assert f"requires the module {module}, but {sys.executable} was built without" in line
     assert ended.returncode == 78
 
 

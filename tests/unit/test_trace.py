@@ -37,7 +37,7 @@ PARENT = f"00-{ID}-00f067aa0ba902b7-01"
     ],
 )
 def test_what_is_no_traceparent_is_refused_when_given_and_ignored_when_stored(wrong: Any) -> None:
-    with pytest.raises(InvalidTask, match="is not a traceparent"):
+    with pytest.raises(InvalidTask, match="expected a traceparent"):
         trace.checked(wrong)
     stored = wrong.encode() if isinstance(wrong, str) else None
     assert trace.stored(stored) == ("" if wrong != f"{PARENT} " else PARENT)
@@ -74,7 +74,7 @@ def test_a_task_belongs_to_the_trace_it_was_given_else_to_that_of_its_surroundin
         contextvars.copy_context().run(lambda: found.append(of(drafter)))
         assert found[1] == f"{other} a=b"
     assert of(drafter) == ""
-    with pytest.raises(InvalidTask, match="not a traceparent"):
+    with pytest.raises(InvalidTask, match="expected a traceparent"):
         of(drafter, trace="nonsense")
 
 

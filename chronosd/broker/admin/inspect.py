@@ -228,7 +228,7 @@ def queue_having(namespace: Namespace, task_id: str, name: str | None = None) ->
 def ambiguous(task_id: str, queues: Sequence[QueueKeys]) -> TaskNotFound:
     """The error for an id that tasks of several queues have."""
     names = ", ".join(repr(queue.name) for queue in queues)
-    return TaskNotFound(f"task {task_id!r} is in several queues, name one: {names}")
+    return TaskNotFound(f"task {task_id!r} exists in several queues; specify one of {names}")
 
 
 Row = tuple[ListedTask, bytes | None, int]
@@ -316,11 +316,11 @@ def _with_facts(task: ListedTask, stored: Sequence[Any]) -> Row:
 def _entry(after: str) -> str:
     ms, _, count = after.partition("-")
     if after and not (ms.isdecimal() and (count or "0").isdecimal()):
-        raise ValueError(f"after: {after!r} is not a stream entry")
+        raise ValueError(f"after: expected a stream entry id, got {after!r}")
     return after
 
 
 def _offset(after: str) -> int:
     if after and not after.isdecimal():
-        raise ValueError(f"after: {after!r} is not an offset")
+        raise ValueError(f"after: expected an offset, got {after!r}")
     return int(after or 0)

@@ -143,7 +143,7 @@ class FoundWorkflow:
         """Raises TaskNotFound if nothing was found."""
         if not (self.tasks or self.open_slots or self.is_moving or self.is_cancelled):
             raise TaskNotFound(
-                f"no chain or group {self.id!r}; one without `retention` is deleted when it has finished"
+                f"no chain or group {self.id!r}; workflows without `retention` are deleted when they finish"
             )
         parts = {part.id: part for part in self._to_come()}
         for task_id, task in self.tasks.items():

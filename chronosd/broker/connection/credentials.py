@@ -135,4 +135,4 @@ def _failed(error: Exception) -> BrokerUnavailable:
     if isinstance(error, ConfigError):  # the password file may just be written
         return BrokerUnavailable(str(error))
     reason = "timed out" if isinstance(error, TimeoutError) else f"{type(error).__name__}: {mask(str(error))}"
-    return BrokerUnavailable(f"cannot get the password of Redis: {reason}")
+    return BrokerUnavailable(f"cannot get the Redis password: {reason}")

@@ -56,7 +56,7 @@ def classify(message: str) -> BrokerError:
     trouble = _CODES[found[1]] if found else Trouble.OPERATOR
     if _FULL in message:  # it has no code of its own, and passes by itself
         trouble = Trouble.RETRY
-        message += ": raise the server's maxclients, or use fewer connections (`chronosd help redis`)"
+        message += "; raise the server's maxclients, or use fewer connections (see `chronosd help redis`)"
     if trouble in (Trouble.RETRY, Trouble.RECONNECT):
         return BrokerUnavailable(message, trouble=trouble)
     if message.startswith(("NOAUTH", "WRONGPASS")):
@@ -91,7 +91,7 @@ def check_greeting(words: Sequence[Any], reply: Any) -> None:
     if isinstance(reply, Exception):
         if "scripting engine" in str(reply):  # Valkey can be built or run without Lua since 9.1
             raise BrokerRefused(
-                "the server has no Lua: load its lua module, or install a Valkey build with Lua"
+                "the server has no Lua support; load its lua module, or install a Valkey build with Lua"
             )
         if str(reply).startswith("NOAUTH"):
             raise classify("NOAUTH Authentication required, and no password was given")
@@ -100,14 +100,14 @@ def check_greeting(words: Sequence[Any], reply: Any) -> None:
     elif words[0] == "INFO":
         if b"_mode:sentinel" in reply:
             raise BrokerRefused(
-                "the server is a sentinel: write the URL as redis+sentinel://host:port/mymaster"
+                "the server is a sentinel; write the URL as redis+sentinel://host:port/mymaster"
             )
         if b"role:slave" in reply:
-            raise BrokerUnavailable("the server that the sentinels name is a replica", trouble=Trouble.RETRY)
+            raise BrokerUnavailable("the sentinels report a replica as the primary", trouble=Trouble.RETRY)
         found = _VERSION.search(reply)
         if found and (int(found[2]), int(found[3])) < _OLDEST_SERVER:
             version = found[1].decode()
-            raise BrokerRefused(f"Redis {version} is too old: install Redis 6.2 or later, or any Valkey")
+            raise BrokerRefused(f"Redis {version} is too old; install Redis 6.2 or later, or any Valkey")
 
 
 def unknown_scripts(commands: Sequence[Command[Any]], replies: Sequence[Any]) -> list[tuple[Any, ...]]:

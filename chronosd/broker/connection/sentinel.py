@@ -155,7 +155,7 @@ class PrimaryTracker:
                 sentinel.probe(self._service.name)
         best = max(opinions, default=None)
         if best is not None and self._is_stale(best, len(opinions)):
-            problem = f"only sentinels with an outdated view of {self._service.name!r} answer; {problem}"
+            problem = f"only sentinels with an outdated view of {self._service.name!r} responded; {problem}"
         elif best is not None:
             if best.is_up:
                 known = best
@@ -199,8 +199,8 @@ class PrimaryTracker:
 
 def _explain(error: str, sentinel: str, service: str) -> str:
     if "No such master" in error:
-        return f"the sentinels do not know the service {service!r}"
+        return f"the sentinels do not monitor a master named {service!r}"
     if "unknown command" in error:
-        return f"{sentinel} is not a sentinel: use redis://, or the port of a sentinel, usually 26379"
+        return f"{sentinel} is not a sentinel; use redis://, or the port of a sentinel, usually 26379"
     hint = "; set redis.sentinel_password_file" if error.startswith(("NOAUTH", "WRONGPASS")) else ""
-    return f"cannot ask sentinel {sentinel}: {error}{hint}"
+    return f"cannot query sentinel {sentinel}: {error}{hint}"

@@ -11,6 +11,7 @@ from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.decide import NOT_RENEWED, Action, Death, Policy, Row
 from chronosd.broker.tasks.settle import Settled, read_entries, settle_rows
 from chronosd.broker.tasks.sweep import claim_for
+from chronosd.config.durations import span
 
 
 @dataclass(slots=True)
@@ -59,7 +60,7 @@ def recover(
     lost = [e for e in entries if text(e) not in own]
     if lost:
         rows = yield from ask(read_entries(queue, lost))
-        death = Death(f"{NOT_RENEWED} for {min_idle_s:g} s", "")
+        death = Death(f"{NOT_RENEWED} for {span(min_idle_s)}", "")
         yield from settle_rows([(queue, [(row, _action(row)) for row in rows])], death, policy, summary)
     return Recovered(following, summary, len(lost), is_shared_with_go=is_shared_with_go)
 

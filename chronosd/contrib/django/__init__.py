@@ -43,7 +43,7 @@ def __getattr__(name: str) -> Any:
     if name not in ("TaskBackend", "ImmediateBackend", "DummyBackend"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if VERSION < (6, 0):
-        raise ImportError(f"{name} needs Django 6, and this is {get_version()}")
+        raise ImportError(f"{name} requires Django 6 or later, but Django {get_version()} is installed")
     from chronosd.contrib.django import backend
 
     return getattr(backend, name)

@@ -131,11 +131,11 @@ def _obstacle(source: Source, *, is_in_app: bool) -> str:
         is_compiled = Path(other).parent == source.path.parent
         return "" if is_compiled else f"{other} has the same module name; rename one of them"
     if not is_in_app:
-        return f"it is not in an app of INSTALLED_APPS; {remedy}"
+        return f"the file is not part of an app in INSTALLED_APPS; {remedy}"
     if _SCRIPTS.intersection(source.module.split(".")):
-        return f"it may be a script; {remedy}"
+        return f"the file may be a script; {remedy}"
     if source.script_line is not None:
-        return f"it may be a script, because line {source.script_line} runs at its import; {remedy}"
+        return f"the file may be a script, because line {source.script_line} runs at import time; {remedy}"
     return ""
 
 

@@ -52,7 +52,7 @@ def check_tables(
         return []  # it is about to create the table
     return [
         Warning(
-            f"The database {alias!r} has no table {TABLE}: enqueue_on_commit fails.",
+            f"The database {alias!r} has no table {TABLE}, so enqueue_on_commit will fail.",
             hint=f"Run manage.py migrate{'' if alias == DEFAULT_DB_ALIAS else f' --database {alias}'}",
             id="chronosd.W001",
         )

@@ -240,8 +240,18 @@ def _lock(lock_path: Path, path: Path) -> int:
                 return fd
         except BlockingIOError:
             os.close(fd)
-            raise InUse(f"another chronosd is running with {path}; give one of the two a `name`") from None
+            pid = _listener_pid(path)
+            raise InUse(f"already running (pid {pid})" if pid else f"already running ({path})") from None
         os.close(fd)  # its owner removed the file between our open and our lock
+
+
+def _listener_pid(path: Path) -> int:
+    """The process that listens on the socket, even if it hangs; 0 if it is not known."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe, socket_address(path) as to:
+        probe.setblocking(False)
+        probe.connect(to)
+        return _peer(probe)[0]
+    return 0
 
 
 def _listen(path: Path) -> socket.socket:
@@ -263,6 +273,10 @@ def _listen(path: Path) -> socket.socket:
 
 
 def _is_owner(connection: socket.socket) -> bool:
+    return _peer(connection)[1] in (0, os.geteuid())
+
+
+def _peer(connection: socket.socket) -> tuple[int, ...]:
+    """The pid, uid and gid of the other end."""
     raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(raw)
-    return uid in (0, os.geteuid())
+    return _CREDENTIALS.unpack(raw)

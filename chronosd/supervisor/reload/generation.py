@@ -102,7 +102,7 @@ class Generation:
             raise ReloadFailed([f"{late.name} was not ready in time{where}"], EXIT_COULD_NOT_LOAD)
         if len(self.workers) < self.count:
             raise ReloadFailed(["the new workers could not be forked in time"])
-        raise ReloadFailed(["the new queues were not created in redis in time"])
+        raise ReloadFailed(["the new queues were not created in Redis in time"])
 
     def discard(self) -> None:
         """Ends all of them. None has ever fetched, so no task is lost."""

@@ -87,9 +87,9 @@ class Upgrade:
         except PackageNotFoundError:
             return self.notice  # it is just being replaced
         notice = (
-            f"the files of chronosd {self.running} have changed since it started: restart the daemon"
+            f"the files of chronosd {self.running} have changed since the daemon started; restart the daemon"
             if installed == self.running
-            else f"chronosd {installed} is installed, {self.running} is running: restart the daemon"
+            else f"chronosd {installed} is installed, but {self.running} is running; restart the daemon"
         )
         if notice != self.notice:
             self.notice = notice

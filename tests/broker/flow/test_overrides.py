@@ -177,7 +177,7 @@ def test_with_per_kind_the_key_is_a_listed_kind(q, client, name):
 @pytest.mark.parametrize(
     ("method", "arguments", "message"),
     [
-        ("pause_key", {"key": None}, "Tasks without a key cannot be paused"),
+        ("pause_key", {"key": None}, "tasks without a key cannot be paused"),
         ("pause_key", {"key": ""}, "key: must not be empty"),
         ("pause_key", {"duration": None}, "omit it to pause until resume_key"),
         ("pause_key", {"duration": "Wed, 21 Oct 2026"}, "duration: must be a duration"),
@@ -224,7 +224,7 @@ def test_the_index_is_not_dropped_while_a_key_needs_it(q, client, inspector, nam
     q.add("a1")
     for undo in (client.resume_key, client.limit_key):
         client.pause_key(name, "a") if undo == client.resume_key else undo(name, "a", max_in_flight=1)
-        with pytest.raises(ChronosError, match="pauses and limits of single keys"):
+        with pytest.raises(ChronosError, match="keys that are paused or have their own limits"):
             inspector.drop_index(name)
         undo(name, "a")
     q.redis.zadd(q.queue.paused_keys, {"b": 1})  # has ended

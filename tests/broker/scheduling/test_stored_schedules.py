@@ -310,7 +310,7 @@ def test_a_time_that_daylight_saving_skips_gets_one_warning(
         for name, hour in (("a", 8), ("b", 2), ("c", 2)):
             any_client.schedule(name, "k", cron=f"30 {hour} * * *", timezone="Europe/Berlin")
     (warning,) = [message for message in caplog.messages if "daylight" in message]
-    assert warning.startswith("schedule b: cron: daylight saving in Europe/Berlin ")
+    assert warning.startswith("schedule b: cron: daylight saving time in Europe/Berlin ")
 
 
 def test_deleting_leaves_no_key(client: Client, stage: Stage) -> None:
@@ -461,8 +461,8 @@ def test_a_client_knows_the_schedules_of_its_file_before_a_daemon_has_them(
 
 def test_a_wrong_call_is_rejected_with_the_reason(any_client: Client) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
-        ({"every": None}, "needs either cron or every"),
-        ({"cron": "@daily"}, "needs either cron or every"),
+        ({"every": None}, "requires either cron or every"),
+        ({"cron": "@daily"}, "requires either cron or every"),
         ({"every": "0.5s"}, "every: "),
         ({"every": None, "cron": "61 * * * *"}, "the minute must be 0 to 59"),
         ({"every": None, "cron": "@daily", "timezone": "Mars/Base"}, "timezone: "),

@@ -142,12 +142,12 @@ def test_an_async_client_reports_that_the_server_is_full(fresh_server, run):
     with connect(fresh_server.url) as redis:
         redis.config_set("maxclients", 1)
         for _ in range(50):  # it may close before or after the greeting is written
-            with pytest.raises(BrokerUnavailable, match="max number of clients reached: raise the"):
+            with pytest.raises(BrokerUnavailable, match="max number of clients reached; raise the"):
                 run(status(fresh_server.url))
 
 
 def test_a_limit_that_cannot_be_read_is_only_warned_of():
     assert url_warnings("redis://h?max_connections=0") == [
-        "option 'max_connections' has no effect: it must be a number above 0"
+        "option 'max_connections' has no effect: expected a positive integer"
     ]
     assert url_warnings("redis://h?max_connections=3") == []

@@ -293,7 +293,7 @@ def test_a_server_that_takes_no_more_clients_asks_for_patience(
     fresh.redis.config_set("maxclients", 1)
     runner = SyncRunner(fresh_server.url, timeout_s=10)
     for _ in range(50):  # it may close before or after the greeting is written
-        with pytest.raises(BrokerUnavailable, match="max number of clients reached: raise the") as caught:
+        with pytest.raises(BrokerUnavailable, match="max number of clients reached; raise the") as caught:
             runner.run(plain("PING"))
         assert (caught.value.trouble, caught.value.maybe_enqueued) == (Trouble.RETRY, False)
     fresh.redis.config_set("maxclients", 100)

@@ -90,10 +90,14 @@ def test_a_sentinel_that_is_silent_or_gone_does_not_matter(
 @pytest.mark.parametrize(
     ("service", "options", "error"),
     [
-        ("mail", "sentinel_password=s%26nt%2Fnel", "the sentinels do not know the service 'mail'"),
-        (SERVICE, "", "cannot ask sentinel 127.0.0.1:[0-9]+: NOAUTH .*sentinel_password_file"),
-        (SERVICE, "sentinel_password=x", "cannot ask sentinel 127.0.0.1:[0-9]+: WRONGPASS"),
-        (SERVICE, "sentinel_password_file=/nowhere", "cannot ask sentinel .*: cannot read /nowhere: No such"),
+        ("mail", "sentinel_password=s%26nt%2Fnel", "the sentinels do not monitor a master named 'mail'"),
+        (SERVICE, "", "cannot query sentinel 127.0.0.1:[0-9]+: NOAUTH .*sentinel_password_file"),
+        (SERVICE, "sentinel_password=x", "cannot query sentinel 127.0.0.1:[0-9]+: WRONGPASS"),
+        (
+            SERVICE,
+            "sentinel_password_file=/nowhere",
+            "cannot query sentinel .*: cannot read /nowhere: No such",
+        ),
     ],
 )
 def test_what_the_sentinels_refuse_is_told_in_one_line(
@@ -158,7 +162,7 @@ def test_the_replica_that_takes_over_is_found_before_the_failover_has_ended(tmp_
         wait_until(lambda: tracker.primary(monotonic() + 5)[1] == replica, what="the replica")
         assert sentinels.primary == primary
         for asynchronous in (False, True):  # it is not used before it has its new role
-            with pytest.raises(BrokerUnavailable, match="the server that the sentinels name is a replica"):
+            with pytest.raises(BrokerUnavailable, match="the sentinels report a replica as the primary"):
                 port_of(sentinels.url, asynchronous=asynchronous)
 
 
@@ -244,7 +248,7 @@ def test_the_option_db_applies_and_doctor_finds_tasks_in_database_0(
 def test_a_server_in_place_of_a_sentinel_is_named_and_the_reverse(
     sentinels: Sentinels, asynchronous: bool
 ) -> None:
-    with pytest.raises(BrokerUnavailable, match="is not a sentinel: use redis://"):
+    with pytest.raises(BrokerUnavailable, match="is not a sentinel; use redis://"):
         port_of(f"redis+sentinel://127.0.0.1:{sentinels.primary}/{SERVICE}", asynchronous=asynchronous)
     with pytest.raises(BrokerRefused, match="the server is a sentinel"):
         port_of(f"redis://:s%26nt%2Fnel@127.0.0.1:{sentinels.ports[0]}", asynchronous=asynchronous)

@@ -102,7 +102,7 @@ WRONG = [
     (b"[1]\n", "not a JSON object"),
     (b"\xff\xfe\n", "not a JSON object"),
     (b"\n", "not a JSON object"),
-    (b"{}\n", "unknown command; the commands are status, reload,"),
+    (b"{}\n", "unknown command; valid commands: status, reload,"),
     (b'{"command": "launch"}\n', "unknown command"),
     (b'{"command": ["status"]}\n', "unknown command"),
     (b'{"command": "scale"}\n', "count must be"),
@@ -174,7 +174,7 @@ def test_a_socket_that_a_killed_daemon_left_is_taken_over_and_a_stopped_one_leav
     assert place(one).is_socket()
     refused = command(one, "status")
     assert refused.returncode == 1
-    assert refused.stderr.startswith("chronosd: no running daemon found (looked at ")
+    assert refused.stderr.startswith("chronosd: no running daemon found (tried ")
     assert len(refused.stderr.splitlines()) == 1
     one.start()
     assert one.ask("status")["pid"] == one.pid
@@ -193,7 +193,8 @@ def test_a_second_daemon_of_the_same_file_is_refused_with_one_line(one: Daemon) 
         timeout=30,
     )
     assert second.returncode == 1
-    assert "another chronosd is running" in second.stderr
+    stop = f"chronosd stop -c {one.config_path}"
+    assert f"already running (pid {one.pid}); stop it with `{stop}`" in second.stderr
     assert one.ask("status")["pid"] == one.pid, "the first is not disturbed"
 
 

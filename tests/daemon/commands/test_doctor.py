@@ -206,7 +206,7 @@ def test_a_daemon_of_another_user_in_an_open_directory_is_not_asked_and_the_rest
     sound.start()
     sound.runtime_dir.chmod(0o777)
     os.chown(sound.runtime_dir / "control.sock", 12345, 12345)
-    advice = "if your daemon runs as that user, run this as that user too"
+    advice = "if your daemon runs as that user, run this program as the same user"
     code, lines = doctor(sound)
     assert (code, len(lines)) == (0, 2), lines
     assert lines[0].startswith("warning: the daemon was not checked; refusing to connect to ")

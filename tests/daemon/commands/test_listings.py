@@ -179,7 +179,7 @@ def test_nothing_is_said_to_be_well_that_is_not(
     one.send(signal.SIGCONT)
     assert done.returncode == 1
     assert "overdue" in done.stdout
-    assert "it does not answer" in done.stdout
+    assert "control.sock: timed out" in done.stdout
 
 
 def test_every_command_has_a_timeout_and_one_line_where_redis_is_away(

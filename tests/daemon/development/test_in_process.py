@@ -71,7 +71,7 @@ def test_it_drains_and_commands_and_signals_of_the_daemon_say_why_they_do_nothin
     assert client.result(client.enqueue("terminate", retention="1h"), timeout=60) == "ended"
     for command in ("stop", "reload", "console"):
         ended = one.run_command(command)
-        assert (ended.returncode, "tasks run in process here" in ended.stderr) == (1, True)
+        assert (ended.returncode, "tasks are running in an in-process worker" in ended.stderr) == (1, True)
     one.send(signal.SIGHUP)
     wait_logged(one, "signal ignored, only a daemon obeys it")
 
@@ -102,7 +102,7 @@ def test_the_next_start_recovers_the_task_of_a_run_that_ended_at_once(make, clie
         one.send(signum)
         wait_logged(one, "draining")
     assert one.stop(signals[-1]) == code
-    assert "in process" not in one.run_command("status").stderr
+    assert "in-process worker" not in one.run_command("status").stderr
     (one.directory / "go").touch()
     one.start(wait=False)
     assert client.result(task, timeout=60) in (1, 2)

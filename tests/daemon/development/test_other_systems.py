@@ -84,9 +84,9 @@ def elsewhere(request, daemon, proxy):
 @pytest.mark.parametrize(
     ("system", "command", "code", "reason"),
     [
-        (NOT_LINUX, "bench", 1, "the benchmark needs Linux"),
+        (NOT_LINUX, "bench", 1, "the benchmark requires Linux"),
         (NOT_LINUX, "demo --console", 2, "--console needs the Linux daemon"),
-        (NOT_UNIX, "demo", 1, "the demo needs Linux"),
+        (NOT_UNIX, "demo", 1, "the demo requires Linux"),
         (NOT_UNIX, "run --reload", 2, "restart after an edit"),
     ],
 )
@@ -143,7 +143,7 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
         shell(enqueue)
         wait_for("hello, world")
         assert second_terminal(sys.executable, "-c", program) == "hello, bob\n"
-        assert "tasks run in process here" in shell("chronosd status")
+        assert "tasks are running in an in-process worker" in shell("chronosd status")
         assert shell("chronosd check && chronosd doctor && chronosd top --once; echo $?").endswith("\n0\n")
 
         source = (hello / "tasks.py").read_text()
@@ -173,7 +173,7 @@ def test_clients_and_test_tools_work_and_the_fixtures_with_a_server_need_unix(el
     *_, line, summary = manage(elsewhere, *words.split()).stdout.splitlines()
     if "NOT_UNIX" in elsewhere.environment:
         assert summary.startswith("2 passed, 2 errors")
-        assert "embedded:// needs unix sockets" in line
+        assert "embedded:// needs Unix sockets" in line
     else:
         assert summary.startswith("4 passed in")
 
@@ -186,7 +186,7 @@ def test_an_embedded_server_is_reached_under_a_long_path(daemon):
 @pytest.mark.parametrize(
     ("command", "remedy"),
     [
-        ("status", "repeat the command on the daemon's host"),
+        ("status", "run the command on the daemon's host"),
         ("console remove-user anna", "edit it on the daemon's host"),
         ("queue ls --redis embedded://", "use a redis:// URL"),
     ],

@@ -186,7 +186,7 @@ def test_a_worker_is_used_only_inside_one_block(guest: MakeWorker) -> None:
     worker = guest(note)
     with pytest.raises(RuntimeError, match="not running"):
         worker.wait_idle()
-    with worker, pytest.raises(RuntimeError, match="running already"):
+    with worker, pytest.raises(RuntimeError, match="already running"):
         worker.__enter__()
     with pytest.raises(RuntimeError, match="not running"):
         _ = worker.client
@@ -232,7 +232,9 @@ def test_delayed_tasks_count_for_wait_idle_unless_it_is_told_otherwise(guest: Ma
         note.using(delay="1h").enqueue("later")
         note.enqueue("now")
         worker.wait_idle(delayed=False)
-        with pytest.raises(TimeoutError, match=r"unfinished tasks in default after 100ms.*delayed=False"):
+        with pytest.raises(
+            TimeoutError, match=r"tasks in default did not finish within 100ms.*delayed=False"
+        ):
             worker.wait_idle("100ms")
     assert events == ["now"]
 

@@ -52,5 +52,5 @@ def test_check_warns_of_a_port_that_the_imports_open(daemon, preload):
     """
     one = daemon(handlers=source, config={"handlers": {"order": "handlers:order"}, "preload": preload})
     (warning,) = json.loads(one.run_command("check", "--json").stdout)["warnings"]
-    assert f"the imports listen on 127.0.0.1:{port}" in warning["message"]
+    assert f"the application listens on 127.0.0.1:{port}" in warning["message"]
     assert "chronosd help metrics" in warning["message"]

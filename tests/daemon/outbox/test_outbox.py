@@ -114,7 +114,7 @@ def test_a_database_that_does_not_answer_delays_neither_tasks_nor_the_end(
     wait_until((one.directory / "connected").exists)
     task = client.enqueue("count", {})
     wait_until(lambda: one.ledger.ends() == {task.id: 1})
-    assert "the database has not answered yet" in one.run_command("doctor").stdout
+    assert "the database has not responded yet" in one.run_command("doctor").stdout
     one.send(signal.SIGTERM)
     assert one.wait(timeout_s=15) == 0
     assert "worker did not stop in time" not in one.log_tail(1000)

@@ -60,7 +60,10 @@ def test_each_pool_keeps_its_scaled_size_until_its_own_setting_changes(daemon):
     assert "1 worker in pool heavy instead of 2" in one.run_command("scale", "1", "--pool", "heavy").stdout
     one.send(signal.SIGTTIN)
     wait_until(lambda: sizes(one) == {"default": 2, "heavy": 1})
-    assert one.ask("scale", count=1, pool="hevy")["error"] == "there is no pool 'hevy', only default, heavy"
+    assert (
+        one.ask("scale", count=1, pool="hevy")["error"]
+        == "unknown pool 'hevy'; available pools: default, heavy"
+    )
 
     one.write_config(TWO_POOLS | {"pools": {"heavy": HEAVY | {"workers": 3}}})
     assert one.ask("reload", wait=True)["ok"]
@@ -84,7 +87,7 @@ def test_a_reload_adds_and_removes_pools_and_moves_a_queue_whose_task_is_running
     )
     assert sizes(one) == {"a": 1, "b": 1}
     assert [pool_serving(one, client, queue) for queue in ("default", "mail", "ocr")] == ["a", "b", "b"]
-    assert one.ask("scale", count=2)["error"] == "name a pool with --pool: a, b"
+    assert one.ask("scale", count=2)["error"] == "choose a pool with --pool: a, b"
 
     (one.directory / "go").touch()
     assert wait_for(one, "end", held).pid == started.pid

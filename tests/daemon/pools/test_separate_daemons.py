@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 import pytest
 
@@ -38,7 +39,25 @@ def test_commands_reach_the_daemon_of_a_pool_and_never_guess(daemon, client, red
     assert (status["pid"], status["revision"], status["queues"]) == (heavy.pid, 2, ["ocr"])
 
     heavy.write_config({"pools": {}})
-    assert "there is no pool 'heavy', only default" in answer(heavy, "reload", "--wait")["error"]
+    assert "unknown pool 'heavy'; available pools: default" in answer(heavy, "reload", "--wait")["error"]
+
+
+def test_a_second_daemon_of_the_same_pools_prints_the_command_that_stops_the_first(
+    daemon, redis_url, namespace
+):
+    both = ["--pool", "default", "--pool", "heavy"]
+    first = daemon(**TWO_POOLS, args=both).start()
+    same = {"redis_url": redis_url, "namespace": namespace, "config": TWO_POOLS}
+    with Daemon(first.directory, **same, args=["--pool", "default"]) as bystander:
+        bystander.start()
+        refused = first.run_command("run", *both)
+        stop = re.search(
+            rf"already running \(pid {first.pid}\); stop it with `chronosd (.*?)`", refused.stderr
+        )
+        assert stop, refused.stderr
+        assert first.run_command(*shlex.split(stop[1])).returncode == 0
+        assert first.wait() == 0
+        assert answer(bystander, "status")["pid"] == bystander.pid
 
 
 def test_schedules_fire_for_a_pool_that_does_not_run_and_doctor_names_it(daemon, redis_url, namespace):
@@ -61,7 +80,7 @@ def test_a_burst_ends_when_the_queues_of_its_pools_are_empty(daemon, client):
 def test_an_unknown_pool_is_a_configuration_error(daemon):
     ended = daemon(**TWO_POOLS).run_command("run", "--pool", "hevy")
     assert ended.returncode == 78
-    assert "there is no pool 'hevy', only default, heavy" in ended.stderr
+    assert "unknown pool 'hevy'; available pools: default, heavy" in ended.stderr
 
 
 @pytest.mark.systemd

@@ -167,7 +167,7 @@ def test_native_threads_that_workers_would_lack_are_named(preloaded):
     one = preloaded(source).daemon.start()
     logged = [line["warning"] for line in one.log_records("preload warning")]
     for (warning,) in (warnings_of_check(one), logged):
-        assert "the imports started 1 native thread (rayon-0), which workers lack" in warning
+        assert "a library starts 1 native thread (rayon-0) at import time" in warning
 
 
 def test_threads_that_their_library_restarts_after_a_fork_get_no_warning(preloaded):

@@ -80,7 +80,7 @@ def test_an_import_that_hangs_ends_the_reload_when_its_time_is_over(daemon: Make
     (one.directory / "handlers.py").write_text("import time\ntime.sleep(600)\n")
     done = one.run_command("reload", "--wait", "-c", str(one.config_path))
     assert done.returncode == 4
-    assert "did not end in time" in done.stderr
+    assert "did not finish in time" in done.stderr
     assert one.wait_workers(1) == pids
 
 

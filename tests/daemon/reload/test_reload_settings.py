@@ -224,7 +224,7 @@ def test_a_reload_while_redis_is_away_succeeds_unless_it_needs_it(
     one.wait_workers(1, without=before, timeout_s=15)
     one.write_config({"queues": {"default": 1, "more": 1}, "reload_timeout": "5s"})
     refused = one.ask("reload", wait=True)
-    assert "the new queues were not created in redis in time" in refused["error"]
+    assert "the new queues were not created in Redis in time" in refused["error"]
     server.start()  # type: ignore[attr-defined]
     wait_until(lambda: not one.ask("status")["redis"]["error"], what="redis back")
     assert one.ask("reload", wait=True)["ok"]

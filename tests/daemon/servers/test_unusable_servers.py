@@ -18,8 +18,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.servers
 
-OLD = "Redis 5.0.6 is too old: install Redis 6.2 or later, or any Valkey"
-NO_LUA = "the server has no Lua: load its lua module, or install a Valkey build with Lua"
+OLD = "Redis 5.0.6 is too old; install Redis 6.2 or later, or any Valkey"
+NO_LUA = "the server has no Lua support; load its lua module, or install a Valkey build with Lua"
 
 
 @pytest.fixture(params=[OLD, NO_LUA], ids=["too old", "without Lua"])

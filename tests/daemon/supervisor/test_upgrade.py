@@ -76,7 +76,7 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     web.kill()
     wait_until(lambda: serves(one, web) and get(where, "/")[0] == 200, timeout_s=20, what="a new web process")
 
-    notice = f"chronosd 0.0.2 is installed, {OLD} is running: restart the daemon"
+    notice = f"chronosd 0.0.2 is installed, but {OLD} is running; restart the daemon"
     answer = one.ask("reload", wait=True)
     assert (answer["ok"], answer["warnings"]) == (True, [notice])
     assert notice in one.ask("status")["status"]
@@ -98,7 +98,7 @@ def test_a_daemon_says_when_its_files_have_changed_and_the_version_has_not(
     one = daemon(env={"PYTHONPATH": str(site)}).start()
     assert "restart" not in one.ask("status")["status"]
     os.utime(site / "chronosd" / "task.py", (1, 1))
-    notice = f"the files of chronosd {OLD} have changed since it started: restart the daemon"
+    notice = f"the files of chronosd {OLD} have changed since the daemon started; restart the daemon"
     assert notice in one.ask("status")["status"]
 
 

@@ -68,7 +68,7 @@ def test_new_code_is_in_effect_when_a_reload_returns_and_the_service_was_never_d
 
 
 BROKEN: dict[str, tuple[str, str]] = {
-    "queues: [": "a comma is missing",
+    "queues: [": "expected a comma",
     "unknown key": "did you mean",
     "missing module": "no_such_module",
     "raises": "the database is away",

@@ -202,7 +202,7 @@ def test_no_second_server_opens_the_files_while_the_first_still_has_them(state: 
         process.kill()
         finish(process)
         late = EmbeddedServer(state)
-        with pytest.raises(ChronosError, match="another process has its lock"):
+        with pytest.raises(ChronosError, match="another process holds its lock"):
             late.start(timeout_s=0.3)
     wait_gone([pid])  # until then it may still answer, and whoever starts would attach to it
     with late:
@@ -404,7 +404,7 @@ def test_other_urls_are_left_alone(url: str) -> None:
 
 @pytest.mark.parametrize("url", ["embedded://data", "embedded:data", "embedded:///d?db=2", "embedded:///d#x"])
 def test_an_embedded_url_of_another_form_is_refused_with_the_right_ones(url: str) -> None:
-    with pytest.raises(ChronosError, match="write embedded:// or embedded:///absolute/directory"):
+    with pytest.raises(ChronosError, match="use embedded:// or embedded:///absolute/directory"):
         resolve(url, Path("/base"))
 
 
@@ -458,7 +458,9 @@ def test_a_server_that_is_too_old_is_passed_over_and_named(no_binary: Path) -> N
     old = script(
         no_binary / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0 malloc=libc bits=64'"
     )
-    with pytest.raises(ChronosError, match=r"redis-server is version 6.2; 7.0 or later is needed") as caught:
+    with pytest.raises(
+        ChronosError, match=r"redis-server is version 6.2; 7.0 or later is required"
+    ) as caught:
         find_binary()
     assert "pip install" in str(caught.value)
     new = script(
@@ -492,7 +494,7 @@ def test_the_extras_binary_comes_before_those_on_path(
 
 
 def test_a_server_that_ends_at_once_is_reported_with_its_last_words(state: Path) -> None:
-    with pytest.raises(ChronosError, match="ended with exit status 1") as caught:
+    with pytest.raises(ChronosError, match="exited with status 1") as caught:
         EmbeddedServer(state, extra_args=("--no-such-option", "1")).start()
     assert "\n" not in str(caught.value)
     assert str(state / "server.log") in str(caught.value)
@@ -509,7 +511,7 @@ def test_a_mute_server_is_given_up_and_ended_after_the_timeout(state: Path, tmp_
         exec sleep 60
         """,
     )
-    with pytest.raises(ChronosError, match=r"did not answer within 1.5 s"):
+    with pytest.raises(ChronosError, match=r"did not respond within 1.5s"):
         EmbeddedServer(state, binary=mute).start(timeout_s=1.5)
     assert gone(int((state / "mute.pid").read_text()))
 
@@ -613,7 +615,7 @@ def test_the_configuration_is_looked_for_where_the_help_says(
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("CHRONOSD_CONFIG", raising=False)
     monkeypatch.setattr(paths, "SYSTEM_CONFIG", tmp_path / "etc.yaml")
-    with pytest.raises(ChronosError, match=r"no configuration: name one with -c FILE"):
+    with pytest.raises(ChronosError, match=r"no configuration file found; pass -c FILE"):
         paths.find_config()
     (tmp_path / "etc.yaml").touch()
     assert paths.find_config() == tmp_path / "etc.yaml"

@@ -47,11 +47,14 @@ def test_a_url_means_what_it_means_to_redis_py(url: str) -> None:
     ("url", "problem"),
     [
         ("rediss://h?ssl_cert_reqs=maybe", "must have none, optional or required after ssl_cert_reqs="),
-        ("redis://h?db=a", "must have the number of a database after db="),
-        ("rediss://h?ssl_min_version=9", "must have a version of TLS such as TLSv1_3 after ssl_min_version="),
+        ("redis://h?db=a", "must have a database number after db="),
+        ("rediss://h?ssl_min_version=9", "must have a TLS version such as TLSv1_3 after ssl_min_version="),
         ("redis://h?ssl=ture", "must have true or false after ssl="),
         ("redis+cluster://h?db=1", "must not name a database: a cluster has only database 0"),
-        ("embedded://", "must be that of the embedded server's socket"),
+        (
+            "embedded://",
+            "embedded:// is not supported here; use the unix:// URL of the embedded server's socket",
+        ),
     ],
 )
 def test_what_is_wrong_with_a_url_is_told_when_it_is_read(url: str, problem: str) -> None:
@@ -95,12 +98,12 @@ def test_a_url_that_asks_for_protection_never_connects_in_clear(url: str, option
 @pytest.mark.parametrize(
     ("url", "warning"),
     [
-        ("redis://h?socket_timeout=5", "the client's timeout"),
+        ("redis://h?socket_timeout=5", "the client's own timeout"),
         ("rediss://h?ssl_ca_cert=/a", "did you mean ssl_ca_certs?"),
         ("redis://h?ssl_cert_reqs=none", "not encrypted"),
         ("rediss://h?ssl_ca_certs=/nowhere", "cannot find /nowhere"),
         ("redis://h?db=1&db=2", "is repeated"),
-        ("redis+sentinel://h/m/2?db=3", "the path names the database"),
+        ("redis+sentinel://h/m/2?db=3", "the path already selects the database"),
     ],
 )
 def test_an_option_without_effect_causes_a_warning(url: str, warning: str) -> None:

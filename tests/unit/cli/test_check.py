@@ -253,7 +253,9 @@ def test_a_problem_is_taken_apart_or_left_whole() -> None:
         "path": "queues.low.weight",
         "message": "must be at least 1 (got -3)",
     }
-    assert parts_of("no configuration: name one") == {"message": "no configuration: name one"}
+    assert parts_of("no configuration file found; pass -c FILE") == {
+        "message": "no configuration file found; pass -c FILE"
+    }
     assert parts_of("c.yaml:3:1: control character U+0000; remove it")["path"] == ""
 
 
@@ -316,8 +318,8 @@ def test_schedules_are_shown_with_what_comes_next_and_doubts_are_no_problems(
     assert "each time fires once" in out
     assert err.splitlines() == [
         "warning: chronos.yaml:12:22: schedules.ping.kind: no handler for kind 'other' in this configuration",
-        "warning: chronos.yaml:12:3: schedules.ping.queue: queue 'default' is not in this configuration:"
-        " these tasks would wait forever, unless another daemon serves it",
+        "warning: chronos.yaml:12:3: schedules.ping.queue: queue 'default' is not in this configuration;"
+        " these tasks will wait forever unless another daemon serves the queue",
     ]
     main(["check", "--json"])
     said = json.loads(capfd.readouterr().out)
@@ -356,8 +358,8 @@ def test_a_schedule_that_sends_a_kind_to_another_queue_than_its_kind_declares_is
     )
     assert main(["check"]) == 0
     assert capfd.readouterr().err.splitlines() == [
-        "warning: chronos.yaml:12:35: schedules.other.queue: is low, but kind mail declares high",
-        "warning: chronos.yaml:14:30: on_dead_letter.queue: is low, but kind mail declares high",
+        "warning: chronos.yaml:12:35: schedules.other.queue: is low, but kind mail declares the queue high",
+        "warning: chronos.yaml:14:30: on_dead_letter.queue: is low, but kind mail declares the queue high",
     ]
 
 
@@ -379,7 +381,7 @@ def test_a_decorated_handler_whose_kind_is_missing_is_a_warning(
     assert main(["check"]) == 0
     (warning,) = capfd.readouterr().err.splitlines()
     assert warning.endswith(
-        ': handlers: kind welcome is missing, so jobs:welcome is never called; add "welcome: jobs:welcome"'
+        ': handlers: kind welcome is not listed, so jobs:welcome is never called; add "welcome: jobs:welcome"'
     )
 
 

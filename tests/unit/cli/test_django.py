@@ -163,13 +163,13 @@ def test_check_says_what_to_do_in_a_project_without_tasks(
 ) -> None:
     write_project(project, {})
     assert problem(capfd).endswith(
-        "django: no tasks; decorate functions in the tasks.py of an app with @handler"
+        "django: no tasks found; decorate functions with @handler in an app's tasks.py"
     )
 
 
 def test_an_older_django_is_told_that_the_backend_needs_django_6(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ours, "VERSION", (5, 2, 0, "final", 0))
-    with pytest.raises(ImportError, match="TaskBackend needs Django 6, and this is "):
+    with pytest.raises(ImportError, match="TaskBackend requires Django 6 or later, but Django "):
         _ = ours.TaskBackend
 
 

@@ -105,11 +105,11 @@ def test_scripts_and_files_outside_the_apps_are_named_but_not_imported(check, tm
     assert not (tmp_path / "imported").exists()
     backfill, repair, billing = warnings(report)
     assert backfill == (
-        f"the tasks in {tmp_path}/shop/backfill.py are not loaded: it may be a script, because line 5 runs at"
-        " its import; add shop.backfill to handlers, or to CHRONOSD_IGNORE_MODULES in the settings"
+        f"the tasks in {tmp_path}/shop/backfill.py are not loaded: the file may be a script, because line 5"
+        " runs at import time; add shop.backfill to handlers, or to CHRONOSD_IGNORE_MODULES in the settings"
     )
-    assert "shop/scripts/repair.py are not loaded: it may be a script" in repair
-    assert "billing/tasks.py are not loaded: it is not in an app of INSTALLED_APPS" in billing
+    assert "shop/scripts/repair.py are not loaded: the file may be a script" in repair
+    assert "billing/tasks.py are not loaded: the file is not part of an app in INSTALLED_APPS" in billing
 
 
 def test_a_mistake_in_a_module_that_the_project_can_start_without_is_a_warning(check):

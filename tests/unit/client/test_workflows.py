@@ -175,7 +175,7 @@ def test_what_the_members_of_a_group_carry_is_bounded_for_all_of_them_together()
     fits, too_much = 15_000, 101_000
     group_plan(group_before(fits))
     chain_draft(Chain().then("a", "x" * too_much).then_group(group_before(fits)))
-    refused = "stored with each of its 1000 members: .* store long arguments elsewhere"
+    refused = "stored with each of its 1000 members, .* store large arguments elsewhere"
     with pytest.raises(PayloadTooLarge, match=refused):
         group_plan(group_before(too_much))
     for chain in (
@@ -194,7 +194,7 @@ def test_a_chain_from_elsewhere_whose_group_would_carry_too_much_stops_before_it
     move, *_ = decide(b"1-0", message, Succeeded(), 1, 1)
     assert isinstance(move, Archived)
     assert move.message is not None
-    assert "what follows it cannot be enqueued: the callback of a group" in move.message.last_err
+    assert "what follows it cannot be enqueued: a group's callback" in move.message.last_err
 
 
 def test_a_result_that_would_be_copied_to_too_many_members_stops_its_chain() -> None:

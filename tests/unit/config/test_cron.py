@@ -249,7 +249,7 @@ def test_without_a_zone_it_is_utc_and_the_process_s_own_means_nothing(
 def test_an_unknown_zone_is_refused_and_the_nearest_is_named() -> None:
     with pytest.raises(ValueError, match=r"such as Europe/Berlin; did you mean Europe/Vienna\?$"):
         check_timezone("Europe/Viena")
-    with pytest.raises(ValueError, match="keep one of the two"):
+    with pytest.raises(ValueError, match="remove one of them"):
         parse("TZ=UTC 0 0 * * *", "Europe/Berlin")
 
 

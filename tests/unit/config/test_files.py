@@ -88,7 +88,7 @@ def test_what_is_no_utf_8_text_is_one_line_with_its_place(tmp_path: Path) -> Non
     path.write_bytes("queues: [a]\nname: é\n".encode("latin-1"))
     assert one_line(path) == "2:7: is not valid UTF-8 (byte 0xe9)"
     path.write_bytes(MINIMAL.encode("utf-16"))
-    assert one_line(path) == "1:1: is UTF-16; save it as UTF-8"
+    assert one_line(path) == "1:1: the file is encoded as UTF-16; save it as UTF-8"
     path.write_bytes(MINIMAL.encode() + b"name: a\0b\n")
     assert one_line(path) == "3:8: control character U+0000; remove it"
 
@@ -98,7 +98,7 @@ def test_a_huge_file_is_refused_unread(tmp_path: Path) -> None:
     with path.open("wb") as file:
         file.truncate(50_000_000)
     started = time.monotonic()
-    assert one_line(path) == " is 50,000,000 bytes long; at most 524,288 are allowed"
+    assert one_line(path) == " the file is too large (50,000,000 bytes; the limit is 524,288)"
     assert time.monotonic() - started < at_most(1)
 
 

@@ -108,10 +108,10 @@ def test_where_gives_the_place_of_a_key_or_of_its_nearest_ancestor() -> None:
     ("name", "reason"),
     [
         ("''", "must not be empty"),
-        ("'a b'", r"must not contain braces, *?[] or white space"),
-        ("'a{b'", r"must not contain braces, *?[] or white space"),
-        ("'a}'", r"must not contain braces, *?[] or white space"),
-        ("'a*'", r"must not contain braces, *?[] or white space"),
+        ("'a b'", r"must not contain braces, *?[] or whitespace"),
+        ("'a{b'", r"must not contain braces, *?[] or whitespace"),
+        ("'a}'", r"must not contain braces, *?[] or whitespace"),
+        ("'a*'", r"must not contain braces, *?[] or whitespace"),
         (r'"a\tb"', "must not contain control characters"),
         (r'"a\0"', "must not contain control characters"),
         (r'"a\u2028b"', "must not contain control characters"),
@@ -152,7 +152,7 @@ def test_redis_urls_of_every_supported_form_are_taken(url: str) -> None:
     ("url", "reason"),
     [
         ("redis+cluster://a:7000,b/1", "must not name a database: a cluster has only database 0"),
-        ("redis+cluster://a:7000,", "must name the servers, such as redis+cluster://"),
+        ("redis+cluster://a:7000,", "must list the servers, such as redis+cluster://"),
         ("redis+cluster://a:7000,b:port", "must have valid hosts, and ports up to 65535"),
         ("redis+cluster://u:pa[ss@a:7000", "write / ? [ ] in a password as %2F %3F %5B %5D"),
     ],
@@ -165,12 +165,12 @@ def test_cluster_urls_that_cannot_be_used_are_refused(url: str, reason: str) -> 
 @pytest.mark.parametrize(
     ("rest", "error"),
     [
-        ("h:26379", "must have as its path the name that the sentinels use for the server: /mymaster"),
-        ("h:26379/0", "must have as its path the name that the sentinels use for the server: /mymaster"),
-        ("h:26379/m/x", "must have as its path the name that the sentinels use for the server: /mymaster"),
-        ("h,,i/m", "must name the servers, such as redis+sentinel://10.0.0.1:26379,"),
+        ("h:26379", "must have the Sentinel master name as its path, such as /mymaster"),
+        ("h:26379/0", "must have the Sentinel master name as its path, such as /mymaster"),
+        ("h:26379/m/x", "must have the Sentinel master name as its path, such as /mymaster"),
+        ("h,,i/m", "must list the servers, such as redis+sentinel://10.0.0.1:26379,"),
         ("h:1,i:x/m", "must have valid hosts, and ports up to 65535"),
-        ("h:1,i:0/m", "must not have the port 0"),
+        ("h:1,i:0/m", "must not use port 0"),
         ("u:pa]ss@h:1/m", "write / ? [ ] in a password as %2F %3F %5B %5D"),
     ],
 )
@@ -193,23 +193,25 @@ def test_an_import_path_written_with_dots_alone_is_shown_with_its_colon() -> Non
 
 
 def test_a_heartbeat_has_to_be_shorter_than_half_of_the_idle_time() -> None:
-    where = "heartbeat_interval: must be shorter than half of recover_min_idle, "
-    assert problems(MINIMAL + "heartbeat_interval: 15s\n") == [f'chronos.yaml:3:1: {where}15s (got "15s")']
+    where = "heartbeat_interval: must be shorter than {}, half of recover_min_idle"
+    assert problems(MINIMAL + "heartbeat_interval: 15s\n") == [
+        f'chronos.yaml:3:1: {where.format("15s")} (got "15s")'
+    ]
     assert problems(MINIMAL + "recover_min_idle: 4s\n") == [
-        f"chronos.yaml:3:1: {where}2s (got 10s by default)"
+        f"chronos.yaml:3:1: {where.format('2s')} (got 10s by default)"
     ]
     read(MINIMAL + "recover_min_idle: 4s\nheartbeat_interval: 1.9s\n")
 
 
 def test_a_backoff_may_not_start_above_its_cap_inherited_or_not() -> None:
     assert problems(MINIMAL + "retry: {base: 1h}\n") == [
-        'chronos.yaml:3:9: retry.base: must not be longer than cap, 15m (got "1h")'
+        'chronos.yaml:3:9: retry.base: must not be longer than cap, which is 15m (got "1h")'
     ]
     assert problems(MINIMAL + "retry:\n  cap: 1s\n") == [
-        "chronos.yaml:4:3: retry.base: must not be longer than cap, 1s (got 5s by default)"
+        "chronos.yaml:4:3: retry.base: must not be longer than cap, which is 1s (got 5s by default)"
     ]
     assert problems("queues: [a]\nhandlers:\n  k: {import: m:f, retry: {base: 20m}}\n") == [
-        'chronos.yaml:3:28: handlers.k.retry.base: must not be longer than cap, 15m (got "20m")'
+        'chronos.yaml:3:28: handlers.k.retry.base: must not be longer than cap, which is 15m (got "20m")'
     ]
     read("queues: [a]\nretry: {cap: 1h}\nhandlers:\n  k: {import: m:f, retry: {base: 20m}}\n")
 
@@ -238,7 +240,7 @@ def test_no_queues_and_no_handlers_is_told_in_either_form() -> None:
 
 def test_an_outbox_needs_a_way_to_connect_unless_django_has_one() -> None:
     (problem,) = problems(MINIMAL + "outbox: {every: 1s}\n")
-    assert problem == "chronos.yaml:3:1: outbox: needs connect, such as app.db:connect"
+    assert problem == "chronos.yaml:3:1: outbox: requires connect, an import path such as app.db:connect"
     assert read(MINIMAL + "outbox: {every: 1s}\ndjango: mysite.settings\n").outbox.every == 1
 
 
@@ -246,7 +248,7 @@ def test_two_passwords_are_one_too_many() -> None:
     (problem,) = problems(MINIMAL + "redis: {url: 'redis://u:p@h', password_file: pw}\n")
     assert (
         problem
-        == "chronos.yaml:3:31: redis.password_file: the URL already contains a password; keep one of the two"
+        == "chronos.yaml:3:31: redis.password_file: the URL already contains a password; remove one of them"
     )
 
 

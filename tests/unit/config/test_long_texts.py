@@ -43,7 +43,7 @@ def test_a_long_value_is_refused_at_once(read: Callable[[str], object], text: st
 
 def test_a_url_with_a_long_host_is_refused_at_once() -> None:
     began = time.monotonic()
-    with pytest.raises(ConfigError, match="must have a host of at most 253 characters"):
+    with pytest.raises(ConfigError, match="must have a host name of at most 253 characters"):
         Client("redis://" + "é." * LONG)
     assert time.monotonic() - began < at_most(2)
 
@@ -64,12 +64,12 @@ def test_merge_keys_that_multiply_are_stopped(first: str) -> None:
     """Twelve mappings that merge the one before nine times: 282 billion mappings out of 600 bytes."""
     text = f"a0: &a0 {first}\n"
     text += "".join(f"a{i}: &a{i} {{<<: [{', '.join([f'*a{i - 1}'] * 9)}]}}\n" for i in range(1, 13))
-    assert "the file has more than 100,000 values, with aliases replaced" in problems(text)
+    assert "the file has more than 100,000 values after expanding aliases" in problems(text)
 
 
 def test_a_long_chain_of_merge_keys_overflows_no_stack() -> None:
     text = "a0: &a0 {x: 1}\n" + "".join(f"a{i}: &a{i} {{<<: *a{i - 1}}}\n" for i in range(1, 15_000))
-    assert "the file has more than 100,000 values, with aliases replaced" in problems(text)
+    assert "the file has more than 100,000 values after expanding aliases" in problems(text)
 
 
 def problems(text: str) -> str:

@@ -49,9 +49,9 @@ def test_the_priorities_of_django_follow_their_queue():
         ("{a: {queues: [ocr]}, b: {queues: [ocr]}}", "pools.b.queues[0]: the queue is already in pools.a"),
         ("{a: {queues: []}}", "pools.a.queues: must not be empty"),
         ("{a: {workers: 2}}", "pools.a.queues: is required"),
-        ("{a: {queues: [5]}}", "pools.a.queues[0]: must be text"),
+        ("{a: {queues: [5]}}", "pools.a.queues[0]: must be a string"),
         ("{a: {queues: ['${UNSET}']}}", "UNSET is not set"),
-        ("{default: {queues: [ocr]}}", "pools.default: must have another name"),
+        ("{default: {queues: [ocr]}}", "pools.default: the name default is reserved"),
         ("{../a: {queues: [ocr]}}", "must be 1 to 64 letters"),
         ("{a: {queues: [ocr.high]}}\ndjango: site.settings", "list only ocr"),
     ],
@@ -71,7 +71,7 @@ def test_a_selection_too_long_for_the_name_of_a_socket_is_rejected():
 def test_a_memory_limit_without_a_unit_is_a_pitfall_in_a_pool_too():
     text = TOP + "pools: {a: {queues: [ocr], recycle: {max_memory: 512}}}"
     (line,) = pitfalls(read(text))
-    assert "pools.a.recycle.max_memory: every worker uses more" in line
+    assert "pools.a.recycle.max_memory: a limit of 512 bytes is too low" in line
 
 
 def test_a_reload_names_each_change_of_a_pool():

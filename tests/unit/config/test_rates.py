@@ -49,7 +49,7 @@ def test_a_stored_rate_has_the_form_that_released_scripts_read_and_is_never_high
 
 def test_a_rate_that_is_stored_much_lower_gets_a_warning():
     (warning,) = pitfalls(read(QUEUE % "{per_key: {rate_limit: 1/5h}}" + "\ndjango: site.settings"))
-    assert re.search(r"queues.q.per_key.rate_limit: 4/d applies.*write 4/d or 5/d", warning)
+    assert re.search(r"queues.q.per_key.rate_limit: rounded down to 4/d.*write 4/d or 5/d", warning)
 
 
 def test_only_a_whole_queue_may_start_less_than_one_task_a_day():

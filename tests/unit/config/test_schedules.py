@@ -35,10 +35,10 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
 @pytest.mark.parametrize(
     ("lines", "told"),
     [
-        (["a: {kind: k}"], "8:3: schedules.a: needs either cron or every"),
+        (["a: {kind: k}"], "8:3: schedules.a: requires either cron or every"),
         (
             ['a: {kind: k, cron: "@daily", every: 1h}'],
-            "8:32: schedules.a.every: cannot be combined with cron; keep one of the two",
+            "8:32: schedules.a.every: cannot be combined with cron; remove one of them",
         ),
         (
             ["a: {kind: k, every: 1h, timezone: UTC}"],
@@ -46,8 +46,8 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
         ),
         (
             ['a: {kind: k, cron: "TZ=UTC 0 0 * * *", timezone: UTC}'],
-            "8:42: schedules.a.timezone: cannot be combined with a cron that is an interval or contains a"
-            " time zone",
+            "8:42: schedules.a.timezone: cannot be combined with a cron expression that is an interval or"
+            " contains a time zone",
         ),
         (
             ["a: {kind: k, every: 1500ms}"],
@@ -55,8 +55,8 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
         ),
         (
             ['a: {kind: k, cron: "0 0 30 2 *"}'],
-            "8:16: schedules.a.cron: must be five cron fields such as 0 3 * * *; no month has that day"
-            ' (got "0 0 30 2 *")',
+            "8:16: schedules.a.cron: must be a five-field cron expression such as 0 3 * * *;"
+            ' no month has that day (got "0 0 30 2 *")',
         ),
         (
             ['a: {kind: k, cron: "0 0 * * *", timezone: Europe/Berlni}'],
@@ -73,7 +73,7 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
         ),
         (
             ["a: {kind: k, every: 60s, args: {x: 1, y: 2}}", "b: {kind: k, every: 1m, args: {y: 2, x: 1}}"],
-            "9:3: schedules.b: has the same kind, times, queue and args as schedules.a; keep one of the two",
+            "9:3: schedules.b: has the same kind, timing, queue and args as schedules.a; remove one of them",
         ),
         (["a b: {kind: k, every: 1h, jitter: 1}"], 'schedules.a b.jitter: unknown key "jitter"'),
         ([r'"a\tb": {kind: k, every: 1h}'], "a name must not contain control characters"),
@@ -89,7 +89,7 @@ def test_arguments_larger_than_max_payload_are_refused_as_they_are_sent() -> Non
     fits = f"max_payload: 100B\n{with_schedules('a: {every: 1h, kind: k, args: {x: ' + 'y' * 80 + '}}')}"
     assert read(fits).schedules["a"].args == {"x": "y" * 80}
     (problem,) = problems(fits.replace("y" * 80, '"' + "<" * 40 + '"'))
-    assert "schedules.a.args: must be at most max_payload, 100B, as JSON" in problem
+    assert "schedules.a.args: exceeds max_payload (100B) as JSON" in problem
 
 
 def test_variables_are_expanded_in_times_and_not_under_args() -> None:

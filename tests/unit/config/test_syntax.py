@@ -27,9 +27,9 @@ def problem(text: str) -> str:
 
 COLON = "a colon is not allowed here; if it belongs to the value of {}, quote the value"
 NO_KEY = "a key is not allowed here; check the indentation, and the colon in the line above"
-INDENT = "is not indented like the lines above, or a quote or colon is missing or misplaced"
-NO_ESCAPE = "is not YAML: while scanning a double-quoted scalar: found unknown escape character 'q'"
-OPEN = "a comma is missing, or the {} for the {} in line 1; quote values that contain any of {{}}[],"
+INDENT = "invalid YAML; check the indentation, and look for a missing or misplaced quote or colon"
+NO_ESCAPE = "invalid YAML: while scanning a double-quoted scalar: found unknown escape character 'q'"
+OPEN = "expected a comma, or a {} to close the {} on line 1; quote values that contain any of {{}}[],"
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ OPEN = "a comma is missing, or the {} for the {} in line 1; quote values that co
         ("a: 'b\n", "1:4: the closing quote of this value is missing"),
         ("a: 'b'c\n", f"1:7: {INDENT}"),
         ("- a\nb: 1\n", f"2:1: {INDENT}"),
-        ("a: 1\n---\nb: 1\n", "2:1: a second document begins here; the file must have only one"),
+        ("a: 1\n---\nb: 1\n", "2:1: a second document begins here; only one is allowed"),
         ("", "1:1: the file is empty; queues and handlers are required"),
         ("# only a comment\n", "1:1: the file is empty; queues and handlers are required"),
         ("---\n", "2:1: must be a mapping of keys such as queues and handlers (got nothing)"),
@@ -79,7 +79,7 @@ def test_aliases_that_multiply_are_stopped(caplog: pytest.LogCaptureFixture) -> 
     with pytest.raises(ConfigError) as caught:
         parse(bomb, source="chronos.yaml", base=Path("/x"), env={})
     assert any(
-        "the file has more than 100,000 values, with aliases replaced" in p for p in caught.value.problems
+        "the file has more than 100,000 values after expanding aliases" in p for p in caught.value.problems
     )
     assert len(caught.value.problems) < 20
     assert time.monotonic() - started < at_most(5)

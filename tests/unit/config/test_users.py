@@ -90,7 +90,9 @@ def test_a_daemon_does_not_start_with_files_that_others_can_read(tmp_path: Path)
     )
     users.write_text("anna read -\n")
     users.chmod(0o640)
-    assert (problem(users_file="users") or "").endswith(f"other users can read {users}: chmod 600 {users}")
+    assert (problem(users_file="users") or "").endswith(
+        f"other users can read {users}; run: chmod 600 {users}"
+    )
     users.chmod(0o600)
     assert problem(users_file="users") is None
     key.write_text("short")

@@ -82,9 +82,9 @@ def test_a_mistake_in_a_merged_mapping_is_told_where_it_is_written() -> None:
 
 def test_keys_that_are_no_text_are_told() -> None:
     assert problems("queues:\n  2024: 1\n  true: 1\n  [a]: 1\nhandlers: [m]\n") == [
-        'chronos.yaml:2:3: queues.2024: a key must be text; quote it ("2024") if it is a name',
-        'chronos.yaml:3:3: queues.true: a key must be text; quote it ("true") if it is a name',
-        "chronos.yaml:4:3: queues: a key must be plain text",
+        'chronos.yaml:2:3: queues.2024: a key must be a string; quote it ("2024") if it is a name',
+        'chronos.yaml:3:3: queues.true: a key must be a string; quote it ("true") if it is a name',
+        "chronos.yaml:4:3: queues: a key must be a plain string",
     ]
     assert read("queues: {'2024': 1}\nhandlers: [m]\n").queues["2024"].weight == 1
 

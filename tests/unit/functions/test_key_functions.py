@@ -70,7 +70,7 @@ def test_an_int_or_a_uuid_is_a_key():
     [
         ("debounce_key", "report_id", "lambda report_id: report_id"),
         ("key", "{customer}/{report_id:03}", 'lambda customer, report_id: f"{customer}/{report_id:03}"'),
-        ("key", "report-{id}", 'lambda id: f"report-{id}", with names from (report_id, customer)'),
+        ("key", "report-{id}", 'lambda id: f"report-{id}", using only the arguments (report_id, customer)'),
     ],
 )
 def test_a_constant_that_looks_like_an_argument_gets_one_warning(caplog, option, constant, remedy):

@@ -82,8 +82,12 @@ def test_the_supervisor_applies_the_declared_policy_after_a_crash(project):
         ("@handler\ndef g(task: Task[int]): ...", "[orders]", "current_task"),
         ("handler('k')(lambda: 1)", "[orders]", "two handlers"),
         ("f.schedule('a', every=1, args={'n': 'x'})", "[orders]", "orders:f: schedule a: args.n"),
-        ("f.schedule('a', every=1); f.schedule('a', every=2)", "[orders]", "a schedule of this name"),
-        ("f.schedule('a', every=1); f.schedule('b', every=1)", "[orders]", "same times, queue and args as a"),
+        ("f.schedule('a', every=1); f.schedule('a', every=2)", "[orders]", "a schedule with this name"),
+        (
+            "f.schedule('a', every=1); f.schedule('b', every=1)",
+            "[orders]",
+            "same timing, queue and args as a",
+        ),
         (
             "handler('g')(lambda s: 1).schedule('a', every=1, args={'s': 'x' * 200_000})",
             "[orders]",

@@ -273,7 +273,7 @@ def test_a_setup_that_fails_is_the_only_problem_told(project: Project) -> None:
     assert ": setup: " in problem
     assert "raised OSError: no settings" in problem
     (problem,) = project.problems(ConfigError, "setup: APP.start:wait\nhandlers: {kind: 'APP.tasks:f'}")
-    assert "is async" in problem
+    assert "not an async function" in problem
 
 
 MIDDLEWARE = """

@@ -59,9 +59,15 @@ def warned(tmp_path, own_application):
             KEPT + "schedules: {s: {kind: %s, every: 1h}}",
             "old",
             "new",
-            "lacks the declared max_retry, unique; write new",
+            "does not get the declared max_retry, unique; write new",
         ),
-        ("max_retry=0", KEPT + "on_dead_letter: {kind: %s}", "old", "new", "lacks the declared max_retry"),
+        (
+            "max_retry=0",
+            KEPT + "on_dead_letter: {kind: %s}",
+            "old",
+            "new",
+            "does not get the declared max_retry",
+        ),
         (
             "every='1h'",
             KEPT + "schedules: {s: {kind: %s, every: 1h}}",
@@ -74,7 +80,7 @@ def warned(tmp_path, own_application):
             KEPT + "schedules: {%s: {kind: new, every: 2h}}",
             "old",
             "new",
-            "both fire; name it new",
+            "both fire; rename it to new",
         ),
     ],
 )

@@ -90,7 +90,7 @@ def test_a_stored_result_of_another_type_archives_the_task_and_says_what_to_do()
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        ("x" * MAX_STEP, "it is longer than 64 KiB"),
+        ("x" * MAX_STEP, "it is larger than 64 KiB"),
         (float("nan"), "nan cannot be stored as JSON"),
         (object(), "Unable to serialize"),
     ],
@@ -104,7 +104,7 @@ def test_a_result_that_cannot_be_stored_archives_the_task(value: Any, why: str) 
 
 def test_the_steps_of_a_task_have_a_limit_together() -> None:
     task = task_with(**{f"s{i}": b"1" * MAX_STEP for i in range(MAX_STEPS // MAX_STEP - 1)})
-    with pytest.raises(SkipRetry, match=r"1 MiB; for a long loop use task\.cursor"):
+    with pytest.raises(SkipRetry, match=r"1 MiB in total; for a long loop, use task\.cursor"):
         task.step("last", untyped, "x" * (MAX_STEP - 10))
 
 
@@ -115,7 +115,7 @@ def test_a_type_that_cannot_be_read_is_refused_before_the_function_is_called() -
         calls.append(1)
         return task_with()
 
-    with pytest.raises(SkipRetry, match=r"step 'a' was not called: .* pydantic cannot validate it"):
+    with pytest.raises(SkipRetry, match=r"step 'a' was not called: pydantic cannot validate .*Task"):
         task_with().step("a", connect)
     assert calls == []
 
@@ -125,11 +125,11 @@ def test_each_name_is_used_once_in_an_attempt() -> None:
     task.step("a", untyped, 1)
     with pytest.raises(
         InvalidTask,
-        match="step 'a': this attempt already has a step of that name; in a loop, add an id to it",
+        match="step 'a': duplicate step name in this attempt; in a loop, include an id in the name",
     ):
         task.step("a", untyped, 1)
     for name in ("", "x" * 201, "a\nb", 7):
-        with pytest.raises(InvalidTask, match="its name must have 1 to 200 printable characters"):
+        with pytest.raises(InvalidTask, match="the name must be a string of 1 to 200 printable characters"):
             task.step(name, untyped, 1)  # type: ignore[arg-type]
 
 
@@ -158,7 +158,7 @@ def test_a_handler_may_try_a_step_again_that_raised() -> None:
 
 
 def test_an_async_function_in_a_sync_handler_is_refused() -> None:
-    with pytest.raises(InvalidTask, match="step 'a': its function is async, but the handler is not"):
+    with pytest.raises(InvalidTask, match="step 'a': an async function requires an async handler"):
         task_with().step("a", charge_async, "1")
 
 

@@ -36,7 +36,7 @@ def test_a_daemon_of_another_user_is_not_reported_as_absent(tmp_path: Path) -> N
     place = tmp_path / "run"
     place.mkdir()
     client = ControlClient(None, None, (place / "control.sock",))
-    with without_rights(place), pytest.raises(NotAllowed, match=f"only root .*{place}: .* with sudo"):
+    with without_rights(place), pytest.raises(NotAllowed, match=f"only root .*{place}; .* with sudo"):
         client.ask("status")
 
 
@@ -61,6 +61,6 @@ def test_a_daemon_that_dies_while_it_answers_is_reported_as_that(tmp_path: Path)
         listening.listen()
         daemon = threading.Thread(target=answer_in_part, args=(listening,))
         daemon.start()
-        with pytest.raises(NoDaemon, match="ended before it answered"):
+        with pytest.raises(NoDaemon, match="exited before responding"):
             ControlClient(None, None, (place,)).ask("status")
         daemon.join()

@@ -44,7 +44,10 @@ def test_a_handler_gets_the_client_that_a_worker_would_give_it():
 
 
 def test_a_recording_client_cannot_share_a_real_one():
-    with Client("redis://127.0.0.1:1") as real, pytest.raises(TypeError, match="has a server"):
+    with (
+        Client("redis://127.0.0.1:1") as real,
+        pytest.raises(TypeError, match="only another recording client"),
+    ):
         RecordingClient.sharing(real)
 
 

@@ -185,7 +185,7 @@ def test_a_result_that_cannot_be_stored_is_raised_and_a_postponement_is_not():
     assert isinstance(client.enqueued[0].outcome, Postponed)
     with pytest.raises(TaskFailed, match="result"):
         client.enqueue("odd")
-    with pytest.raises(ValueError, match="needs inline=True"):
+    with pytest.raises(ValueError, match="requires inline=True"):
         RecordingClient(raise_errors=True)
 
 

@@ -21,7 +21,7 @@ def test_the_calls_of_a_handler_and_of_both_clients_are_recorded():
     pause, limit, resume = client.key_changes
     assert (pause.action, pause.queue, pause.key, pause.pause_s) == ("pause", "mail", "7", 30)
     assert (limit.own_limit.rate_limit, resume.action) == ("10/s", "resume")
-    with pytest.raises(InvalidTask, match="Tasks without a key"):
+    with pytest.raises(InvalidTask, match="tasks without a key"):
         client.enqueue("send")
 
 

@@ -91,7 +91,7 @@ def test_what_is_repeated_or_differs_after_an_interruption_is_named() -> None:
     with pytest.raises(AssertionError) as caught:
         assert_idempotent(enqueues)
     assert str(caught.value) == (
-        "the handler does something else if it is interrupted after step 'charge' and run again:"
+        "the handler behaves differently if it is interrupted after step 'charge' and run again:"
         '\n  it enqueues mail {"n":1} 2 times instead of 1'
     )
 
@@ -133,7 +133,7 @@ def test_a_step_without_await_fails_the_task() -> None:
     async def handler(task: Task[None]) -> None:
         task.step("charge", charge, "o1")  # type: ignore[unused-coroutine]
 
-    error = "not called, because the handler did not await it: task.step('charge')"
+    error = "task.step('charge') was never awaited, so the step did not run; add `await`"
     assert run(handler) == Rejected(error)
     assert run(handler, steps={"charge": "ch_0"}) == Rejected(error)
 

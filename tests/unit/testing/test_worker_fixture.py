@@ -79,7 +79,7 @@ def test_without_a_file_it_runs_the_imported_functions(tmp_path):
     tasks = "from chronosd import handler\n@handler(queue='math', retention='1h')\ndef seven(): return 7"
     output = run_pytest(tmp_path, {"tasks.py": tasks, "test_app.py": tests})
     assert "2 passed, 1 error" in output, output
-    assert "chronosd_worker: there is no chronos.yaml, and no function with @handler is imported" in output
+    assert "chronosd_worker: no handlers found; create chronos.yaml, or import a @handler function" in output
 
 
 def test_django_tasks_use_the_test_database_and_a_test_in_a_transaction_is_rejected(tmp_path):

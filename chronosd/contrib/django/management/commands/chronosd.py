@@ -23,7 +23,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
     It takes a new process: workers are forked, and would not see edits of what this one has imported.
     """
 
-    help = "Runs a command of chronosd, such as `run`, `check` or `top`, for this project."
+    help = "Runs a chronosd command, such as `run`, `check` or `top`, for this project."
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
         """Called by manage.py; click parses the arguments."""
