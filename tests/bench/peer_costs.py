@@ -53,11 +53,13 @@ class Application(ExitStack):
         port = self.enter_context(server(self._folder, aof=aof))
         self.redis = self.enter_context(redis.Redis("127.0.0.1", port))
         self.server_pid = self.redis.info("server")["process_id"]
+        # the environment does not install chronosd itself, and a daemon asks for its version
+        (self._folder / "chronosd.egg-info").write_text(f"Name: chronosd\nVersion: {_PROJECT['version']}\n")
         self._env = {key: value for key, value in os.environ.items() if not key.startswith("CHRONOSD_")}
         self._env |= dict.fromkeys(["PEERS_URL", "CHRONOSD_REDIS_URL"], f"redis://127.0.0.1:{port}/0")
         self._env |= {
             "RUNTIME_DIRECTORY": str(self._folder / "run"),
-            "PYTHONPATH": os.pathsep.join([str(CODE), str(Path(chronosd.__file__).parents[1])]),
+            "PYTHONPATH": os.pathsep.join(map(str, [CODE, Path(chronosd.__file__).parents[1], self._folder])),
             "PYTHONPYCACHEPREFIX": str(CACHE / "bytecode"),
             "PYTHONDONTWRITEBYTECODE": "",
         }
