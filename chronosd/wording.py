@@ -6,12 +6,15 @@ Also recognises the lazy translations that an application may pass in place of a
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Any
 
 import orjson
+
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]|[\ud800-\udfff]")
 
 
 def counted(number: int, what: str, verb: str = "") -> str:
@@ -48,6 +51,11 @@ def shortened(text: str, most: int) -> str:
 def printable(text: str) -> str:
     """The text with escapes for what is not valid UTF-8, as names of files may be."""
     return text.encode("utf-8", "backslashreplace").decode()
+
+
+def escaped(text: str) -> str:
+    """The text with escapes for control characters, which a terminal would obey."""
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def json_text(value: Any, *, pretty: bool = False) -> str:

@@ -6,7 +6,6 @@ Control characters in texts from Redis are escaped: any producer can write them,
 from __future__ import annotations
 
 import math
-import re
 import sys
 import textwrap
 import time
@@ -19,10 +18,9 @@ from typing import Any
 import click
 
 from chronosd.config.durations import span
-from chronosd.wording import json_text
+from chronosd.wording import escaped, json_text
 
 _NO_NAMES: Mapping[str, str] = MappingProxyType({})
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]|[\ud800-\udfff]")
 
 
 def print_json(value: Any) -> None:
@@ -93,7 +91,7 @@ def shown(value: object) -> str:
         return "-"
     if isinstance(value, float):
         return f"{value:.1f}"
-    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], str(value))
+    return escaped(str(value))
 
 
 def shown_lines(text: str) -> str:

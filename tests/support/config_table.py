@@ -187,4 +187,5 @@ KEYS: dict[str, Key] = {
     "control_socket": text("run/control.sock", "''", "a" * 101),
     "log.level": word("info"),
     "log.format": word("auto"),
+    "log.successes": Key("null", flag().wrong),
 }
