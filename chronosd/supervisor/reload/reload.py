@@ -148,7 +148,7 @@ class Reload:
             self.abort()
             return
         if self.is_asked and self._is_stuck(now):
-            self._finish(["cancelled by another reload, as loading took too long"])
+            self._finish(["cancelled by another reload because loading took too long"])
             self._has_cancelled = True
             return
         if self._stages is None:

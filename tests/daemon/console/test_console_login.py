@@ -174,11 +174,13 @@ def test_without_a_console_one_line_says_what_to_change(daemon: MakeDaemon) -> N
         assert done.stderr.startswith("chronosd: the console ")
         return done.stderr.rstrip()
 
-    assert advice(None).endswith(' is off: add http: {listen: "127.0.0.1:0", console: true}')
-    assert advice({"listen": "127.0.0.1:0"}).endswith(" is off: add console: true to http")
-    assert advice({**CONSOLE, "listen": "unix:web.sock"}).endswith(
-        ": set http.url to its address in browsers"
+    assert advice(None).endswith(
+        ' is disabled; to enable it, add http: {listen: "127.0.0.1:0", console: true}'
     )
+    assert advice({"listen": "127.0.0.1:0"}).endswith(
+        " is disabled; to enable it, add console: true under http"
+    )
+    assert advice({**CONSOLE, "listen": "unix:web.sock"}).endswith("; set http.url to its public URL")
     assert place.is_socket()
     assert one.stop() == 0
     assert not place.exists()

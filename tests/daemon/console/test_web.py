@@ -169,7 +169,7 @@ def test_a_port_that_is_taken_ends_the_start_with_one_line(daemon: MakeDaemon) -
         one = daemon(http={"listen": taken}).start(wait=False)
         assert one.wait() == 1
     (record,) = one.log_records("cannot start")
-    assert record["error"].endswith(f"http.listen: cannot listen at {taken}: Address already in use")
+    assert record["error"].endswith(f"http.listen: cannot listen on {taken}: Address already in use")
 
 
 def test_a_reload_starts_moves_and_stops_it_and_a_taken_port_is_only_logged(daemon: MakeDaemon) -> None:

@@ -40,7 +40,7 @@ def test_a_reload_that_hangs_in_an_import_makes_way_for_the_one_that_mends_it(
         "not when the other's reload_timeout of a minute is over"
     )
     asking.join()
-    assert answers[0]["error"] == "cancelled by another reload, as loading took too long"
+    assert answers[0]["error"] == "cancelled by another reload because loading took too long"
     client.enqueue("v", {})
     wait_until(one.ledger.ends, what="the task")
     assert [entry.note for entry in one.ledger.entries("start")] == ["1"]

@@ -106,7 +106,7 @@ def test_other_lazy_values_are_not_turned_into_text():
 
 
 def test_the_name_of_a_step_must_not_depend_on_the_language():
-    with pytest.raises(InvalidTask, match="must not be lazy text"):
+    with pytest.raises(InvalidTask, match="must not be a lazy translation"):
         make_task(None).step(HELLO, lambda: 1)
 
 

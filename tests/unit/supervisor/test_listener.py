@@ -25,6 +25,6 @@ def test_the_socket_of_a_killed_daemon_is_replaced_and_that_of_a_running_one_is_
 def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     place = tmp_path / "notes"
     place.write_text("mine")
-    with pytest.raises(OSError, match=r"http\.listen: cannot listen at"):
+    with pytest.raises(OSError, match=r"http\.listen: cannot listen on"):
         web.listen(f"unix:{place}")
     assert place.read_text() == "mine"
