@@ -52,7 +52,7 @@ def parse_at(text: str) -> datetime | float:
     except ValueError as error:
         is_delay = _duration_s(text.strip().removeprefix("in ")) is not None
         raise InvalidTask(
-            f"--at {error} (got {text!r}){'; for a delay use --in' if is_delay else ''}"
+            f"--at {error} (got {text!r}){'; for a delay, use --in' if is_delay else ''}"
         ) from None
 
 
@@ -103,7 +103,7 @@ def _instant(text: str, formats: str) -> datetime | float:
     if not math.isfinite(seconds):
         raise ValueError(f"must be a time such as {formats}")
     if seconds > _LAST_UNIX_S:
-        raise ValueError("must be in seconds, not milliseconds: it is after the year 9999")
+        raise ValueError("is after the year 9999; write unix seconds, not milliseconds")
     raise ValueError(f"is too small for unix seconds, which count from 1970; write a time such as {formats}")
 
 
@@ -124,7 +124,7 @@ def _calendar_time(text: str, formats: str) -> datetime:
         raise ValueError(f"needs a time zone, such as {formats}")
     if at.utcoffset() != at.replace(fold=1).utcoffset():
         raise ValueError(
-            "is skipped or repeated when the clocks change in that zone; write an offset instead"
+            "is skipped or repeated by a clock change in that time zone; write a UTC offset instead"
         )
     return at
 
@@ -146,7 +146,7 @@ def _zone(name: str) -> tzinfo:
 
 def _parse(_ctx: click.Context, _param: click.Parameter, words: tuple[str, ...]) -> Named:
     if len(words) > 2:
-        raise click.UsageError("expected a task's id, or a queue and an id")
+        raise click.UsageError(f"expected ID or QUEUE ID, got {len(words)} arguments")
     return words[-1], words[0] if len(words) == 2 else None
 
 

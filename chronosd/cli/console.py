@@ -91,7 +91,7 @@ def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, con
       chronosd console add-user bob --proxy
     """
     if not users.is_name(name):
-        raise click.BadParameter("must be a word of up to 100 characters", param_hint="NAME")
+        raise click.BadParameter("must be a single word of at most 100 characters", param_hint="NAME")
     config = read_config(config_file or group_config)
     _read(_path(config))  # reports errors in the file before asking for the password
     secret = "-" if by_proxy else users.hash_password(_ask_password())
@@ -136,7 +136,7 @@ def _path(config: Config) -> Path:
     """The users' file. Raises ConfigError if none is configured."""
     if config.http is None or config.http.users_file is None:
         where = config.where("http")
-        raise ConfigError([f"{where}: http.users_file: is not set: add `users_file: users` to http"])
+        raise ConfigError([f"{where}: http.users_file: is not set; add `users_file: users` under http"])
     return Path(config.http.users_file)
 
 
@@ -156,7 +156,9 @@ def _edit(config: Config) -> Iterator[dict[str, users.User]]:
     try:
         import fcntl  # not at the top: `chronosd --help` imports this module
     except ImportError:
-        raise ChronosError("this system cannot lock the users file: edit it on the daemon's host") from None
+        raise ChronosError(
+            "cannot lock the users file on this system; edit it on the daemon's host"
+        ) from None
 
     path = _path(config)
     directory = os.open(path.parent, os.O_RDONLY)  # the file cannot hold the lock: writing replaces it
@@ -211,5 +213,5 @@ def _ask_password() -> str:
     else:
         password = sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n")
     if not 8 <= len(password) <= users.LONGEST_PASSWORD:
-        raise click.UsageError("a password has at least 8 characters")
+        raise click.UsageError(f"the password must have 8 to {users.LONGEST_PASSWORD} characters")
     return password

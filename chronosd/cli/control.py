@@ -168,7 +168,7 @@ def reload(config_file: str | None, pool: str | None, wait: bool, as_json: bool)
     if wait:
         click.echo(f"reloaded in {span(answer['took_s'])}{_replaced(answer)}")
     else:
-        click.echo(f"reload requested; `{command('status')}` shows its result, --wait waits for it")
+        click.echo(f"reload requested; see the result with `{command('status')}`, or pass --wait")
     return 0
 
 
@@ -177,7 +177,7 @@ def _replaced(answer: dict[str, Any]) -> str:
     if "workers" not in answer:
         return ""
     left = answer["leaving"]
-    still = f"; {counted(left, 'old one', 'is')} still finishing tasks" if left else ""
+    still = f"; {counted(left, 'old worker', 'is')} still finishing tasks" if left else ""
     return f": {counted(answer['workers'], 'new worker')}{still}"
 
 
@@ -212,12 +212,14 @@ def scale(config_file: str | None, pool: str | None, count: int, yes: bool, as_j
         return RUNTIME
     daemon = ControlClient.find(config_file, pool)
     if pool is not None and "pools" not in daemon.demand("status"):  # it would ignore the name
-        raise click.ClickException("the running daemon is an earlier version without pools: restart it")
+        raise click.ClickException(
+            "the running daemon is an earlier version that does not support pools; restart it"
+        )
     answer = daemon.demand("scale", **_by(), count=count, pool=pool)
     where = f" in pool {answer['pool']}" if "pool" in answer else ""
     before = answer.get("before")
     was = "" if before in (None, count) else f" instead of {before}"
-    surplus = "; the surplus ones finish their tasks first" if before and before > count else ""
+    surplus = "; surplus workers finish their tasks first" if before and before > count else ""
     _done(answer, as_json, f"{counted(count, 'worker')}{where}{was}{surplus}")
     return OK
 
@@ -239,7 +241,9 @@ def restart(config_file: str | None, pool: str | None, wait: bool, as_json: bool
         _done(answer, as_json, f"restarted in {span(time.monotonic() - began_at)}{_replaced(answer)}")
     else:
         count = counted(answer["workers"], "worker") if "workers" in answer else "all workers"
-        _done(answer, as_json, f"replacing {count}, one at a time; `{command('status')}` shows them")
+        _done(
+            answer, as_json, f"replacing {count}, one at a time; see the progress with `{command('status')}`"
+        )
 
 
 @click.command(short_help="Stop fetching tasks; running tasks continue.")
@@ -254,7 +258,7 @@ def quiet(config_file: str | None, pool: str | None, as_json: bool) -> None:
     Exit codes: 0 requested; 1 no daemon found.
     """
     answer = ControlClient.find(config_file, pool).demand("quiet", **_by())
-    _done(answer, as_json, f"fetching stopped; running tasks continue; `{command('resume')}` fetches again")
+    _done(answer, as_json, f"fetching stopped; running tasks continue; undo with `{command('resume')}`")
 
 
 @click.command(short_help="Resume fetching tasks after `quiet`.")
@@ -335,8 +339,8 @@ def only_task(workers: list[dict[str, Any]], task_id: str) -> dict[str, Any]:
                 ]
                 return {**worker, "tasks": [task], "stack": "\n\n".join(own) or worker["stack"]}
     raise click.ClickException(
-        f"the daemon on this host does not run task {shown(task_id)};"
-        f" to see where it is: {command('task show', task_id)}"
+        f"the daemon on this host is not running task {shown(task_id)}; to see where it is:"
+        f" {command('task show', task_id)}"
     )
 
 
@@ -356,7 +360,9 @@ def stop(config_file: str | None, pool: str | None, wait: bool, now: bool, as_js
     answer = ControlClient.find(config_file, pool).demand(
         "stop", **_by(), wait=wait, now=now, timeout_s=_WAIT_S
     )
-    _done(answer, as_json, "stopped" if wait else "stopping; --wait returns when the daemon has stopped")
+    _done(
+        answer, as_json, "stopped" if wait else "stopping; pass --wait to wait until the daemon has stopped"
+    )
 
 
 def _by() -> dict[str, Any]:

@@ -78,7 +78,7 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
     except BrokerRefused as error:
         if not str(error).startswith(_LOGIN_REFUSED):
             raise
-        found = _unexamined("Redis refuses the login", explain(error))
+        found = _unexamined("Redis rejected the login", explain(error))
         findings = daemons.findings(lambda _: {})
     if answer is None and not findings and not (found.daemons or is_partial) and server.config is not None:
         findings = [_no_daemon(server.namespace, server.config)]
@@ -100,7 +100,7 @@ def _without_redis(server: Server, error: BrokerUnavailable) -> Examination:
     target = parse(server.url)
     first = target.service.sentinels[0] if target.service else target
     return _unexamined(
-        str(error), f"see whether the server runs and this host reaches it: {first.redis_cli} PING"
+        str(error), f"check that the server is running and reachable from this host: {first.redis_cli} PING"
     )
 
 

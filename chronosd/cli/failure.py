@@ -30,12 +30,12 @@ INTERRUPTED = 130
 _CANNOT_WRITE = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EFBIG)
 
 _HINTS = {
-    "OOM": "Redis is out of memory; `{doctor}` says how to fix it",
-    "READONLY": "this server is a replica; `{doctor}` names its primary",
-    "NOAUTH": "Redis requires a password; set redis.password_file, or put it in the URL; for the service's"
-    " credential, use sudo",
+    "OOM": "Redis is out of memory; run `{doctor}` for a remedy",
+    "READONLY": "this server is a replica; run `{doctor}` to find its primary",
+    "NOAUTH": "Redis requires a password; set redis.password_file, or put it in the URL; to use the systemd"
+    " credential, run with sudo",
     "WRONGPASS": "wrong user or password; correct redis.password_file or the URL",
-    "NOPERM": "`{doctor}` lists the rights that the Redis user lacks",
+    "NOPERM": "run `{doctor}` to list the permissions that the Redis user lacks",
 }
 
 

@@ -32,7 +32,7 @@ def init(directory: Path) -> None:
     """
     taken = [name for name in FILES if (directory / name).exists() or (directory / name).is_symlink()]
     if taken:
-        raise ChronosError(f"{directory} already has {', '.join(taken)}; nothing was written")
+        raise ChronosError(f"{directory} already contains {', '.join(taken)}; nothing was written")
     directory.mkdir(parents=True, exist_ok=True)
     starter = files("chronosd.cli").joinpath("starter")
     for name in FILES:
@@ -48,5 +48,5 @@ def init(directory: Path) -> None:
 def _console() -> str:
     """The lines that switch the console on, as a comment if its packages are not installed."""
     if missing_packages():
-        return f"\n# The console, for browsers, needs:\n# {INSTALL_WEB}\n# {_HTTP}\n"
+        return f"\n# The web console requires:\n# {INSTALL_WEB}\n# {_HTTP}\n"
     return f"\n# The console: `chronosd console` prints a link that opens it in a browser.\n{_HTTP}\n"

@@ -102,7 +102,10 @@ def ls(
     ]
     print_table(columns, [_row(one, wanted, used) for one in tasks], details=["OWNER", "ARGUMENTS", "ERROR"])
     if is_more and sys.stdout.isatty():
-        note(f"there are more: --limit {10 * limit} lists them, `{command('queue ls')}` counts them")
+        note(
+            f"more tasks exist; list them with --limit {10 * limit}, or count them with"
+            f" `{command('queue ls')}`"
+        )
 
 
 @task.command("show", short_help="Show everything stored about a task.")
@@ -213,7 +216,7 @@ def print_task(
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
     print_reasons(reasons)
     if steps := {name: value for name, value in found.steps.items() if name not in found.sleeps}:
-        click.echo("\nSteps that are done")
+        click.echo("\nCompleted steps")
         for name, value in steps.items():
             click.echo(shown(f"  {name}  {shortened(json_text(value), _WIDE)}"))
     if found.sleeps:
@@ -222,14 +225,14 @@ def print_task(
             when = f"until {_since(end_at)}" if name == found.current_sleep else _ended(end_at)
             click.echo(shown(f"  {name}  {when}"))
     if group and group.failed:
-        click.echo("\nMembers of its group that have failed")
+        click.echo("\nFailed members of its group")
         for member in group.failed:
             click.echo(shown(f"  {member.id}  {member.kind}  {member.state.label} in {member.queue}"))
             click.echo(
                 f"      {shown(shortened(member.error or member.last_err or member.problem, 2 * _WIDE))}"
             )
     if found.attempts:
-        click.echo("\nAttempts that did not succeed, newest first")
+        click.echo("\nUnsuccessful attempts, newest first")
         for one in reversed(found.attempts):
             click.echo(f"  {shown(_attempt(one))}\n      {shown(one.error)}")
     _print_stack("Newest stack", found.stack)
@@ -246,7 +249,11 @@ def _since(at: float) -> str:
 
 
 def _ended(end_at: float) -> str:
-    return f"ended {_since(end_at)}" if end_at <= time.time() else f"cut short; set until {instant(end_at)}"
+    return (
+        f"ended {_since(end_at)}"
+        if end_at <= time.time()
+        else f"ended early; was due to end {instant(end_at)}"
+    )
 
 
 def _attempt(one: TaskAttempt) -> str:

@@ -68,7 +68,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
         found = find_task(inspector, server.config, *named)
         name = f"task {shown(found.id)} in queue {found.queue}"
         is_done = found.state is State.COMPLETED
-        if is_done and not confirmed_on_terminal("repeat", f"{name}, which has succeeded", yes):
+        if is_done and not confirmed_on_terminal("repeat", f"{name}, which has already succeeded", yes):
             return RUNTIME
         has_steps = from_start and found.steps
         if has_steps and not confirmed("repeat", f"the steps of {name}", yes):
@@ -177,7 +177,7 @@ def run_all(
         return OK
     _print_dry_run(listed, done.moved, with_queues=all_queues)
     action = "would be run" if dry_run else "now pending"
-    refused = f", {done.refused} refused" if done.refused else ""
+    refused = f", {done.refused} skipped" if done.refused else ""
     click.echo(f"{_place(queue, len(by_queue))}: {counted(done.moved, 'task')} {action}{refused}")
     return OK
 
@@ -318,7 +318,7 @@ def purge(
     _check_scope(queue, all_queues)
     if reason is not None and set(states) - {"archived", "retry"}:
         raise click.UsageError(
-            "--reason works only with --state archived or retry: other tasks have no reason"
+            "--reason requires --state archived or retry; tasks in other states have no failure reason"
         )
     chosen = _states(states or (("pending", "scheduled", "retry") if reason is None else ("archived",)))
     progress = Progress("deleted", is_quiet=as_json)
@@ -357,7 +357,7 @@ def purge(
 def _check_scope(queue: str | None, all_queues: bool) -> None:
     """An unset shell variable in place of QUEUE must not select every queue."""
     if all_queues == (queue is not None):
-        raise click.UsageError("give either QUEUE or --all-queues")
+        raise click.UsageError("pass either QUEUE or --all-queues")
 
 
 def _queues(server: Server, inspector: Inspector, queue: str | None) -> tuple[str, ...] | None:

@@ -76,7 +76,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     if more := causes[_MOST_LISTED:]:
         tasks = counted(sum(one.count for one in more), "task")
         click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
-    left_out = f"; the counts leave out {counted(unread, 'older task')}" if unread else ""
+    left_out = f"; the counts omit {counted(unread, 'older task')}" if unread else ""
     note(f"read {seen} of {counted(total, 'archived task')}{left_out}")
 
 

@@ -410,7 +410,7 @@ def share_out(archived: Mapping[str, int]) -> dict[str, int]:
 def check_reason(name: str) -> None:
     """Raises InvalidTask if no reason can have this name."""
     if not _NAME.fullmatch(name):
-        raise InvalidTask(f"reason must be a name that `{command('task errors')}` prints (got {name!r})")
+        raise InvalidTask(f"reason must be a name printed by `{command('task errors')}` (got {name!r})")
 
 
 def has_reason(task: ListedTask, name: str) -> bool:

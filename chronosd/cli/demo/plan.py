@@ -57,7 +57,7 @@ def plan(tasks: int, folder: Path) -> list[Batch]:
         ),
         Batch("send e-mail", "email:send", 0.37, "succeeded", lambda i: {"to": f"user{i}@example.com"}),
         Batch(
-            "send e-mail after 0.5 to 3 s",
+            "send e-mail after 0.5s to 3s",
             "email:send",
             0.15,
             "succeeded",

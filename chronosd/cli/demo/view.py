@@ -17,6 +17,7 @@ from rich.text import Text
 
 from chronosd.cli.demo.plan import KilledWorker, Ledger
 from chronosd.cli.output import print_table
+from chronosd.config.durations import span
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class Screen:
 
     def event(self, text: str) -> None:
         """Prints an event in a line of its own."""
-        line = f"{time.monotonic() - self._began:5.1f} s  {text}"
+        line = f"{time.monotonic() - self._began:5.1f}s  {text}"
         if self._live is None:
             print(line, flush=True)
         else:
@@ -96,7 +97,7 @@ def _sentences(
     outcomes: Sequence[Outcome], ledger: Ledger, killed: KilledWorker | None, took_s: float
 ) -> Iterator[str]:
     retried = sum(one.retried for one in outcomes)
-    yield f"retried: {ledger.failures.total()} attempts failed; {retried} tasks succeeded after that"
+    yield f"retried: {ledger.failures.total()} attempts failed; {retried} tasks succeeded on a retry"
     for one in outcomes:
         if one.archived and one.expected == "archived":
             yield f"archived: {one.archived} x {one.title}: {one.error[:100]}"
@@ -104,11 +105,11 @@ def _sentences(
         yield "recovered: no worker was killed, because none was busy enough"
     else:
         waits = ledger.recovery_ms(killed)
-        again = f", restarted after {waits[0]:.0f} to {waits[-1]:.0f} ms" if waits else ""
+        again = f", restarted after {span(waits[0] / 1000)} to {span(waits[-1] / 1000)}" if waits else ""
         yield (
             f"recovered: {len(waits)} of {len(killed.running)} tasks that worker {killed.pid} was running"
             f" when it was killed{again}"
         )
     if ledger.repeated:
         yield f"repeated: {ledger.repeated} tasks succeeded just before the kill, and ran again"
-    yield f"time: {took_s:.1f} s"
+    yield f"time: {span(took_s)}"

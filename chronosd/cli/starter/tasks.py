@@ -11,9 +11,9 @@ log = logging.getLogger(__name__)
 def greet(name: str) -> str:
     """Greets a person by name.
 
-    If a handler returns, the task has succeeded; if it raises an exception, the task is retried later, except
-    after ``chronosd.SkipRetry``. After a crash a handler may run again for the same task, so make sure that
-    its effects happen only once, for instance by storing ``chronosd.current_task().id`` with them.
+    The task succeeds if the handler returns. It is retried later if the handler raises any exception except
+    ``chronosd.SkipRetry``. Delivery is at least once: after a crash, a task may run again. Make handlers
+    idempotent, for example by storing ``chronosd.current_task().id`` together with their effects.
     """
     log.info("hello, %s", name)
     return f"hello, {name}"

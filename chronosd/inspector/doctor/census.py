@@ -160,7 +160,7 @@ def _misplaced(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
         if entry.kind == "acked":
             yield Finding(
                 "acked-entry",
-                f"entry {entry.id} was acknowledged but not deleted: no worker will get it",
+                f"entry {entry.id} was acknowledged but not deleted: no worker will receive it",
                 redis_cli("XDEL", queue.stream, entry.id),
             )
     if facts.places == 0:
@@ -178,20 +178,20 @@ def _without_message(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
     for state in facts.sets:
         yield Finding(
             "no-task",
-            f"it is listed as {state.label}, but has no message",
+            f"the task is listed as {state.label}, but has no message",
             redis_cli("ZREM", queue.set_of(state), facts.name),
         )
     for entry in facts.entries:
         yield Finding(
             "no-task",
-            f"entry {entry.id} names it, but it has no message",
+            f"entry {entry.id} refers to the task, but the task has no message",
             redis_cli("XDEL", queue.stream, entry.id)
             if entry.kind == "acked"
-            else "nothing to do: the next worker that gets the entry drops it",
+            else "no action is needed; the next worker that fetches the entry will drop it",
             is_error=False,
         )
     if facts.key_type == "hash" and not facts.sets and not facts.entries:
-        problem = "its hash has no message, and no queue lists it"
+        problem = "the task's hash has no message, and no queue lists the task"
         yield Finding("no-task", problem, redis_cli("DEL", queue.task(facts.name)))
 
 
@@ -207,7 +207,9 @@ def _nowhere(queue: QueueKeys, facts: Facts) -> Finding:
         enqueue = redis_cli("XADD", queue.stream, "*", "task_id", facts.name)
         remedy = f"{_set_state(key, State.PENDING)} && {enqueue}"
     return Finding(
-        "nowhere", f"its state is {facts.state_label}, but it is in no stream or set: it is lost", remedy
+        "nowhere",
+        f"the task is lost: its state is {facts.state_label}, but it is not in any stream or set",
+        remedy,
     )
 
 
@@ -228,15 +230,17 @@ def _in_several(queue: QueueKeys, facts: Facts) -> Finding:
         commands.append(redis_cli("XDEL", queue.stream, *surplus))
     if facts.state is not keep:
         commands.append(_set_state(queue.task(facts.name), keep))
-    remedy = " && ".join(commands) or "nothing to do: the run that ends first decides its outcome"
-    return Finding("several-places", f"it may run twice: it is in {' and in '.join(where)}", remedy)
+    remedy = (
+        " && ".join(commands) or "no action is needed; the attempt that finishes first decides the outcome"
+    )
+    return Finding("several-places", f"the task may run twice: it is in {' and in '.join(where)}", remedy)
 
 
 def _in_set(queue: QueueKeys, facts: Facts, state: State) -> Iterator[Finding]:
     if facts.state is not state:
         yield Finding(
             "wrong-state",
-            f"it is listed as {state.label}, but its state is {facts.state_label}",
+            f"the task is listed as {state.label}, but its state is {facts.state_label}",
             _set_state(queue.task(facts.name), state),
             is_error=state not in WAITING_SETS,  # the forwarder goes by the set
         )
@@ -247,28 +251,29 @@ def _in_stream(queue: QueueKeys, facts: Facts, entry: Entry) -> Iterator[Finding
     if entry.kind == "deleted":
         yield Finding(
             "deleted-entry",
-            f"its entry {entry.id} was deleted while {entry.consumer} runs it:"
-            " if that worker dies, the task is lost",
+            f"entry {entry.id} was deleted while {entry.consumer} was running the task; if that worker dies,"
+            " the task is lost",
             f"if the worker has died: {redis_cli('XADD', queue.stream, '*', 'task_id', facts.name)}",
         )
     elif entry.kind == "waiting":
         if facts.state is not State.PENDING:
-            problem = f"it waits in the stream, but its state is {facts.state_label}"
+            problem = f"the task is waiting in the stream, but its state is {facts.state_label}"
             yield Finding("wrong-state", problem, _set_state(key, State.PENDING))
     elif facts.state is State.PENDING and facts.sid != entry.id:
         if entry.idle_s >= _UNSTARTED_S:
             yield Finding(
                 "unstarted",
                 f"{entry.consumer} fetched entry {entry.id} {span(entry.idle_s)} ago, but has not started it",
-                "start a daemon that serves this queue: it recovers the task",
+                "start a daemon that serves this queue; it will recover the task",
             )
     elif facts.state is not State.ACTIVE:
-        problem = f"{entry.consumer} runs it, but its state is {facts.state_label}"
+        problem = f"{entry.consumer} is running the task, but its state is {facts.state_label}"
         yield Finding("wrong-state", problem, _set_state(key, State.ACTIVE))
     elif facts.sid != entry.id and not _GO_CONSUMER.fullmatch(entry.consumer):
         yield Finding(
             "wrong-owner",
-            f"{entry.consumer} runs it as entry {entry.id}, but its hash names {facts.sid or 'no entry'}",
+            f"{entry.consumer} is running the task as entry {entry.id}, but the task's hash refers to"
+            f" {facts.sid or 'no entry'}",
             redis_cli("HSET", key, "sid", entry.id),
         )
 
@@ -443,12 +448,18 @@ class Census:
             message = decode(raw)
         except MessageError as error:
             problem = f"its message cannot be decoded ({error})"
-            self._warn("undecodable", problem, "nothing to do: the next worker archives it", queue, facts)
+            self._warn(
+                "undecodable",
+                problem,
+                "no action is needed; the next worker will archive the task",
+                queue,
+                facts,
+            )
             return
         if message.id != facts.name or message.queue != queue.name:
             problem = f"its message belongs to task {message.id!r} in queue {message.queue!r}"
             remedy = (
-                "fix the program that enqueued it: chronos-go cannot acknowledge such a task, chronosd can"
+                "fix the program that enqueued the task; chronosd can acknowledge it, but chronos-go cannot"
             )
             self._warn("mislabelled", problem, remedy, queue, facts)
         if facts.has_unknown_kind or (self._kinds is not None and message.kind not in self._kinds):
@@ -486,8 +497,8 @@ def _read_stream(queue: QueueKeys, note: Callable[[bytes, bytes], None]) -> Step
 def _nameless(queue: QueueKeys, entry: bytes) -> Finding:
     return Finding(
         "nameless",
-        f"stream entry {text(entry)} names no task",
-        "nothing to do: the next worker that gets it archives it",
+        f"stream entry {text(entry)} has no task id",
+        "no action is needed; the next worker that fetches the entry will archive it",
         queue.name,
         is_error=False,
     )
@@ -496,7 +507,7 @@ def _nameless(queue: QueueKeys, entry: bytes) -> Finding:
 def _deleted_entry(queue: QueueKeys, entry: str, owner: str) -> Finding:
     return Finding(
         "deleted-entry",
-        f"entry {entry} belongs to worker {owner}, but was deleted from the stream",
+        f"entry {entry} is held by worker {owner}, but was deleted from the stream",
         f"if that worker is dead: {redis_cli('XACK', queue.stream, GROUP, entry)}",
         queue.name,
     )

@@ -44,14 +44,15 @@ def _redis(redis: Mapping[str, Any]) -> Iterator[Finding]:
     if error and (redis["reached"] or refuses_writes(error)):  # a replica counts as not reached
         yield Finding(
             "daemon-refused",
-            f"Redis refuses the daemon's writes: {error.rstrip('.')}",
-            "fix the server (see the other findings); the daemon then continues by itself",
+            f"Redis rejects the daemon's writes: {error.rstrip('.')}",
+            "fix the server (see the other findings); the daemon then resumes automatically",
         )
     elif not redis["reached"]:
         yield Finding(
             "daemon-without-redis",
-            f"the daemon has not reached Redis for {span(redis['away_s'])}: {error or 'no answer'}",
-            "it keeps trying; check that the server runs and can be reached from this host",
+            f"the daemon has been unable to reach Redis for {span(redis['away_s'])}:"
+            f" {error or 'no response'}",
+            "check that the server is running and reachable from this host; the daemon keeps retrying",
         )
 
 
@@ -59,8 +60,8 @@ def _stuck(answer: DaemonStatus) -> Iterator[Finding]:
     for loop in answer["stuck"]:
         yield Finding(
             "daemon-stuck",
-            f"the daemon's maintenance loop {loop!r} makes no progress",
-            "its log says why; if it does not recover, restart the daemon: no task is lost",
+            f"the daemon's maintenance loop {loop!r} is not making progress",
+            "check the daemon's log; if the loop does not recover, restart the daemon, which loses no tasks",
         )
 
 
@@ -72,7 +73,7 @@ def _blocked_loops(answer: DaemonStatus, name_of: NameOf) -> Iterator[Finding]:
         pid, age = worker["pid"], span(worker["beat_age_s"])
         problem = f"the event loop of worker {worker['index']} (pid {pid}) has been blocked for {age}"
         if answer.running(worker)["stopped"]:
-            remedy = f"kill -CONT {pid}, or kill it"
+            remedy = f"kill -CONT {pid}, or kill the process"
             yield Finding("worker-stopped", f"{problem}: the process is stopped", remedy)
             continue
         queue, task_id, kind = "", "", ""
@@ -80,7 +81,7 @@ def _blocked_loops(answer: DaemonStatus, name_of: NameOf) -> Iterator[Finding]:
             queue, (task_id, kind) = entry[0], names.get(entry, ("", ""))
             problem += f" by a task of kind {kind!r}" if kind else f" by entry {entry[1]}"
         stacks = command("stacks", pool=answer.pool)
-        remedy = f"see where: {stacks}; write the handler as `def`, or await instead of blocking"
+        remedy = f"to see the stack: {stacks}; declare the handler with `def`, or await instead of blocking"
         if task_id:
             remedy += f"; to stop the task: {command('task cancel', queue, task_id, force=True)}"
         yield Finding("blocked-loop", problem, remedy, queue, task_id, kinds=(kind,) if kind else ())
@@ -98,13 +99,20 @@ def _slow_tasks(answer: DaemonStatus, name_of: NameOf) -> Iterator[Finding]:
             slow.setdefault((task["queue"], kind), []).append((task["seconds"], task_id))
     for (queue, kind), found in slow.items():
         seconds, task_id = max(found)
-        more = f"; {counted(len(found) - 1, 'more task')} of this kind too" if len(found) > 1 else ""
+        more = (
+            (
+                f"; {counted(len(found) - 1, 'other task')} of this kind {'is' if len(found) == 2 else 'are'}"
+                " also slow"
+            )
+            if len(found) > 1
+            else ""
+        )
         yield Finding(
             "slow-task",
-            f"it has been running for {span(seconds)}, but kind {kind!r} usually takes less than"
+            f"the task has been running for {span(seconds)}, but kind {kind!r} usually takes less than"
             f" {span(usual_s[kind])}{more}",
-            f"see where: {command('stacks', task_id, pool=answer.pool)};"
-            f" to end it: {command('task cancel', queue, task_id)}",
+            f"to see the stack: {command('stacks', task_id, pool=answer.pool)}; to cancel it:"
+            f" {command('task cancel', queue, task_id)}",
             queue,
             task_id,
             is_error=False,
@@ -122,15 +130,17 @@ def status_findings(status: DaemonStatus, now: float) -> Iterator[Finding]:
         yield Finding(
             "workers-missing",
             f"{ready} of {counted(target, 'worker')} {'is' if ready == 1 else 'are'} ready",
-            "the daemon's log says why the others ended; the daemon restarts them by itself",
+            "check the daemon's log for why the other workers exited; the daemon restarts them automatically",
         )
     if status["state"] == "starting":
-        yield Finding("starting", f"the daemon is {status['status']}", "wait, or see its log", is_error=False)
+        yield Finding(
+            "starting", f"the daemon is {status['status']}", "wait, or check the daemon's log", is_error=False
+        )
     if status["quiet"]:
         yield Finding(
             "quiet",
-            "the daemon fetches no tasks: it is quiet",
-            f"to continue: {command('resume', pool=pool)}",
+            "the daemon is quiet, so it is not fetching tasks",
+            f"to resume: {command('resume', pool=pool)}",
             is_error=False,
         )
     last = status["reload"]["last"]
@@ -138,15 +148,15 @@ def status_findings(status: DaemonStatus, now: float) -> Iterator[Finding]:
         why = last["problems"][0] if last["problems"] else "no reason given"
         yield Finding(
             "reload-failed",
-            f"the last reload failed; the daemon still runs the previous configuration: {why}",
-            f"fix it, then: {reload}",
+            f"the last reload failed; the daemon is still using the previous configuration: {why}",
+            f"fix the error, then: {reload}",
             is_error=False,
         )
     elif _is_edited(status, now):
         yield Finding(
             "not-reloaded",
-            f"{status['config']} has been changed since the daemon read it",
-            f"to put the changes into effect: {reload}",
+            f"{status['config']} has changed since the daemon read it",
+            f"to apply the changes: {reload}",
             is_error=False,
         )
     if status["outbox"]:
@@ -167,27 +177,27 @@ def _outbox(found: Mapping[str, Any], now: float, pool: str | None) -> Iterator[
         yield Finding(
             "outbox-failed",
             f"tasks cannot be enqueued from the outbox: {found['error']}",
-            "fix the cause; the tasks are safe in the database, and the daemon tries again by itself",
+            "fix the cause; the tasks are safe in the database, and the daemon retries automatically",
         )
     oldest_at = found["oldest_at"]
     if now - found["at"] > _LATE_S:
         yield Finding(
             "outbox-not-checked",
             f"the daemon last checked the outbox {span(round(now - found['at']))} ago",
-            "check whether the database answers; see where the first worker waits for it:"
+            "check whether the database is responding; to see the first worker's stack:"
             f" {command('stacks', pool=pool)}",
         )
     elif oldest_at is not None and now - oldest_at > _LATE_S:
         yield Finding(
             "outbox-late",
             f"a task has been waiting in the outbox for {span(now - oldest_at)}",
-            "the daemon's log says why it was not enqueued",
+            "check the daemon's log for why it was not enqueued",
             is_error=False,
         )
     if found["refused"]:
         yield Finding(
             "outbox-refused",
-            f"{counted(found['refused'], 'task')} in the outbox cannot be enqueued; the first:"
+            f"{counted(found['refused'], 'task')} in the outbox cannot be enqueued; first error:"
             f" {found['refusal']}",
-            "fix the cause and set `error` of these rows in chronosd_outbox to NULL, or delete the rows",
+            "fix the cause and set `error` to NULL for these rows of chronosd_outbox, or delete the rows",
         )

@@ -20,7 +20,7 @@ from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_all, ask_ea
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.follow_ups import KEPT_S, FollowUp, read_follow_ups
 from chronosd.config.command_line import command
-from chronosd.config.durations import format_duration, span
+from chronosd.config.durations import span
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.inspector.doctor.finding import Expected, Finding, redis_cli, wrong_types
 from chronosd.inspector.levels import without_implied
@@ -69,7 +69,7 @@ def check_queue(queue: QueueKeys, expected: Expected) -> Steps[list[Finding]]:
         found.append(
             Finding(
                 "unregistered",
-                f"it has tasks, but {namespace.queues} does not name it: listings of queues omit it",
+                f"the queue has tasks, but is missing from {namespace.queues}, so queue listings omit it",
                 redis_cli("SADD", namespace.queues, queue.name),
             )
         )
@@ -91,8 +91,8 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Steps[list
         found.append(
             Finding(
                 "stream-exhausted",
-                "its stream takes no more tasks: a program has added an entry with the highest possible id",
-                f"when no task waits or runs ({command('queue show', queue.name)}):"
+                "the stream cannot accept more tasks: a program added an entry with the highest possible id",
+                f"once no task is pending or active ({command('queue show', queue.name)}):"
                 f" {redis_cli('DEL', queue.stream)}",
             )
         )
@@ -107,7 +107,7 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Steps[list
             Finding(
                 "consumers-left",
                 f"{counted(len(gone), 'consumer', 'has')} no tasks and {'has' if len(gone) == 1 else 'have'}"
-                f" been silent for more than {format_duration(_GONE_S)}",
+                f" been silent for more than {span(_GONE_S)}",
                 f"if their workers are dead: {' && '.join(commands[:3])}{' ...' if commands[3:] else ''}",
                 is_error=False,
             )
@@ -126,8 +126,8 @@ def _no_group(queue: QueueKeys, length: int, expected: Expected) -> Finding:
         served = f"start the daemon: {command('run', pool=pool)}"
         served += f"; if it is already running: {command('reload', wait=True)}" if expected.daemons else ""
     mistyped = (
-        f"fix the program that enqueues them. To run them anyway, add {queue.name} under `queues`;"
-        f" to delete them: {command('queue purge', queue.name)}"
+        f"fix the queue name in the program that enqueues these tasks. To run them anyway, add {queue.name}"
+        f" under `queues`; to delete them: {command('queue purge', queue.name)}"
     )
     return Finding(
         "no-group",
@@ -150,12 +150,12 @@ def _stuck(queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: fl
         commands.append(plain("XPENDING", queue.stream, GROUP, "-", "+", _OF_ONE, name))
     pages = yield from ask_all(commands)
     stuck = {row[0]: row for page in pages for row in page if row[2] > stuck_ms}
-    remedy = "start a daemon that serves this queue: it recovers the task"
+    remedy = "start a daemon that serves this queue; it will recover the task"
     found = [
         Finding(
             "stuck",
-            f"entry {text(entry)} belongs to worker {text(owner)}, silent for {span(idle_ms / 1000)}, and no"
-            " daemon recovers it",
+            f"entry {text(entry)} is held by worker {text(owner)}, which has been silent for"
+            f" {span(idle_ms / 1000)}, and no daemon has recovered it",
             remedy,
         )
         for entry, owner, idle_ms, _ in sorted(stuck.values(), key=lambda row: -row[2])
@@ -163,7 +163,7 @@ def _stuck(queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: fl
     if len(found) > _NAMED:
         is_more = len(pages[0]) == BATCH or any(len(page) == _OF_ONE for page in pages[1:])
         rest = f"{'at least ' if is_more else ''}{len(found) - _NAMED}"
-        found[_NAMED:] = [Finding("stuck", f"{rest} more belong to silent workers", remedy)]
+        found[_NAMED:] = [Finding("stuck", f"{rest} more entries are held by silent workers", remedy)]
     return found
 
 
@@ -185,25 +185,24 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Fin
     if late and state is State.COMPLETED:
         yield Finding(
             "expired",
-            f"{counted(late, 'completed task')} should have been deleted more than"
-            f" {format_duration(_EXPIRED_S)} ago",
-            "start a daemon that serves this queue: it deletes them",
+            f"{counted(late, 'completed task')} should have been deleted more than {span(_EXPIRED_S)} ago",
+            "start a daemon that serves this queue; it will delete them",
             is_error=False,
         )
     elif late:
         yield Finding(
             "late",
-            f"{counted(late, f'{state.label} task', 'is')} overdue by more than {format_duration(_LATE_S)}",
-            "start a daemon that serves this queue: it moves them into the queue when they are due",
+            f"{counted(late, f'{state.label} task', 'is')} overdue by more than {span(_LATE_S)}",
+            "start a daemon that serves this queue; it will make due tasks pending",
             count=late,
         )
     if far:
         newest = redis_cli("ZRANGE", queue.set_of(state), -far, -1, "WITHSCORES")
         yield Finding(
             "far-future",
-            f"{counted(far, f'{state.label} task', 'has')} a time more than 20 years ahead: was it written in"
-            " milliseconds instead of seconds?",
-            f"list them: {newest}",
+            f"{counted(far, f'{state.label} task', 'has')} a timestamp more than 20 years in the future,"
+            " probably written in milliseconds instead of seconds",
+            f"to list them: {newest}",
             is_error=False,
         )
 
@@ -254,15 +253,16 @@ def check_pools(expected: Expected) -> list[Finding]:
 
 
 def _start_pool(pool: str) -> str:
-    return f"start the pool: {command('run', pool=pool)}; if the file has changed, reload its daemon"
+    return f"start the pool: {command('run', pool=pool)}; if the configuration has changed, reload its daemon"
 
 
 def _shared_with_go(servers: int) -> Finding:
     return Finding(
         "chronos-go",
-        f"{counted(servers, 'chronos-go server')} may delete its dead letters after 7 days, and above 10,000,"
-        " whatever `janitor` says here",
-        "set ArchivedRetention and MaxArchived in their ServerConfig; what else differs: chronosd help go",
+        f"{counted(servers, 'chronos-go server')} may delete this queue's dead letters after 7 days or"
+        " beyond 10,000, regardless of the `janitor` settings",
+        "set ArchivedRetention and MaxArchived in each server's ServerConfig; for other differences:"
+        " chronosd help go",
         is_error=False,
     )
 
@@ -289,11 +289,11 @@ class PauseLog:
 def _paused(stats: QueueStats, by: str) -> Finding:
     counts = {"pending": stats.pending, "scheduled": stats.scheduled, "retry": stats.retry}
     waiting = " and ".join(counted(number, f"{state} task") for state, number in counts.items() if number)
-    verb = "waits" if sum(counts.values()) == 1 else "wait"
+    verb = "is" if sum(counts.values()) == 1 else "are"
     since = "" if stats.oldest_pending_s is None else f", the oldest for {span(stats.oldest_pending_s)}"
     return Finding(
         "paused",
-        f"{f'it was paused {by}' if by else 'it is paused'}: {waiting} {verb}{since}",
+        f"the queue {f'was paused {by}' if by else 'is paused'}: {waiting} {verb} waiting{since}",
         f"to resume it: {command('queue resume', stats.queue)}",
         is_error=False,
         count=stats.pending,
@@ -302,14 +302,14 @@ def _paused(stats: QueueStats, by: str) -> Finding:
 
 def _unserved(stats: QueueStats, consumers: tuple[Consumer, ...], pool: str | None) -> Finding:
     heard = min((one.idle_s for one in consumers), default=None)
-    since = "" if heard is None else f"; the last one was active {span(heard)} ago"
+    since = "" if heard is None else f"; a worker was last active {span(heard)} ago"
     return Finding(
         "unserved",
         f"{_ready(stats)}, and no worker serves the queue{since}",
         _start_pool(pool)
         if pool
-        else f"start a daemon that has {stats.queue} under `queues`; if one runs ({command('status')}), add"
-        f" the queue there, then: {command('reload', wait=True)}",
+        else f"start a daemon that has {stats.queue} under `queues`; if a daemon is running"
+        f" ({command('status')}), add the queue to its configuration, then: {command('reload', wait=True)}",
         count=stats.pending,
     )
 
@@ -318,8 +318,8 @@ def _behind(stats: QueueStats, pool: str | None) -> Finding:
     return Finding(
         "behind",
         f"{_ready(stats)}: its workers cannot keep up",
-        f"start more workers: {command('scale', 'NUMBER', pool=pool)}; see whether they are busy, or the"
-        f" queue's weight or limit holds them back: {command('top', pool=pool)}",
+        f"add workers: {command('scale', 'NUMBER', pool=pool)}; to see whether they are busy, or held back"
+        f" by the queue's weight or limits: {command('top', pool=pool)}",
         is_error=False,
         count=stats.pending,
     )
@@ -334,10 +334,10 @@ def _ready(stats: QueueStats) -> str:
 def _silent(one: Consumer, expected: Expected) -> Finding:
     return Finding(
         "ageing",
-        f"worker {one.name} has {counted(one.pending, 'task')} and has been silent for {span(one.idle_s)}:"
-        " the worker or its host is dead",
-        "nothing to do if a daemon serves this queue: it recovers them within"
-        f" {format_duration(expected.recover_interval_s)}",
+        f"worker {one.name} holds {counted(one.pending, 'task')} and has been silent for {span(one.idle_s)}:"
+        " the worker or its host is probably dead",
+        "no action is needed if a daemon serves this queue; it will recover the tasks within"
+        f" {span(expected.recover_interval_s)}",
         is_error=False,
     )
 
@@ -366,9 +366,10 @@ def check_follow_ups(queue: QueueKeys) -> Steps[list[Finding]]:
     return [
         Finding(
             "follow-ups",
-            f"{counted(page.total, 'record', 'is')} waiting for other nodes of the cluster, the oldest for"
-            f" {span(_age_s(late[0], now))}{effect}",
-            "start a daemon: it delivers them; if one runs, its log says why it cannot (loop follow_ups)",
+            f"{counted(page.total, 'record', 'is')} waiting for delivery to other cluster nodes, the oldest"
+            f" for {span(_age_s(late[0], now))}{effect}",
+            "start a daemon to deliver them; if a daemon is running, check its log for errors in the loop"
+            " follow_ups",
             is_error=bool(targets),
         )
     ]
