@@ -179,4 +179,4 @@ def test_a_schedule_that_is_not_in_the_file_is_refused(
     assert main(["schedule", "run", "nightli", "-c", str(config)]) == 1
     assert "no schedule 'nightli' in chronos.yaml (did you mean 'nightly'?)" in capsys.readouterr().err
     assert main(["schedule", "run", "nightly", "--redis", bench_url]) == 2
-    assert "add -c FILE" in capsys.readouterr().err
+    assert "pass -c FILE" in capsys.readouterr().err

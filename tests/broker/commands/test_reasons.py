@@ -203,7 +203,7 @@ def test_those_of_one_reason_run_again_and_no_others(bench: Bench, inspector: In
     inspector.run_task("t4", "q")
     assert inspector.run_all("q", reason=name).moved == 4, "the name is right without its sample"
     assert sorted(bench.look().waiting) == ["t0", "t1", "t2", "t3", "t4"]
-    with pytest.raises(InvalidTask, match="reason must be a name that `chronosd task errors` prints"):
+    with pytest.raises(InvalidTask, match="reason must be a name printed by `chronosd task errors`"):
         inspector.run_all("q", reason="SMTPError")
 
 
@@ -289,7 +289,7 @@ def test_errors_says_when_its_counts_leave_tasks_out(bench: Bench, bench_url: st
     assert main(["task", "errors", "--redis", bench_url, "--namespace", bench.queue.namespace.prefix]) == 0
     printed = capsys.readouterr()
     assert ": at least 3 tasks, " in printed.out
-    assert "read 3 of 5 archived tasks; the counts leave out 2 older tasks" in printed.err
+    assert "read 3 of 5 archived tasks; the counts omit 2 older tasks" in printed.err
 
 
 @pytest.mark.parametrize(("newest", "start"), [(3, "at least 3 dead letters"), (5, "5 dead letters")])

@@ -85,7 +85,7 @@ def test_a_sleep_is_shown_as_a_sleep(
     assert task.steps == {"stamp": float(stamp), **task.sleeps}
     fields_, _, steps, sleeps = shown(bench_url, namespace, "q", "a").split("\n\n")
     assert "retry (sleeping)" in fields_
-    assert re.fullmatch(r"Steps that are done\n  stamp  [\d.]+", steps)
+    assert re.fullmatch(r"Completed steps\n  stamp  [\d.]+", steps)
     assert re.fullmatch(
         r"Sleeps\n  earlier  ended \S+Z \(.+ ago\)\n  cool off  until \S+Z \(in .+\)\n", sleeps
     )
@@ -94,7 +94,7 @@ def test_a_sleep_is_shown_as_a_sleep(
     assert "<dt>cool off<dd>until " in text
     assert str(int(task.sleeps["cool off"])) not in text
     inspector.run_task("a", "q")
-    assert "cool off  cut short" in shown(bench_url, namespace, "q", "a")
+    assert "cool off  ended early" in shown(bench_url, namespace, "q", "a")
 
 
 def test_the_current_sleep_of_an_earlier_version_is_recognized(bench: Bench, inspector: Inspector) -> None:

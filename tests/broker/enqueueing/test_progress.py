@@ -127,6 +127,6 @@ def test_task_show_has_what_a_task_has_stored(
     assert not {"steps", "cursor", "progress", "step:mail"} & found.fields.keys()
     assert main(["task", "show", "q", "a", "--redis", bench_url, "--namespace", bench.namespace.prefix]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert 'Steps that are done charge {"id":"ch_1"} mail null' in shown
+    assert 'Completed steps charge {"id":"ch_1"} mail null' in shown
     assert "progress 78% (" in shown
     assert "cursor [7]" in shown

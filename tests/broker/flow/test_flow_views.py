@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import time
 from pathlib import Path
@@ -60,8 +61,8 @@ def limit(bench: Bench, limits: KeyLimits) -> None:
     bench.run(store_key_limits(bench.queue, limits, may_replace=True))
 
 
-def fail(bench: Bench, run: Fetched) -> None:
-    message = bench.message(run.task_id, last_err="boom")
+def fail(bench: Bench, run: Fetched, error: str = "boom") -> None:
+    message = bench.message(run.task_id, last_err=error)
     bench.run(finish.retry(bench.queue, [Retried(run.entry, run.task_id, message, 3600)]))
 
 
@@ -176,7 +177,9 @@ def test_the_task_that_blocks_an_ordered_key_is_named_everywhere(
     assert "first (retry)" in CliRunner().invoke(keys_command, words).stdout
     (row,) = json.loads(CliRunner().invoke(keys_command, [*words, "--json"]).stdout)["keys"]
     assert (row["key"], row["pending"], row["active"], row["blocked_by"]) == (key, 2, 0, "first")
-    assert "task first must end first: that task waits for a retry" in shown(bench_url, namespace, "third")
+    assert "task first must finish first; that task failed (boom), and is due for a retry" in shown(
+        bench_url, namespace, "third"
+    )
     (reason,) = json.loads(shown(bench_url, namespace, "third", "--json"))["waiting"]
     assert (reason["code"], reason["task_id"]) == ("ordered", "first")
     for path in ("/queues/q", "/tasks/q/third"):
@@ -188,6 +191,36 @@ def test_the_task_that_blocks_an_ordered_key_is_named_everywhere(
 
     inspector.delete_task("first", "q")
     assert why(inspector, "second") == ["backlog"]
+
+
+@pytest.mark.parametrize(
+    ("error", "due_in_s", "status"),
+    [
+        (
+            "ValueError: bad\nmore",
+            210,
+            r"failed \(ValueError: bad\), and is due for a retry in [1-3]m[ \ds]*",
+        ),
+        ("ValueError: bad", -1, r"failed \(ValueError: bad\), and is due for a retry now"),
+        ("", 210, r"is sleeping, and is due to wake in [1-3]m[ \ds]*"),
+        (None, 210, "is waiting for its next attempt"),
+    ],
+    ids=["failed", "overdue", "sleeping", "damaged"],
+)
+def test_a_blocking_task_is_described_with_its_error_and_due_time(
+    q: Bench, inspector: Inspector, error: str | None, due_in_s: float, status: str
+) -> None:
+    limit(q, ORDERED)
+    add(q, "first", "second", key="a")
+    (run,) = q.fetch()
+    fail(q, run, error or "")
+    q.redis.zadd(q.queue.retry, {"first": time.time() + due_in_s})
+    if error is None:
+        q.redis.hset(q.queue.task("first"), "msg", "not JSON")
+    (reason,) = inspector.why_waiting(inspector.show_task("q", "second"))
+    assert re.fullmatch(f".* must finish first; that task {status}", reason.text)
+    problem = codes(inspector)["key-blocked"].problem
+    assert re.fullmatch(f"the task {status}; it blocks 1 task of the ordered key 'a'", problem)
 
 
 # -- why a task waits ------------------------------------------------------------------------------------
@@ -292,7 +325,7 @@ def test_doctor_names_go_servers_on_a_queue_with_keys(q: Bench, inspector: Inspe
     q.add("plain")
     assert "go-ignores-flow" not in codes(inspector)
     add(q, "a", key="a")
-    assert "1 chronos-go server may run" in codes(inspector)["go-ignores-flow"].problem
+    assert "1 chronos-go server may ignore them" in codes(inspector)["go-ignores-flow"].problem
 
 
 def test_higher_priorities_are_named(q: Bench, inspector: Inspector) -> None:
@@ -350,7 +383,7 @@ def test_doctor_names_hosts_whose_limits_differ(q: Bench, inspector: Inspector) 
     announce(q, "new-3", ONE_AT_A_TIME)
     problem = codes(inspector)["limits-differ"].problem
     assert "here-1, there-2 (no limits per key or kind); new-3 (per key: max_in_flight 1)" in problem
-    assert problem.endswith("All of them obey: per key: max_in_flight 1")
+    assert problem.endswith("In effect on all hosts: per key: max_in_flight 1")
 
 
 @pytest.mark.parametrize("flow", [{"key": "a"}, {"expires_in_ms": 3_600_000}], ids=["key", "expiry"])

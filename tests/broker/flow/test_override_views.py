@@ -39,16 +39,14 @@ def findings(inspector):
 
 def test_commands_change_a_key_and_are_logged(q, run):
     q.add("a1", "a2")
-    assert (
-        run("pause q --key a").stdout == "queue q, key a: paused until it is resumed; 2 pending, 0 active\n"
-    )
+    assert run("pause q --key a").stdout == "queue q, key a: paused until resumed; 2 pending, 0 active\n"
     assert "(unchanged)" in run("pause q --key a --for 5m").stdout
     assert q.fetch() == []
     assert "paused for 1h" in run("pause q --key idle --for 61m").stdout
     (row,) = json.loads(run("limit q --key a --max-in-flight 1 --rate-limit 9/s --json").stdout)
     assert (row["changed"], row["is_paused"], row["own_limit"]["rate_limit"]) == (True, True, "9/s")
     _, first, second = run("keys q").stdout.splitlines()
-    assert first.endswith("paused until it is resumed, max_in_flight 1, rate_limit 9/s")
+    assert first.endswith("paused until resumed, max_in_flight 1, rate_limit 9/s")
     assert second.startswith("idle")
     assert run("resume q --key a").exit_code == 0
     assert q.fetch() == ["a1"]
@@ -58,21 +56,21 @@ def test_commands_change_a_key_and_are_logged(q, run):
         ("queue limit", "key 'a': the limits of its queue"),
         ("queue resume", "key 'a'"),
         ("queue limit", "key 'a': max_in_flight 1, rate_limit 9/s"),
-        ("queue pause", "key 'idle' for 1h1m"),
+        ("queue pause", "key 'idle' for 1h 1m"),
         ("queue pause", "key 'a'"),
     ]
-    assert "key 'idle' for 1h1m" in run("", actions).stdout
+    assert "key 'idle' for 1h 1m" in run("", actions).stdout
 
 
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("pause q --for 5m", "--for needs --key"),
+        ("pause q --for 5m", "--for requires --key"),
         ("pause q --key ''", "must not be empty"),
         ("pause q --key a --for soon", "must be a duration"),
         ("pause q qq --key a", "no queue 'qq'"),
-        ("limit q --key a", "or only --reset"),
-        ("limit q --key a --reset --max-in-flight 1", "or only --reset"),
+        ("limit q --key a", "pass either --reset, or"),
+        ("limit q --key a --reset --max-in-flight 1", "pass either --reset, or"),
     ],
 )
 def test_a_wrong_command_changes_nothing(q, run, inspector, line, message):

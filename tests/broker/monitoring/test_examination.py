@@ -88,7 +88,7 @@ def test_a_paused_queue_is_told_of_only_if_it_has_work(bench: Bench) -> None:
     bench.add("c", delay_ms=60_000)
     (finding,) = attended(bench)
     assert (finding.code, finding.is_error) == ("paused", False)
-    assert "2 pending tasks and 1 scheduled task wait" in finding.problem
+    assert "2 pending tasks and 1 scheduled task are waiting" in finding.problem
     assert "chronosd queue resume q" in finding.remedy
 
 
@@ -100,7 +100,7 @@ def test_a_paused_queue_is_told_of_with_who_paused_it_and_when(bench: Bench) -> 
     for queue, user in (("q", "anna@web1"), ("other", "bob@web1")):
         bench.run(write_action(bench.namespace, Action("queue pause", queue, user=user)))
     (finding,) = attended(bench)
-    assert re.match(r"it was paused \S+ ago by anna@web1: 1 pending task waits", finding.problem)
+    assert re.match(r"the queue was paused \S+ ago by anna@web1: 1 pending task is waiting", finding.problem)
 
 
 def test_work_that_no_worker_asks_for_is_an_error(bench: Bench) -> None:
@@ -129,7 +129,7 @@ def test_a_queue_that_go_servers_work_on_is_a_warning(bench: Bench) -> None:
     bench.redis.xgroup_createconsumer(bench.queue.stream, GROUP, str(uuid.uuid4()))
     (finding,) = attended(bench)
     assert (finding.code, finding.is_error) == ("chronos-go", False)
-    assert finding.problem.startswith("1 chronos-go server may delete its dead letters after 7 days")
+    assert finding.problem.startswith("1 chronos-go server may delete this queue's dead letters after 7 days")
     assert "ArchivedRetention" in finding.remedy
 
 
@@ -138,8 +138,8 @@ def test_what_the_dead_hold_is_told_before_it_counts_as_stuck(bench: Bench) -> N
     assert attended(bench) == [], "its consumer was heard of just now"
     (finding,) = wait_until(lambda: attended(bench, recover_min_idle_s=0.05))
     assert (finding.code, finding.is_error) == ("ageing", False)
-    assert finding.problem.startswith("worker c1 has 1 task and has been silent for")
-    assert "recovers them within 15s" in finding.remedy
+    assert finding.problem.startswith("worker c1 holds 1 task and has been silent for")
+    assert "will recover the tasks within 15s" in finding.remedy
 
 
 def crashed(worker: str, error: str = "crashed its worker: killed by signal 11 (SIGSEGV)") -> dict[str, Any]:
@@ -159,7 +159,7 @@ def test_tasks_that_crash_workers_are_one_finding_for_each_kind(bench: Bench) ->
     assert (finding.code, finding.is_error) == ("poison", False), "it can do no harm any more"
     how = "crashed its worker: killed by signal 11 (SIGSEGV)"
     assert finding.problem == (
-        f"kind 'mail:send' {how}; it is archived; 4 more tasks of this kind did the same"
+        f"kind 'mail:send' {how}; the task is archived; 4 more tasks of this kind had the same problem"
     ), "a later error is kept apart"
     assert f"chronosd task show q {finding.task_id}" in finding.remedy
     assert finding.remedy.endswith("for the commands: chronosd task errors q")
@@ -340,7 +340,7 @@ def test_a_mistyped_queue_or_kind_is_answered_with_the_right_name(bench: Bench) 
     expected = Expected(queues=("q1",))
     finding = no_group(bench, expected)
     assert finding.problem.endswith("waiting in it (did you mean 'q1'?)")
-    assert finding.remedy.startswith("fix the program that enqueues them")
+    assert finding.remedy.startswith("fix the queue name in the program that enqueues these tasks")
     found = {one.code: one for one in bench.runner.drive(check_queue(bench.queue, Expected()))}
     assert found["no-group"].remedy == "start a daemon that has q under `queues`"
 
@@ -368,7 +368,7 @@ def test_a_handler_that_blocks_is_named_once_for_its_kind(bench: Bench) -> None:
         bench.redis.hset(bench.queue.task(task_id), "blocked", report)
     (finding,) = seen(bench)
     assert (finding.code, finding.is_error) == ("blocking", True)
-    assert "blocked the event loop of h-0.1 for 7.5 s" in finding.problem
+    assert "blocked the event loop of h-0.1 for 7.5s" in finding.problem
     bench.redis.hset(bench.queue.task("a"), "blocked", "{")
     assert seen(bench)[0].task_id == "b", "half a report is none"
 
@@ -555,5 +555,5 @@ def test_a_refused_login_is_a_finding(fresh_server, capsys):
         finally:
             admin.config_set("requirepass", "")
     said = capsys.readouterr().out
-    assert said.startswith("error: Redis refuses the login; its queues and tasks were not checked; NOAUTH")
+    assert said.startswith("error: Redis rejected the login; its queues and tasks were not checked; NOAUTH")
     assert "redis.password_file" in said

@@ -206,4 +206,4 @@ def test_queues_are_counted_although_one_node_is_silent(
     listed = capsys.readouterr()
     rows = [line.split()[:2] for line in listed.out.splitlines()[1:]]
     assert rows == [[name, "1"] for name in queues if name != silent]
-    assert f"their node of the cluster does not answer: {silent}" in listed.err
+    assert f"their cluster node is unreachable: {silent}" in listed.err

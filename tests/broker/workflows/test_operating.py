@@ -83,7 +83,7 @@ def test_a_task_that_is_not_enqueued_names_what_it_waits_for(flow: Flow, call) -
     group = Group().add("a").add_chain(Chain().then("b", queue="other").then("c")).on_complete("sum")
     id_ = flow.group(group)
     flow.bury(flow.take(f"{id_}:m0"))
-    before = f"is not enqueued until task {id_}:m1:0 has ended (1 pending)"
+    before = f"will be enqueued once task {id_}:m1:0 has finished (1 pending)"
     assert reasons(call, f"{id_}:m1:1") == {"predecessor": f"task {id_}:m1:1 {before}"}
     assert reasons(call, f"{id_}:cb") == {
         "workflow-blocked": f"the workflow cannot finish, because task {id_}:m0 is archived",

@@ -439,8 +439,8 @@ def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Pa
         said = []
         for line in process.stdout:
             said.append(line)
-            if "Ctrl-C ends" in line:
-                link = next(one.split()[-1] for one in said if "logged in:" in one)
+            if "Ctrl-C to end" in line:
+                link = next(one.split()[-1] for one in said if "Log in to the console:" in one)
                 assert page_of(link) == 200
                 process.send_signal(signal.SIGINT)
         assert process.wait(40) == 0, said

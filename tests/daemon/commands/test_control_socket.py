@@ -256,10 +256,10 @@ def test_commands_say_what_they_did(one: Daemon) -> None:
     """`restart`, `reload` and `scale` printed nothing, so that people sent them again."""
     said = {
         "scale 3": "3 workers instead of 2",
-        "scale 2": "2 workers instead of 3; the surplus ones finish their tasks first",
+        "scale 2": "2 workers instead of 3; surplus workers finish their tasks first",
         "restart": "replacing 2 workers, one at a time",
         "restart --wait": ": 2 new workers",
-        "reload": f"reload requested; `chronosd status -c {one.config_path}` shows its result",
+        "reload": f"reload requested; see the result with `chronosd status -c {one.config_path}`",
         "reload --wait": ": 2 new workers",
         "quiet": "fetching stopped",
         "resume": "fetching tasks again",

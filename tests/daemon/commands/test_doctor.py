@@ -63,7 +63,7 @@ def test_each_finding_is_a_line_with_its_remedy_and_errors_end_with_1(
     code, lines = doctor(sound, "--deep")
     assert code == 1
     error, warning, verdict = lines
-    assert error.startswith("error: queue default: task it's: its state is scheduled, but it is in no stream")
+    assert error.startswith("error: queue default: task it's: the task is lost: its state is scheduled, but")
     assert "XADD" in error
     assert warning.startswith("warning: queue default: 1 task is of kind 'nobody:knows'")
     assert verdict.endswith("1 queue, 2 tasks: 1 error, 1 warning")
@@ -135,7 +135,7 @@ def test_without_redis_the_daemon_is_checked_all_the_same(
     wait_until(lambda: sound.ask("status")["redis"]["error"], what="the daemon notices")
     code, lines = doctor(sound)
     assert code == 3
-    assert lines[0].startswith("error: the daemon has not reached Redis for ")
+    assert lines[0].startswith("error: the daemon has been unable to reach Redis for ")
     assert lines[-1] == "daemon running, server not checked: 2 errors"
 
 
@@ -167,7 +167,7 @@ def test_the_five_troubles_of_the_night_are_named_with_what_to_do(
     text = "\n".join(lines)
     assert code == 1, text
     for problem, remedy in [
-        ("queue reports: it is paused: 1 pending task waits", "chronosd queue resume reports"),
+        ("queue reports: the queue is paused: 1 pending task is waiting", "chronosd queue resume reports"),
         (
             f"task {poison}: kind 'die' was running when its worker died: killed by signal 9",
             f"chronosd task show default {poison}",

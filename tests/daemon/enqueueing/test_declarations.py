@@ -39,7 +39,7 @@ def test_the_command_and_a_handler_apply_them(daemon, redis, ns):
     assert b'"no_archive":true' in redis.hget(ns.queue("ledger").task(facts["id"]), "msg")
     assert second.returncode != 0
     assert "holds the unique lock" in second.stderr
-    assert "a duplicate of task" in enqueue("pay", '{"account": "b"}\n{"amount": 1, "account": "b"}').stderr
+    assert "duplicate of task" in enqueue("pay", '{"account": "b"}\n{"amount": 1, "account": "b"}').stderr
     assert "declares unique" in enqueue("pay", "--count", "2").stderr
     assert "--key" in enqueue("book", '{"account": "a"}').stderr
     assert " ledger " in enqueue("book", '{"account": "a"}', "--key", "a").stdout
@@ -62,7 +62,7 @@ def test_without_the_setting_the_commands_warn_and_recommend_it(daemon, redis, r
     server = ("--redis", redis_url, "--namespace", ns.prefix)
     assert " ledger " in one.run_command("enqueue", "pay", "--declarations", *server).stdout
     meaning = json.loads(one.run_command("check", "--json").stdout)["meaning"]["declarations"]
-    assert meaning.endswith("ignores the options of pay, book; `declarations: true` is recommended")
+    assert meaning.endswith("ignore the options of pay, book; `declarations: true` is recommended")
 
 
 def test_a_schedule_of_the_file_must_name_the_declared_queue(daemon):

@@ -137,7 +137,7 @@ def test_each_state_has_its_end(
         client.cancel(thread)
     ended = one.run_command("task", "cancel", "default", sleeps, "-c", str(one.config_path))
     assert (ended.returncode, ended.stdout) == (1, "")
-    assert "has already ended" in ended.stderr
+    assert "has already finished" in ended.stderr
 
 
 def test_force_ends_a_thread_with_its_worker_and_charges_nobody_else(

@@ -19,7 +19,7 @@ def test_check_shows_shares_within_each_pool_and_the_cost_of_recycling(daemon):
     shown = output(daemon(queues={"default": 3, "mail": 1, "ocr": 1}, pools=pools), "check")
     assert "default 3 75% default mail 1 25% default ocr 1 100% heavy" in shown
     assert "heavy 2 1 main thread 1 task" in shown
-    assert "3 workers in 2 pools, with up to 10 tasks in all" in shown
+    assert "3 workers in 2 pools, with up to 10 tasks in total" in shown
     assert "per task in pool heavy; `preload: true` avoids this" in shown
 
 

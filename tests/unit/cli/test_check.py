@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.cli.check import parts_of
-from chronosd.cli.check_meaning import span_about, total_backoff_s
+from chronosd.cli.check_meaning import total_backoff_s
 from chronosd.cli.main import main
 
 GOOD = """
@@ -66,8 +66,8 @@ def test_a_sound_file_is_said_to_be_one_with_every_queue_and_handler(
 def test_what_the_settings_mean_is_said(project: Path, capfd: pytest.CaptureFixture[str]) -> None:
     main(["check"])
     out = capfd.readouterr().out
-    assert "16 in all; sync handlers run in up to 16 threads" in out
-    assert "within about 2.4 h" in out
+    assert "16 in total; sync handlers run in up to 16 threads" in out
+    assert "within about 2h 25m" in out
     assert "recover the tasks of a dead host after 30s to 45s" in out
     assert "up to 10s, later up to 15m" in out
 
@@ -162,8 +162,8 @@ def test_a_setup_that_is_wrong_is_told_beside_mistakes_of_keys(
         ("import sys; sys.exit(3)", "SystemExit: 3"),
         ("raise KeyboardInterrupt", "KeyboardInterrupt"),
         ("raise BaseExceptionGroup('two', [ValueError('a'), KeyError('b')])", "ValueError: a"),
-        ("import os; os._exit(7)", "ended with exit status 7"),
-        ("import os; os.kill(os.getpid(), 11)", "ended with signal 11"),
+        ("import os; os._exit(7)", "terminated with exit status 7"),
+        ("import os; os.kill(os.getpid(), 11)", "terminated with signal 11"),
         ("class Odd(Exception):\n    def __str__(self): raise self\nraise Odd", "Odd"),
     ],
 )
@@ -183,7 +183,7 @@ def test_an_import_that_hangs_is_ended_and_its_line_named(
     jobs(project, "import time\n\ntime.sleep(60)\n")
     (line,) = problems(capfd, "--timeout", "1")
     assert line == (
-        "chronos.yaml:7:1: handlers: the imports took longer than 1 s (" + f"{project / 'jobs.py'}:3)"
+        "chronos.yaml:7:1: handlers: the imports took longer than 1s (" + f"{project / 'jobs.py'}:3)"
     )
 
 
@@ -238,13 +238,6 @@ def test_the_longest_backoff_is_the_sum_of_all_waits() -> None:
     assert total_backoff_s(5, 900, 5000) > 0  # no overflow
 
 
-@pytest.mark.parametrize(
-    ("seconds", "text"), [(8287.5, "2.3 h"), (45, "45 s"), (300, "5.0 min"), (2e5, "2.3 d")]
-)
-def test_long_times_are_rounded_for_people(seconds: float, text: str) -> None:
-    assert span_about(seconds) == text
-
-
 def test_a_problem_is_taken_apart_or_left_whole() -> None:
     assert parts_of("a/chronos.yaml:12:5: queues.low.weight: must be at least 1 (got -3)") == {
         "file": "a/chronos.yaml",
@@ -263,7 +256,9 @@ def test_limits_are_said_in_a_sentence(project: Path, capfd: pytest.CaptureFixtu
     queues = "{low: {max_in_flight: 1, rate_limit: 6/m}, fast: {rate_limit: 100/s}, free: 1}"
     (project / "chronos.yaml").write_text(f"queues: {queues}\nhandlers: {{mail: 'jobs:mail'}}\n")
     main(["check"])
-    said = "low: at most 1 task at once and 6 starts per minute; fast: 100 starts per second (on all hosts"
+    said = (
+        "low: at most 1 task at once and 6 starts per minute; fast: 100 starts per second (across all hosts"
+    )
     assert said in capfd.readouterr().out
 
 
@@ -315,7 +310,7 @@ def test_schedules_are_shown_with_what_comes_next_and_doubts_are_no_problems(
     assert nightly.split()[1:9] == ["0", "3", "*", "*", "*", "Europe/Berlin", "mail", "low"]
     assert "T03:00:00+0" in nightly
     assert "every 1m30s" in out
-    assert "each time fires once" in out
+    assert "each occurrence fires once" in out
     assert err.splitlines() == [
         "warning: chronos.yaml:12:22: schedules.ping.kind: no handler for kind 'other' in this configuration",
         "warning: chronos.yaml:12:3: schedules.ping.queue: queue 'default' is not in this configuration;"

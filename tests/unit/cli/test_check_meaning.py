@@ -103,7 +103,7 @@ def test_limits_of_keys_and_kinds_are_explained_and_a_misspelt_kind_is_warned_of
         "a, for each key: at most 2 tasks at once and 10 starts per second",
         "b, for each key: one task at a time, in order",
         "c, kind render: at most 1 task at once",
-        "c, kind rendre: 5 starts per minute (on all hosts together)",
+        "c, kind rendre: 5 starts per minute (across all hosts)",
     ]
     (line,) = check_imports(config).warnings
     assert ":5:46: queues.c.per_kind.rendre: no handler for kind 'rendre'" in line

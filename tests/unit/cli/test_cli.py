@@ -108,7 +108,7 @@ def test_a_mistyped_command_is_one_line_with_the_nearest_one(capsys: pytest.Capt
         (["check", "--timeout", "0"], "0.0 is not in the range x>0"),
         (["scale", "many"], "'many' is not a whole number"),
         (["task", "ls", "default", "running"], "'running' is not one of"),
-        (["task", "show", "a", "b", "c", "--redis", NOBODY], "a task's id, or a queue and an id"),
+        (["task", "show", "a", "b", "c", "--redis", NOBODY], "expected ID or QUEUE ID, got 3 arguments"),
         (["demo", "--tasks", "10"], "not in the range"),
     ],
 )
@@ -122,7 +122,7 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["enqueue", "k", "{to: 1}"], "the arguments are not JSON"),
+        (["enqueue", "k", "{to: 1}"], "the arguments are not valid JSON"),
         (["enqueue", "k", "{'to': 'a@b.c'}"], 'strings need double quotes: \'{"to": "a@b.c"}\''),
         (["enqueue", "k", "[" * 100_000], "nested too deeply"),
         (["enqueue", "k", "[NaN]"], "args[0]: nan"),
@@ -135,7 +135,7 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
             ["enqueue", "k", "--at", "2026-03-01T09:00:00"],
             "--at needs a time zone, such as 2026-03-01T09:00:00+01:00",
         ),
-        (["enqueue", "k", ""], "the arguments are empty; for a task without arguments, leave out JSON"),
+        (["enqueue", "k", ""], "the arguments are empty; for a task without arguments, omit JSON"),
         (["enqueue", "k", "--retention", "-1s"], "must not be negative"),
         (["enqueue", "k", "--queue", "a b"], "queue"),
         (["enqueue", "k\n", "{}"], "control characters"),
@@ -252,11 +252,11 @@ def test_enqueue_imports_nothing_of_the_daemon() -> None:
     [
         (
             "OOM command not allowed.",
-            "OOM command not allowed; Redis is out of memory; `chronosd doctor` says how to fix it",
+            "OOM command not allowed; Redis is out of memory; run `chronosd doctor` for a remedy",
         ),
         (
             "NOPERM no permissions to run 'xadd'",
-            "`chronosd doctor` lists the rights that the Redis user lacks",
+            "run `chronosd doctor` to list the permissions that the Redis user lacks",
         ),
         ("NOAUTH Authentication required.", "redis.password_file"),
         ("WRONGTYPE Operation against a key", "WRONGTYPE Operation against a key"),
@@ -269,7 +269,7 @@ def test_what_redis_refuses_is_told_with_what_helps(refusal: str, said: str) -> 
 def test_a_command_that_reached_a_replica_says_so() -> None:
     """The reply of Redis stood alone, and did not say what to do."""
     text = explain(BrokerUnavailable("READONLY You can't write against a read only replica."))
-    assert text.endswith("replica; this server is a replica; `chronosd doctor` names its primary")
+    assert text.endswith("replica; this server is a replica; run `chronosd doctor` to find its primary")
 
 
 @pytest.mark.parametrize("url", ["localhost:6379", "http://localhost"])

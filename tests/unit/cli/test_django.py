@@ -174,7 +174,7 @@ def test_an_older_django_is_told_that_the_backend_needs_django_6(monkeypatch: py
 
 
 def test_check_says_that_priorities_are_strict_and_names_only_listed_levels(project):
-    strict = "strict: a queue starts its waiting task with the highest priority first, even if it has limits"
+    strict = "strict: each queue starts its highest-priority task first, even if the queue has limits"
     assert dict(describe(load(project / "chronos.yaml"), {}))["priorities"] == strict
     (project / "chronos.yaml").write_text("django: mysite.settings\nqueues: [emails, emails.low]\n")
     assert " go to emails.low, unless" in dict(describe(load(project / "chronos.yaml"), {}))["priorities"]

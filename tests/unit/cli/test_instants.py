@@ -41,8 +41,8 @@ def test_unix_seconds_keep_their_meaning(text):
         ("2027-03-01 09:00 PM UTC", "24-hour"),
         ("2027-07-01 09:00 EST", "an offset"),
         ("2027-03-01 09:00 Europe/Berlni", "did you mean Europe/Berlin"),
-        ("2027-03-28 02:30 Europe/Berlin", "clocks change"),
-        ("2027-10-31 02:30 Europe/Berlin", "clocks change"),
+        ("2027-03-28 02:30 Europe/Berlin", "clock change"),
+        ("2027-10-31 02:30 Europe/Berlin", "clock change"),
     ],
 )
 def test_an_ambiguous_time_is_refused_with_its_cause(text, cause):
@@ -54,7 +54,7 @@ def test_an_ambiguous_time_is_refused_with_its_cause(text, cause):
 
 @pytest.mark.parametrize("text", ["+300", "1430", "5m", "in 5 minutes"])
 def test_a_delay_is_not_a_time_in_1970(text):
-    with pytest.raises(InvalidTask, match="for a delay use --in"):
+    with pytest.raises(InvalidTask, match="for a delay, use --in"):
         parse_at(text)
 
 

@@ -29,8 +29,8 @@ def test_attempts_are_shown_newest_first_and_then_the_stack(capsys: pytest.Captu
     assert (
         text.partition("\n\n")[2]
         == """\
-Attempts that did not succeed, newest first
-   2  1970-01-01T00:01:30Z  interrupted after 1m1s on w2
+Unsuccessful attempts, newest first
+   2  1970-01-01T00:01:30Z  interrupted after 1m 1s on w2
       was running
    1  1970-01-01T00:00:01Z  failed after 250ms on w1
       OSError: no

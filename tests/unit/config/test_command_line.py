@@ -71,8 +71,8 @@ def test_findings_about_the_daemon_of_a_pool_address_it():
     status = {"ready": 1, "target": 1, "state": "quiet", "quiet": True, "reload": failed}
     of_pool = DaemonStatus(status, selected_pools=["heavy"])
     assert [one.remedy for one in status_findings(of_pool, 0)] == [
-        "to continue: chronosd resume --pool heavy",
-        "fix it, then: chronosd reload --wait --pool heavy",
+        "to resume: chronosd resume --pool heavy",
+        "fix the error, then: chronosd reload --wait --pool heavy",
     ]
 
 

@@ -52,10 +52,10 @@ def test_a_task_that_runs_far_longer_than_its_kind_usually_does_is_named() -> No
     (finding,) = daemon_findings(document, lambda _: names)
     assert (finding.code, finding.queue, finding.task_id) == ("slow-task", "q", "id1")
     assert finding.problem == (
-        "it has been running for 2h, but kind 'mail' usually takes less than 10s;"
-        " 1 more task of this kind too"
+        "the task has been running for 2h, but kind 'mail' usually takes less than 10s;"
+        " 1 other task of this kind is also slow"
     )
-    assert finding.remedy == "see where: chronosd stacks id1; to end it: chronosd task cancel q id1"
+    assert finding.remedy == "to see the stack: chronosd stacks id1; to cancel it: chronosd task cancel q id1"
     assert daemon_findings(document, lambda _: {}) == [], "without Redis their kinds are not known"
 
 
