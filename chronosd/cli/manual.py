@@ -14,7 +14,21 @@ import click
 from chronosd.cli.output import note
 
 _LINK = re.compile(r"\[([^\]]+)\]\([\w-]+\.md(?:#[\w-]+)?\)")
-"""A link from page to page: its text is the name of the page."""
+"""A link from page to page: its text is the name that ``chronosd help`` takes."""
+
+READ_FIRST = ("concepts", "functions", "delivery", "retries", "install")
+"""The pages for a new user, in reading order."""
+
+SECTIONS = {
+    "backup": ("redis", "Backup and restore"),
+    "dead-letters": ("retries", "Dead letters"),
+    "headers": ("runtime", "Headers"),
+    "preload": ("pools", "Preloading"),
+    "queues": ("flow", "Queues"),
+    "tracing": ("runtime", "Tracing"),
+    "unique": ("flow", "Unique tasks"),
+}
+"""Sections that have a name of their own, with their page and heading. Releases had pages of these names."""
 
 
 def pages() -> dict[str, str]:
@@ -30,6 +44,13 @@ def pages() -> dict[str, str]:
 def title(page: str) -> str:
     """The first heading of a page."""
     return page.partition("\n")[0].removeprefix("# ")
+
+
+def section(name: str) -> str:
+    """The Markdown of one of `SECTIONS` with its subsections, and a last line that names its page."""
+    page, heading = SECTIONS[name]
+    text = pages()[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return f"# {heading}\n{text}\nThis is a section of the page [{page}]({page}.md).\n"
 
 
 def _complete(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -48,9 +69,9 @@ def _complete(ctx: click.Context, _param: click.Parameter, incomplete: str) -> l
 )
 @click.pass_context
 def manual(ctx: click.Context, words: Sequence[str], search: str | None) -> None:
-    """Shows a page of the manual, or the help of a command. Without NAME, lists all pages.
+    """Show a page of the manual, or the help of a command. Without NAME, list all pages.
 
-    If no page or command has this name, prints every line of the manual that contains NAME.
+    If no page or command is called NAME, search the manual for it.
 
     \b
     Examples:
@@ -66,6 +87,8 @@ def manual(ctx: click.Context, words: Sequence[str], search: str | None) -> None
         _print_index()
     elif len(words) == 1 and (page := pages().get(words[0])):
         _show_page(page)
+    elif len(words) == 1 and words[0] in SECTIONS:
+        _show_page(section(words[0]))
     elif len(words) == 1 and not get_close_matches(words[0], _names(ctx), 1):
         note(f"no page or command {words[0]!r}; searching the manual")
         _print_matches(words[0])
@@ -76,8 +99,11 @@ def manual(ctx: click.Context, words: Sequence[str], search: str | None) -> None
 def _print_index() -> None:
     found = pages()
     width = max(map(len, found))
-    for name, page in found.items():
-        click.echo(f"{click.style(name.ljust(width), bold=True)}  {title(page)}")
+    others = [name for name in found if name not in READ_FIRST]
+    for heading, names in (("Read these first, in this order:", READ_FIRST), ("\nOther pages:", others)):
+        click.echo(heading)
+        for name in names:
+            click.echo(f"  {click.style(name.ljust(width), bold=True)}  {title(found[name])}")
     click.echo("\n`chronosd help NAME` shows a page; `chronosd help --search WORD` searches all.")
 
 
@@ -100,7 +126,7 @@ def _print_matches(wanted: str) -> None:
 
 
 def _names(ctx: click.Context) -> list[str]:
-    return sorted({*pages(), *_commands(ctx.find_root())})
+    return sorted({*pages(), *SECTIONS, *_commands(ctx.find_root())})
 
 
 def _commands(ctx: click.Context) -> list[str]:

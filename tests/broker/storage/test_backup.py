@@ -19,7 +19,7 @@ def test_a_snapshot_is_restored_as_the_manual_says(tmp_path):
         (data / "dump.rdb").rename(backup)
         client.enqueue("mail", task_id="after")
 
-    (restore,) = (block for block in blocks("backup", "sh") if "appendonly.aof" in block)
+    (restore,) = (block for block in blocks("redis", "sh") if "appendonly.aof" in block)
     subprocess.run(["sh", "-ec", restore.replace("/path/to", str(tmp_path))], cwd=data, check=True)
 
     with EmbeddedServer(data).start() as server, Inspector(server.url) as inspector:

@@ -185,7 +185,9 @@ def test_the_lifespan_and_the_middleware_of_the_manual_work(capsys: pytest.Captu
 
 
 def test_the_handler_in_retries_ends_as_its_comments_say() -> None:
-    fetch = run_page("retries", RecordingClient())["fetch"]
+    names: dict[str, Any] = {"get": get, "__name__": "app.tasks"}
+    execute(blocks("retries", "python")[0], names)
+    fetch = names["fetch"]
     assert run(fetch.bind("200")) == Succeeded(b'"hello"')
     assert run(fetch.bind("404")) == Rejected("there is no such page")
     assert run(fetch.bind("429")) == Postponed(600.0, False, "too many requests")

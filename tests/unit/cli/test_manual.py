@@ -11,7 +11,8 @@ import pytest
 
 from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.main import main
-from chronosd.cli.manual import pages, title
+from chronosd.cli.manual import READ_FIRST, SECTIONS, pages, title
+from tests.support.documents import DOCUMENTS
 from tests.support.terminal import Terminal
 
 PAGES = pages()
@@ -34,9 +35,40 @@ def refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> str:
 
 def test_help_lists_every_page_with_what_it_is_about(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed([], capsys).splitlines()
-    assert [line.split()[0] for line in lines[: len(PAGES)]] == sorted(PAGES)
-    assert all(title(page) in line for page, line in zip(PAGES.values(), lines, strict=False))
+    listed = [tuple(line.split(maxsplit=1)) for line in lines if line.startswith("  ")]
+    order = [*READ_FIRST, *sorted({*PAGES} - {*READ_FIRST})]
+    assert listed == [(name, title(PAGES[name])) for name in order]
     assert max(map(len, lines)) <= 80
+
+
+def test_the_readme_and_the_first_page_give_the_same_reading_order_as_help() -> None:
+    (in_readme,) = re.findall(r"^Read these five pages first.*?\n\n", DOCUMENTS["README"], re.M | re.S)
+    assert tuple(re.findall(r"\[([\w-]+)\]", in_readme)) == READ_FIRST
+    assert tuple(re.findall(r"\[([\w-]+)\]", PAGES["concepts"].partition("Read next:")[2])) == READ_FIRST[1:]
+
+
+@pytest.mark.parametrize(
+    ("name", "inside", "outside"),
+    [
+        ("backup", "REPLICAOF NO ONE", "SENTINEL FAILOVER"),
+        ("dead-letters", "on_dead_letter", "too many requests"),
+        ("headers", "on_enqueue", "TracerProvider"),
+        ("preload", "max_tasks: 1}", "ExecStart"),
+        ("queues", "strict_priority", "send_invoice"),
+        ("tracing", "TracerProvider", "on_enqueue"),
+        ("unique", "DuplicateTask", "debounce_max"),
+    ],
+)
+def test_the_name_of_a_former_page_shows_its_section(
+    name: str, inside: str, outside: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    page, heading = SECTIONS[name]
+    text = printed([name], capsys)
+    assert text.startswith(f"{heading}\n")
+    assert inside in text
+    assert outside in PAGES[page]
+    assert outside not in text
+    assert text.rstrip().endswith(f"This is a section of the page {page}.")
 
 
 @EACH_PAGE
@@ -60,8 +92,13 @@ def test_a_page_has_one_title_and_its_code_fits_on_a_terminal(name: str) -> None
 @EACH_PAGE
 def test_links_between_pages_lead_somewhere_and_have_the_name_that_help_takes(name: str) -> None:
     """In the terminal only the text of a link is left, and the reader has to type it."""
-    links = re.findall(r"\[([^\]]*)\]\(([\w-]+)\.md(?:#[^)]*)?\)", PAGES[name])
-    assert [(text, target) for text, target in links if text != target or target not in PAGES] == []
+    for text, target, anchor in re.findall(r"\[([^\]]*)\]\(([\w-]+)\.md(?:#([^)]*))?\)", PAGES[name]):
+        if text in SECTIONS:
+            page, heading = SECTIONS[text]
+            assert (target, anchor) == (page, heading.lower().replace(" ", "-"))
+        else:
+            assert text == target
+            assert target in PAGES
 
 
 def test_a_page_about_a_command_begins_with_its_usage() -> None:
@@ -83,6 +120,7 @@ def test_a_command_without_a_page_shows_its_options(capsys: pytest.CaptureFixtur
     ("words", "said"),
     [
         (["securty"], "no page or command 'securty' (did you mean 'security'?)"),
+        (["dead-leters"], "did you mean 'dead-letters'"),
         (["enqueu"], "did you mean 'enqueue'"),
         (["queue", "paus"], "no page or command 'queue paus' (did you mean 'pause'?)"),
         (["zzz", "ls"], "no page or command 'zzz ls'; `chronosd help` lists all pages"),

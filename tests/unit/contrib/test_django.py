@@ -234,9 +234,8 @@ def test_the_example_for_django_in_the_manual_works() -> None:
 
     call_command("migrate", verbosity=0)
     client = RecordingClient()
-    for page in ("django", "transactions"):
-        User.objects.all().delete()
-        (example,) = (block for block in blocks(page, "python") if "enqueue_on_commit" in block)
-        execute(example, {"transaction": transaction, "User": User, "client": client})
-        task = client.enqueued[-1]
-        assert (task.kind, task.args) == ("email:welcome", {"user_id": User.objects.get(username="ada").pk})
+    User.objects.all().delete()
+    (example,) = (block for block in blocks("transactions", "python") if "enqueue_on_commit" in block)
+    execute(example, {"transaction": transaction, "User": User, "client": client})
+    task = client.enqueued[-1]
+    assert (task.kind, task.args) == ("email:welcome", {"user_id": User.objects.get(username="ada").pk})
