@@ -11,17 +11,22 @@ import contextlib
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Iterator, Sequence
 from importlib.util import cache_from_source
 from pathlib import Path
 
+import click
 import watchfiles
 
+from chronosd import log, logterminal
 from chronosd.broker.embedded.tied_process import TiedProcess
 from chronosd.cli.check_imports import import_all
 from chronosd.cli.failure import CONFIG, say
 from chronosd.cli.output import note
 from chronosd.config.load import load, load_code
+from chronosd.config.passwords import mask
+from chronosd.config.schema import LogConfig
 from chronosd.errors import ChronosError, ConfigError
 from chronosd.supervisor import signals
 
@@ -41,20 +46,57 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
     """
     edits = _edits(config_file, folders)
     next(edits)  # the watch is set up before the daemon reads a file
-    daemon = _Daemon(config_file, words, in_process)
-    while not daemon.has_stopped():
-        if edited := next(edits):
-            note(f"{os.path.relpath(min(edited))} changed: reloading")
-            daemon.reload()
-        daemon.forward_signals()
-        daemon.restart_if_edited()
+    with tempfile.NamedTemporaryFile(prefix="chronosd-edit-") as record:
+        report = _Report(config_file, Path(record.name))
+        if report.is_brief:
+            report.say("info", "watching for edits; press Ctrl-C to stop")
+        daemon = _Daemon(config_file, words, in_process, report)
+        while not daemon.has_stopped():
+            if edited := next(edits):
+                report.note_edit(os.path.relpath(min(edited)))
+                daemon.reload()
+            daemon.forward_signals()
+            daemon.restart_if_edited()
     return daemon.exit_code
+
+
+class _Report:
+    """The watcher's own lines. They match a brief log, in which the daemon names the edited file."""
+
+    def __init__(self, config_file: Path, record: Path) -> None:
+        self._record = record
+        settings = LogConfig()
+        with contextlib.suppress(ConfigError):  # the child reports it
+            settings = load(config_file).log
+        self.is_brief = log.is_brief(settings.level, settings.format) and settings.level == "info"
+        self._is_terminal = os.isatty(2)
+        if self._is_terminal:
+            os.environ[logterminal.EDIT_VARIABLE] = str(record)
+
+    @property
+    def has_lost_terminal(self) -> bool:
+        return self._is_terminal and not os.isatty(2)
+
+    def note_edit(self, file: str) -> None:
+        if self.is_brief:
+            self._record.write_bytes(os.fsencode(file))
+        else:
+            note(f"{file} changed: reloading")
+
+    def say(self, level: str, text: str, problems: Sequence[str] = ()) -> None:
+        if self.is_brief:
+            line = {"level": level, "event": logterminal.edited() + text, "problems": list(problems)}
+            with contextlib.suppress(OSError):
+                click.echo(mask(logterminal.render(line)), err=True)
+        else:
+            say([*problems, text], CONFIG)
 
 
 class _Daemon:
     """The daemon's process. One that has failed is started again after an edit."""
 
-    def __init__(self, config_file: Path, words: Sequence[str], in_process: bool) -> None:
+    def __init__(self, config_file: Path, words: Sequence[str], in_process: bool, report: _Report) -> None:
+        self._report = report
         self._config_file = config_file
         self._in_process = in_process
         self._command = [sys.executable, "-P", "-m", "chronosd", "run", "-c", str(config_file), *words]
@@ -81,13 +123,15 @@ class _Daemon:
             self._process.send_signal(signal.SIGHUP)
         elif self._process.poll() is None:
             if problems := _load_problems(self._config_file):
-                say([*problems, "not reloaded: the previous code keeps running"], CONFIG)
+                self._report.say("error", "not reloaded: the previous code keeps running", problems)
             else:
                 self._is_restarting = True
                 self._process.terminate()
 
     def forward_signals(self) -> None:
         for signum, count in signals.take():
+            if signum == signal.SIGHUP and self._report.has_lost_terminal:
+                signum = signal.SIGTERM  # its window was closed
             self._is_stopping |= signum in _STOP_SIGNALS
             if signum == signal.SIGHUP and self._in_process:
                 self.reload()
@@ -102,7 +146,8 @@ class _Daemon:
             self._start()
         elif not self._is_reported:
             self._is_reported = True
-            note(f"the daemon ended with exit code {self.exit_code}; it starts again after the next edit")
+            text = f"the daemon ended with exit code {self.exit_code}; it starts again after the next edit"
+            self._report.say("error", text)
 
 
 def _load_problems(config_file: Path) -> Sequence[str]:
@@ -115,7 +160,7 @@ def _load_problems(config_file: Path) -> Sequence[str]:
 
 
 def _edits(config_file: Path, folders: Sequence[Path]) -> Iterator[set[str]]:
-    """Yields the files that have changed, or none at each tick. Follows changes of ``pythonpath``."""
+    """Yields the files that have changed, or an empty set at each tick. Follows changes of ``pythonpath``."""
     text, edited = _read(config_file), set[str]()
     while True:
         for modules in _edited_modules([*_pythonpath(config_file), *folders]):
