@@ -182,7 +182,7 @@ class Worker:
         self.alone_from = max(config.max_crashes - 1, 1)
         """A task with so many crashes runs alone."""
         self.namespace = config.namespace
-        self.is_verbose = log.enabled("debug")
+        self.success_level = log.success_level(config.log.successes)
         self.queues = [Namespace(config.namespace).queue(name) for name in board.queues]
         self.limits = [Limit.of(config.queues[name]) for name in board.queues]
         self.unlimited = frozenset(i for i, limit in enumerate(self.limits) if limit is None)
