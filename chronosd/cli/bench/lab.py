@@ -175,6 +175,7 @@ class Load:
     run_slow: int
     """Instead of ``run`` where concurrency is 1 or handlers are sync, which is slower."""
     ceiling: int
+    """When only the ceiling is measured."""
     latency: int
     """Per queue."""
     delayed: int

@@ -2,14 +2,18 @@
 
 The ceiling is what the server could hand out and take back if workers took no time. It runs the same scripts
 as a worker: one EVALSHA completes the tasks of the previous cycle, one fetches the next. But they are encoded
-before the clock starts and sent over a raw socket, and replies are not parsed. The best of three numbers of
-cycles under way at once counts.
+before the clock starts and sent over a raw socket, and replies are not parsed.
+
+The speed of a virtual processor can halve from one second to the next. Each backlog is therefore compared
+with one measurement of the ceiling that directly follows it and has as many tasks. The best of several
+measurements would compare the worker's average second with the machine's fastest.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+import statistics
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -63,18 +67,17 @@ async def _shared(lab: Lab, count: int) -> float:
 
 def throughput(lab: Lab, load: Load) -> Iterator[Figure]:
     """Runs tasks that do nothing, enqueued before the daemon starts; its start is not measured."""
-    top = 0.0
+    ceilings = []
     for sort, concurrency, workers in load.combinations:
         count = load.run_slow if sort == "sync" or concurrency == 1 else load.run
         name = f"{sort}/c{concurrency}/w{workers}"
         run = run_backlog(lab, count, f"bench:{sort}", concurrency, workers)
-        if not top:  # right after the first: on a shared machine, speed changes within minutes
-            top = ceiling(lab, load.ceiling)
-            yield Figure(CEILING, "tasks/s", top)
-        yield Figure(f"throughput/{name}", "tasks/s", run.rate, top)
+        ceilings.append(ceiling(lab, count))
+        yield Figure(f"throughput/{name}", "tasks/s", run.rate, ceilings[-1])
         if workers == 1:
             yield Figure(f"cost/{name}/worker", "us/task", run.worker_us)
             yield Figure(f"cost/{name}/server", "us/task", run.server_us)
+    yield Figure(CEILING, "tasks/s", statistics.median(ceilings))
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +115,8 @@ def only_ceiling(lab: Lab, load: Load) -> Iterator[Figure]:
     yield Figure(CEILING, "tasks/s", ceiling(lab, load.ceiling))
 
 
-DEPTHS = (1, 4, 16)
-"""Numbers of cycles under way at once."""
+DEPTH = 4
+"""Cycles under way at once: enough that the server never waits."""
 CYCLE = 64
 """Tasks per cycle: the default concurrency of a worker."""
 
@@ -123,11 +126,7 @@ _READ = 1 << 18
 
 
 def ceiling(lab: Lab, count: int) -> float:
-    """Tasks per second, the best of three measurements with ``count`` tasks each."""
-    return max(_at_depth(lab, count, depth) for depth in DEPTHS)
-
-
-def _at_depth(lab: Lab, count: int, depth: int) -> float:
+    """Tasks per second, measured with ``count`` tasks."""
     lab.clear(0)
     lab.make_group()
     lab.fill(count, "bench:async")
@@ -139,7 +138,7 @@ def _at_depth(lab: Lab, count: int, depth: int) -> float:
         with socket_address(Path(lab.socket_path)) as address:
             line.connect(address)
         began = perf_counter()
-        drive(line, cycles, depth)
+        drive(line, cycles, DEPTH)
         took_s = perf_counter() - began
     left: int = lab.runner.run(plain("XLEN", lab.queue.stream))
     if left:

@@ -28,7 +28,7 @@ class Figure:
     unit: str
     value: float
     ceiling: float | None = None
-    """The ceiling measured in the same repeat, if the two can be compared."""
+    """The ceiling measured right after it, if the two can be compared."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class Row:
 
     @property
     def ratio(self) -> float | None:
-        """The median share of the ceiling. Each repeat has its own ceiling, as the machine's speed varies."""
+        """The median share of the ceiling. Each value has its own ceiling, as the machine's speed varies."""
         return statistics.median(self.ratios) if self.ratios else None
 
 
