@@ -93,11 +93,11 @@ def decode(raw: bytes | int) -> Message:
         fields = orjson.loads(raw)  # type: ignore[arg-type] # refuses a number, as it does what is not JSON
     except ValueError as exc:
         if isinstance(raw, int):
-            limits = f"at most {LONGEST} bytes and {MOST_VALUES} values are read"
-            raise MessageError(f"{raw} bytes are too many: {limits}") from None
+            limits = f"the limits are {LONGEST} bytes and {MOST_VALUES} values"
+            raise MessageError(f"too large to read ({raw} bytes): {limits}") from None
         raise MessageError(f"not JSON: {exc}") from None
     if type(fields) is not dict:
-        raise MessageError(f"not a JSON object but {_json_type(fields)}")
+        raise MessageError(f"expected a JSON object, got {_json_type(fields)}")
     if len(fields) != _ALWAYS:
         return _decode_carefully(fields)
     try:  # the plain task as Go and chronosd write it: exactly the fields that are never omitted

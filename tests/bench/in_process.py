@@ -6,6 +6,9 @@
 A daemon with one worker, a program that uses ``with`` and one that uses ``async with`` each serve a queue of
 their own at concurrency 64. They take short turns, so that a change in the machine's speed affects all. CPU
 time is that of the whole program, or of supervisor and worker. The figures are medians.
+
+Both programs run asyncio's event loop, which takes a tenth more instructions per async task than the daemon's
+uvloop.
 Exit code 1 if a start and stop take half a second, or a task costs more than 1.2 times the daemon's CPU time.
 """
 

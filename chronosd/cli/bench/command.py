@@ -12,7 +12,7 @@ _GROUPS = ("enqueue", "throughput", "ceiling", "latency", "mixed", "workflow", "
 
 
 @click.command(short_help="Measure throughput, latency and cost on this machine.")
-@click.option("--quick", is_flag=True, help="Measure with few tasks, in about ten seconds.")
+@click.option("--quick", is_flag=True, help="Use fewer tasks; takes about ten seconds.")
 @click.option(
     "--repeat",
     type=click.IntRange(1, 100),
@@ -25,23 +25,22 @@ _GROUPS = ("enqueue", "throughput", "ceiling", "latency", "mixed", "workflow", "
     "--only",
     type=click.Choice(_GROUPS),
     multiple=True,
-    help="Measure only this group; may be given several times.",
+    help="Measure only this group; can be repeated.",
 )
 @json_option
 def bench(quick: bool, repeat: int, only: tuple[str, ...], as_json: bool) -> int:
     """Measures a daemon on a private server. Needs no configuration, and connects to no other server.
 
     \b
-    enqueue      tasks/s: one by one, by 64 concurrent callers, many in one call
-    throughput   tasks/s run, by concurrency and number of workers
-    ceiling      tasks/s that the server could hand out if workers took no time
-    latency      time from enqueueing to start, and how late delayed tasks start
-    mixed        how long fast tasks wait beside slow ones
+    enqueue      tasks/s: one by one, by 64 concurrent callers, and with enqueue_many
+    throughput   tasks/s processed, by concurrency and number of workers
+    ceiling      tasks/s that the server could deliver to infinitely fast workers
+    latency      time from enqueueing to start, and lateness of delayed tasks
+    mixed        waiting time of fast tasks among slow tasks
     workflow     duration of a chain of 10 tasks, and of a group of 100
     idle         CPU time and requests of an idle daemon, memory of a worker
 
-    The numbers depend on the machine and on what else it is doing. To compare two versions, compare their
-    shares of the ceiling.
+    Results depend on the machine and its load. To compare two versions, compare their ratios to the ceiling.
 
     \b
     Examples:

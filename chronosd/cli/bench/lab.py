@@ -136,7 +136,7 @@ class Lab:
         until = time.monotonic() + LIMIT_S
         while self.runner.run(plain("XLEN", self.queue.stream)):
             if time.monotonic() >= until or daemon.poll() is not None:
-                raise ChronosError(f"the queue does not become empty; {self._last_log_line()}")
+                raise ChronosError(f"the daemon did not finish its tasks; {self._last_log_line()}")
             time.sleep(0.005)
 
     def _last_log_line(self) -> str:

@@ -106,7 +106,7 @@ def run_backlog(lab: Lab, count: int, kind: str, concurrency: int, workers: int)
         worker_s, server_s = cpu_s(pids) - worker_s, cpu_s(server) - server_s
     left = count - first
     if not left:
-        raise ChronosError(f"{count} tasks are too few: all ran before the measurement began")
+        raise ChronosError(f"all {count} tasks ran before the measurement began; run the benchmark again")
     return Run(left / (ended - began), worker_s / left * 1e6, server_s / left * 1e6)
 
 

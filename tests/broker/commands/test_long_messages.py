@@ -29,10 +29,10 @@ def test_it_is_listed_and_shown_with_its_length_run_and_deleted(bench: Bench, in
     put(bench, "a")
     (listed,) = inspector.list_tasks("q", State.ARCHIVED).tasks
     assert (listed.id, listed.size, listed.error) == ("a", len(TOO_LONG), "why")
-    assert "bytes are too many" in listed.problem
+    assert "too large to read" in listed.problem
     shown: Any = inspector.show_task("q", "a")
     assert (shown.state, shown.message, shown.error, shown.raw) == (State.ARCHIVED, None, "why", b"")
-    assert "bytes are too many" in shown.problem
+    assert "too large to read" in shown.problem
     inspector.run_task("a", queue="q")
     assert bench.look().waiting == ["a"]
     (run,) = bench.fetch()
@@ -61,7 +61,7 @@ def test_what_a_dead_worker_held_is_recovered_beside_it(bench: Bench) -> None:
     death, policy = Death("killed", "c1"), Policy(3, lambda kind, retried: 1.0)
     found = bench.runner.drive(settle.settle({"q": bench.queue}, "c1", {}, Action.CHARGE, death, policy))
     assert (found.archived_ids, found.retried_ids) == (["long"], ["short"])
-    assert "bytes are too many" in bench.hash("long")["error"]
+    assert "too large to read" in bench.hash("long")["error"]
 
 
 def test_a_client_sends_nothing_that_no_worker_would_read(bench: Bench, bench_url: str) -> None:

@@ -282,8 +282,8 @@ def test_any_number_of_payloads_that_do_not_fit_are_archived(worker: MakeWorker)
 
 TOO_LONG: dict[str, tuple[Callable[[], bytes], bytes]] = {
     "payload": (lambda: msg(payload=b'{"x":"' + b"y" * (8 << 20) + b'"}'), b"max_payload"),
-    "message": (lambda: msg(payload=b'{"x":"' + b"y" * (64 << 20) + b'"}'), b"bytes are too many"),
-    "values": (lambda: msg(group_results=[None] * 10_000_000), b"bytes are too many"),
+    "message": (lambda: msg(payload=b'{"x":"' + b"y" * (64 << 20) + b'"}'), b"too large to read"),
+    "values": (lambda: msg(group_results=[None] * 10_000_000), b"too large to read"),
     "names of a lock": (lambda: b'"unique_key"' * 5_000_000, b"not JSON"),
 }
 
