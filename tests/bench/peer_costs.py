@@ -7,12 +7,15 @@ The applications are in cost_code/.
 """
 
 import os
+import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import tomllib
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -36,7 +39,7 @@ PRODUCERS = ("dramatiq", "huey", "celery")
 ENQUEUES = 2_000
 IDLE_QUEUES = {OURS: (1, 100, 1_000), "celery": (1, 100, 1_000), "dramatiq": (1, 100)}
 """dramatiq would need 2,000 threads for 1,000 queues."""
-SETTLE_S = 10
+SETTLE_S = 5
 IDLE_S = 60
 """Long enough to include the maintenance that runs once a minute."""
 
@@ -106,7 +109,7 @@ def producer(peers, repeat, *, aof):
 class IdleMeter:
     """Counts from its creation the commands of a server, and the CPU time of the server and a process tree.
 
-    Commands that scripts call are included.
+    Executed commands include those that scripts call.
     """
 
     def __init__(self, client, parent_pid):
@@ -125,10 +128,22 @@ class IdleMeter:
             now - began for now, began in zip(self._totals(), self._began, strict=True)
         )
         return {
-            "commands_per_s": (commands - 1) / seconds,  # without the meter's own INFO
+            "executed_commands_per_s": (commands - 1) / seconds,  # without the meter's own INFO
             "workers_cpu_percent": workers_s / seconds * 100,
             "server_cpu_percent": server_s / seconds * 100,
         }
+
+
+def sent_commands_per_s(client, seconds):
+    """Counts the commands that clients send. MONITOR slows the server, so it must not overlap a meter."""
+    address = client.get_connection_kwargs()
+    with socket.create_connection((address["host"], address["port"]), seconds + LIMIT_S) as connection:
+        connection.sendall(b"MONITOR\r\n")
+        last = threading.Timer(seconds, connection.sendall, [b"QUIT\r\n"])
+        last.start()
+        with connection.makefile("rb") as lines:
+            # +1700000000.000000 [0 127.0.0.1:50000] "PING", with `lua` as the address for a script's calls
+            return sum(b"[0 127." in line[:30] and b'] "QUIT"' not in line for line in lines) / seconds
 
 
 def idle(peers, repeat, *, aof):
@@ -141,11 +156,14 @@ def idle(peers, repeat, *, aof):
                 for queues in sizes if name in (OURS, *(peers or IDLE_QUEUES)) else ():
                     running[name, queues] = stack.enter_context(Application(name, aof=aof))
                     running[name, queues].start_worker(queues)
-            print(f"idle: measuring for {IDLE_S} s", file=sys.stderr, flush=True)
+            print(f"idle: measuring twice for {IDLE_S} s", file=sys.stderr, flush=True)
             time.sleep(SETTLE_S)
             meters = {key: IdleMeter(app.redis, app.parent.pid) for key, app in running.items()}
             time.sleep(IDLE_S)
-            for (name, queues), meter in meters.items():
-                for figure, value in meter.read().items():
+            found = {key: meter.read() for key, meter in meters.items()}
+            with ThreadPoolExecutor(len(running)) as threads:
+                sent = threads.map(lambda app: sent_commands_per_s(app.redis, IDLE_S), running.values())
+            for (name, queues), rate in zip(running, sent, strict=True):
+                for figure, value in {"sent_commands_per_s": rate, **found[name, queues]}.items():
                     rounds[f"{figure}, queues={queues}"][name].append(value)
     return medians(rounds)
