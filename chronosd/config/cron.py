@@ -35,7 +35,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from chronosd.config.durations import format_duration, parse_duration
+from chronosd.config.durations import format_duration, parse_duration, span
 from chronosd.config.timezones import find_zone
 from chronosd.wording import counted
 
@@ -70,7 +70,8 @@ class Every:
     @property
     def times(self) -> str:
         """The times, for messages and tables."""
-        return f"every {format_duration(self.seconds)}"
+        short = span(self.seconds)  # which would round 1h0m30s
+        return f"every {short if parse_duration(short) == self.seconds else format_duration(self.seconds)}"
 
     @property
     def timezone(self) -> str:
@@ -280,17 +281,17 @@ def _field(text: str, what: str, least: int, most: int, names: dict[str, int], r
     values: set[int] = set()
     is_free = False
     for item in text.split(","):
-        span, slash, step_text = item.partition("/")
+        bounds, slash, step_text = item.partition("/")
         step = 1
         if slash:
             if not (step_text.isascii() and step_text.isdigit() and int(step_text[:9])):
                 raise refuse("has a step that is not a positive number")
             step = int(step_text[:9])
-        if span in ("*", "?"):
+        if bounds in ("*", "?"):
             first, last = least, most
             is_free = is_free or step == 1
         else:
-            begin, dash, end = span.partition("-")
+            begin, dash, end = bounds.partition("-")
             first = number(begin)
             last = number(end) if dash else most if slash else first
             if last < first:

@@ -309,7 +309,7 @@ def test_schedules_are_shown_with_what_comes_next_and_doubts_are_no_problems(
     (nightly,) = [line for line in out.splitlines() if line.startswith("nightly")]
     assert nightly.split()[1:9] == ["0", "3", "*", "*", "*", "Europe/Berlin", "mail", "low"]
     assert "T03:00:00+0" in nightly
-    assert "every 1m30s" in out
+    assert "every 1m 30s" in out
     assert "each occurrence fires once" in out
     assert err.splitlines() == [
         "warning: chronos.yaml:12:22: schedules.ping.kind: no handler for kind 'other' in this configuration",
