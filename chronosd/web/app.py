@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from chronosd import log
+from chronosd.config.durations import span
 from chronosd.ipc.metrics import End
 from chronosd.ipc.page import ConsoleSpec, Page, WebSpec
 from chronosd.web import STATIC
@@ -130,7 +131,7 @@ def build(page: Page, rates: Rates, console: ConsoleSpec | None = None) -> ASGIA
     async def livez(_: Request) -> Response:
         age_s = page.beat_age_s()
         if age_s > STUCK_S:
-            return _text(503, f"the supervisor has been stuck for {age_s:.0f} s")
+            return _text(503, f"the supervisor has been stuck for {span(age_s)}")
         return _text(200, "ok")
 
     async def readyz(_: Request) -> Response:

@@ -11,13 +11,15 @@ from typing import TypeGuard
 
 import jinja2
 
-from chronosd.config.command_line import command, replace_unquoted
+from chronosd.config.command_line import command, replace_unquoted, split_commands
 from chronosd.config.durations import span
 from chronosd.web import TEMPLATES
 from chronosd.wording import counted, shortened
 
 _LONGEST_NAME = 200
 """Characters of a name or an error in a list."""
+_LONGEST_MESSAGE = 10_000
+"""Generous, because a shortened command would lose its -c."""
 _INVISIBLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u202a-\u202e\u2066-\u2069]")
 """Characters that change how others are shown: a text could look like another one."""
 _DAY_S = 86_400
@@ -51,25 +53,15 @@ def since(at: float | None, now: float) -> str:
     """``2m ago`` or ``in 2m``, in one unit from ten of it on, so that it changes seldom."""
     if not _is_time(at):
         return ""
-    away = rough(abs(now - at))
+    seconds = round(abs(now - at))
+    unit = next((unit for unit in (_DAY_S, 3600, 60) if seconds >= 10 * unit), 1)
+    away = span(seconds // unit * unit)
     return f"{away} ago" if at <= now else f"in {away}"
 
 
-def rough(seconds: float | None) -> str:
-    """A duration for people: ``0.4 s``, ``12 s``, ``2m 14s``, ``3d 2h``."""
-    if seconds is None:
-        return ""
-    if seconds < 0.1:
-        return f"{1000 * max(seconds, 0):.0f} ms"
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    if seconds < 60:
-        return f"{int(seconds)} s"
-    for unit in (_DAY_S, 3600, 60):
-        if seconds >= 10 * unit:
-            seconds = seconds // unit * unit
-            break
-    return re.sub(r"([dhm])(?=\d)", r"\1 ", span(seconds)) if seconds >= 60 else span(seconds)
+def duration(seconds: float | None) -> str:
+    """`span` for a value that may be unknown, or negative because two clocks differ."""
+    return "" if seconds is None else span(max(seconds, 0))
 
 
 def size(count: float) -> str:
@@ -80,7 +72,9 @@ def size(count: float) -> str:
 
 
 def number(value: float) -> str:
-    """``1,204``; with one decimal below 10, unless that is 0."""
+    """``1,204``; with one decimal below 10, unless that is 0; ``<0.1`` for a tiny value."""
+    if 0 < value < 0.05:
+        return "<0.1"
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}".removesuffix(".0")
 
 
@@ -89,9 +83,20 @@ def cut(value: object, most: int = _LONGEST_NAME) -> str:
     return _INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], shortened(str(value), most))
 
 
-def remedy_parts(remedy: str) -> list[str]:
-    """Text and code in turn. The limit is generous: a shortened command would lose its -c."""
-    return replace_unquoted(cut(remedy, 10_000), "`", "\0").split("\0")
+def code_parts(message: str) -> list[str]:
+    """Text and code in turn, for a message with names in backticks. Quoted values are left as they are."""
+    parts = replace_unquoted(cut(message, _LONGEST_MESSAGE), "`", "\0").split("\0")
+    return parts if len(parts) % 2 else ["`".join(parts)]
+
+
+def command_parts(remedy: str) -> list[str]:
+    """Text and shell commands in turn."""
+    return split_commands(cut(remedy, _LONGEST_MESSAGE))
+
+
+def state_name(state: str) -> str:
+    """The console's name for the state of a task."""
+    return "dead letter" if state == "archived" else state
 
 
 templates = jinja2.Environment(
@@ -101,6 +106,6 @@ templates = jinja2.Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-for _filter in (clock, counted, cut, number, remedy_parts, rough, since, size):
+for _filter in (clock, code_parts, command_parts, counted, cut, duration, number, since, size, state_name):
     templates.filters[_filter.__name__] = _filter
 templates.globals["command"] = command

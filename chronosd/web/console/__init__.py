@@ -2,10 +2,12 @@
 
 A request passes ``guard``, which requires a login (``login``, ``sessions``, ``forms``). ``app`` has the URLs.
 Each page has a module that collects what its template shows: ``overview`` with ``attention`` and
-``history``, ``one_queue``, ``one_task``, ``one_workflow``, ``dead``, ``active``, ``schedules``, ``find``,
-``log_of_actions``. ``listing`` has what lists of tasks share, and ``dead_letters`` holds the grouped dead
-letters. The pages read from ``sources``, which calls an `Inspector` in threads and caches values that are
-slow to read or shown often. ``render`` turns the data into HTML.
+``history``, ``one_queue``, ``one_task``, ``one_workflow``, ``dead``, ``active``, ``kinds``, ``schedules``,
+``find``, ``log_of_actions``. ``listing`` has what lists of tasks share, ``sorting`` what other tables share,
+``remedies`` the buttons that replace commands, and ``dead_letters`` the grouped dead letters.
+
+The pages read from ``sources``, which calls an `Inspector` in threads and caches values that are slow to read
+or shown often. ``render`` turns the data into HTML.
 
 Buttons send forms to ``actions``, which asks for confirmation if many tasks would change (``questions``).
 Long actions run in the background (``jobs``).

@@ -7,11 +7,13 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from urllib.parse import urlencode
 
+from chronosd.config.command_line import split_commands
 from chronosd.inspector.doctor.diagnosis import combined
 from chronosd.inspector.doctor.finding import Problem, listed, problems
 from chronosd.inspector.doctor.tasks import RECENT_S, Failures, dead_letter_findings
 from chronosd.inspector.inspector import Finding, QueueStats
 from chronosd.web.console.dead_letters import Group
+from chronosd.web.console.remedies import Button, buttons_for
 from chronosd.web.console.render import encode, url_of_task
 from chronosd.wording import counted, shortened
 
@@ -19,7 +21,6 @@ _OF_SETTINGS = {"chronos-go", "consumers-left", "far-future"}
 """Warnings that are the same every day."""
 _STEP_S = 60
 """The start of the last 24 hours is rounded to this, so that the page does not change with every request."""
-_COMMANDS = ("chronosd ", "redis-cli ", "kill ")
 _MOST_PARTS = 100
 _MOST_CAUSES = 5
 """Further rows that only have dead letters are folded into one, so that they do not hide warnings."""
@@ -46,6 +47,10 @@ class Item:
     stack: str = ""
     parts: tuple[Item, ...] = ()
     """The findings that it summarises."""
+    buttons: Mapping[str, Button] = field(default_factory=dict)
+    """They replace commands in the remedy."""
+    is_verbatim: bool = False
+    """Whether the problem may quote the application, whose backticks are not markup."""
 
 
 def items(
@@ -55,7 +60,7 @@ def items(
     of_daemons: Sequence[Finding],
     now: float,
 ) -> tuple[list[Item], list[Item]]:
-    """What needs attention now, most severe first, and remarks about settings.
+    """What needs attention now, most harmful first, and remarks about settings.
 
     Args:
         findings: those of the last examination.
@@ -73,19 +78,23 @@ def items(
         current += _of_letters(letters, since, crashing)
     urgent: list[Item] = []
     remarks: list[Item] = []
-    of_letters: list[Item] = []
+    causes = 0
     for problem in problems(combined(of_daemons, current)):
         first = problem.findings[0]
         is_of_daemon = first in of_daemons
         item = _of_problem(problem, since, is_of_daemon=is_of_daemon)
         if not first.is_error and first.code == "new-dead-letters":
-            of_letters.append(item)
+            causes += 1
+            if causes <= _MOST_CAUSES:
+                urgent.append(item)
         elif first.is_error or is_of_daemon or not _is_remark(first):
             urgent.append(item)
         else:
             remarks.append(item)
-    errors = sum(one.tone == "red" for one in urgent)
-    return [*urgent[:errors], *_folded(of_letters), *urgent[errors:]], remarks
+    if causes > _MOST_CAUSES:
+        rarer = f"{counted(causes - _MOST_CAUSES, 'rarer error')} in the last 24 hours"
+        urgent.append(Item("Dead letters", rarer, "", "red", "dead", key="rarer"))
+    return urgent, remarks
 
 
 def _still_holds(finding: Finding, stats: QueueStats | None) -> bool:
@@ -111,13 +120,6 @@ def _of_letters(
         yield from dead_letter_findings(queue, failures)
 
 
-def _folded(rows: Sequence[Item]) -> Sequence[Item]:
-    if len(rows) <= _MOST_CAUSES + 1:
-        return rows
-    more = f"{counted(len(rows) - _MOST_CAUSES, 'rarer error')} in the last 24 hours"
-    return [*rows[:_MOST_CAUSES], Item("Dead letters", more, "", "red", "dead", key="rarer")]
-
-
 def _of_problem(problem: Problem, since: float, *, is_of_daemon: bool) -> Item:
     first, queues = problem.findings[0], problem.queues
     item = _of_finding(first, is_of_daemon=is_of_daemon)
@@ -131,6 +133,7 @@ def _of_problem(problem: Problem, since: float, *, is_of_daemon: bool) -> Item:
             key=f"{first.code} {' '.join(first.kinds)}",
             stack=first.stack,
             parts=tuple(islice(_parts(problem), _MOST_PARTS)),
+            is_verbatim=item.is_verbatim,
         )
     if problem.pattern is None:
         return item
@@ -172,6 +175,8 @@ def _of_finding(one: Finding, *, is_of_daemon: bool) -> Item:
         f"queues/{encode(one.queue)}" if one.queue else "",
         key=f"{one.code} {one.queue} {one.task_id}",
         stack=one.stack,
+        buttons=buttons_for(one.queue, one.task_id, one.key),
+        is_verbatim=bool(one.task_id or one.kinds),
     )
     if one.task_id:
         problem = f"Task {shortened(one.task_id, 60)}: {one.problem}"
@@ -185,8 +190,10 @@ def _of_finding(one: Finding, *, is_of_daemon: bool) -> Item:
             return replace(item, problem=problem, remedy="", href=f"{item.href}?state=retry")
         case "paused":
             return replace(item, remedy="", do="resume", label="Resume", fields={"queue": one.queue})
+        case "blocked-workflow":
+            return replace(item, href=f"workflows/{encode(one.workflow)}")
         case "quiet":
-            return replace(item, remedy="", do="fetch", label="Fetch again")
+            return replace(item, remedy="", do="fetch", label="Resume fetching")
     return item
 
 
@@ -201,4 +208,4 @@ def _dead_letters_of(queue: str) -> str:
 
 
 def _sentence(text: str) -> str:
-    return text if text.startswith(_COMMANDS) else text[:1].upper() + text[1:]
+    return text[:1].upper() + text[1:] if split_commands(text)[0] else text

@@ -54,7 +54,7 @@ async def read_form(request: Request, most: int) -> Form:
             async for part in request.stream():
                 data += part
                 if len(data) > most:
-                    raise BadForm("the form is too long")
+                    raise BadForm("the form is too large")
         fields = parse_qsl(
             data.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=_MOST_FIELDS
         )
@@ -63,7 +63,7 @@ async def read_form(request: Request, most: int) -> Form:
     except ClientDisconnect:
         raise BadForm("the browser has disconnected") from None
     except ValueError:
-        raise BadForm("this is not a form") from None
+        raise BadForm("the request body is not a form") from None
     return Form(tuple(fields))
 
 

@@ -112,7 +112,7 @@ class Guard:
                 if is_token(form.get("token"), viewer.secret):
                     request.state.form = form
                     return None
-                problem = "the page is from another session: go back and reload it"
+                problem = "the page is from another session; go back and reload it"
         log_refusal(problem, caller, viewer)
         return PlainTextResponse(f"Refused: {problem}.\n", status)
 

@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from chronosd.config.durations import span
 from chronosd.inspector.inspector import HistoryPoint
 from chronosd.ipc.metrics import BOUNDS_S
-from chronosd.web.filters import clock, number, rough
+from chronosd.web.filters import clock, number
 
 _WIDTH = 0.72
 _LEAST = 3.0
@@ -118,21 +119,21 @@ def charts(points: Sequence[HistoryPoint], now: float) -> list[Chart]:
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
     half, most = [one.wait(0.5) for one in parts], [one.wait(0.99) for one in parts]
     return [
-        chart("Attempts ended", newest.ended, "per minute", [one.ended for one in parts]),
+        chart("Attempts", newest.ended, "per minute", [one.ended for one in parts]),
         chart(
             "Failed attempts",
             newest.failed,
-            f"per minute, {share:.1f} %",
+            f"per minute, {share:.1f}%",
             [one.failed for one in parts],
             "red",
         ),
         Chart(
-            "Wait before start",
-            rough(newest.wait(0.5)),
-            f"median, 99 % within {rough(newest.wait(0.99))}",
+            "Wait time",
+            span(newest.wait(0.5)),
+            f"median, p99 {span(newest.wait(0.99))}",
             draw(most),
-            label(most, times, now, lambda wait: f"99 % within {rough(wait)}"),
-            rough(max(most)),
+            label(most, times, now, lambda wait: f"p99 {span(wait)}"),
+            span(max(most)),
             begin,
             draw(half, max(most)),
         ),

@@ -90,7 +90,7 @@ class Jobs:
     def start(self, job: Job, call: Call) -> None:
         """Begins a job. Raises ChronosError if one runs already."""
         if self.is_busy:
-            raise ChronosError("another action is still running: wait until it ends, or stop it")
+            raise ChronosError("another action is still running; wait for it to finish, or stop it")
         self._job = job
         self._task = asyncio.get_running_loop().create_task(self._run(job, call))
 

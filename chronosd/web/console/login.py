@@ -10,6 +10,7 @@ from collections.abc import Callable
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from chronosd.config.durations import span
 from chronosd.config.users import is_password
 from chronosd.ipc.login_link import LINK_S, read_link
 from chronosd.log import get_logger
@@ -101,7 +102,7 @@ class Login:
         if link is None or link.number in self._used:
             reason = "link not valid" if link is None else "link used already"
             log_refusal(reason, caller, None, do="login")
-            problem = "This link has been used, or is older than five minutes. Get a new one."
+            problem = "This link has been used, or is older than five minutes. Request a new link."
             return self._show(request, caller, "", problem, 403)
         self._used = {number: at for number, at in self._used.items() if now - at <= LINK_S}
         self._used[link.number] = link.made_at
@@ -121,7 +122,7 @@ class Login:
         wait_s = self._attempts.begin(*keys) if self._waiting < _MOST_WAITING else 1.0
         if wait_s > 0:
             log_refusal("too many attempts", caller, None, do="login", name=name)
-            problem = f"Too many attempts. Try again in {wait_s:.0f} s."
+            problem = f"Too many attempts. Try again in {span(max(round(wait_s), 1))}."
             response = self._show(request, caller, back, problem, 429)
             response.headers["retry-after"] = f"{wait_s:.0f}"
             return response

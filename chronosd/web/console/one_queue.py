@@ -29,7 +29,7 @@ _ORDERS = {
     State.SCHEDULED: "next due first",
     State.RETRY: "next attempt first",
     State.ARCHIVED: "newest first",
-    State.COMPLETED: "kept longest first",
+    State.COMPLETED: "latest expiry first",
 }
 _SHOWN = 50
 _KEYS = 10
@@ -39,6 +39,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The queue's numbers, and fifty of its tasks in one state."""
     queue, asked = decode(request.path_params["queue"]), request.query_params
     kind, text, since, after = (asked.get(name, "").strip() for name in ("kind", "text", "since", "after"))
+    key = asked.get("key", "")  # not stripped: a key may end with a space
     since_at = datetime.fromisoformat(since).timestamp() if since else None
     earlier = number_in(asked, "found") % _SHOWN  # by the requests that have begun to fill this page
 
@@ -51,6 +52,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
             queue,
             state,
             kind=kind or None,
+            key=key or None,
             text=text or None,
             since=since_at,
             after=after,
@@ -70,7 +72,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 
     answer = await sources.ask(read)
     state, found = answer["state"], answer["found"]
-    given = {"state": state.label, "kind": kind, "text": text, "since": since}
+    given = {"state": state.label, "kind": kind, "key": key, "text": text, "since": since}
     chosen = {name: value for name, value in given.items() if value}
     config = sources.config.all_queues.get(queue)
     workers = [one for one in answer["details"].consumers if not (one.is_recoverer or one.is_stale)]
@@ -81,11 +83,13 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "shown": shown,
         "is_unfinished": is_unfinished,
         "workers": len(workers),
+        "daemons": sum(queue in daemon.queues for daemon in await sources.daemons.get() or ()),
         "queue": queue,
         **given,
         "since_at": since_at,
-        "is_filtered": bool(kind or text or since),
+        "is_filtered": bool(kind or key or text or since),
         "after": after,
+        "tab_query": urlencode({name: value for name, value in chosen.items() if name in ("kind", "key")}),
         "order": _ORDERS[state],
         "next": f"?{urlencode(following)}" if found.next else "",
         "first": f"?{urlencode(chosen)}",

@@ -16,6 +16,7 @@ from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
 from chronosd.web.console.listing import for_page
+from chronosd.web.console.remedies import buttons_for
 from chronosd.web.console.render import decode, pretty
 from chronosd.web.console.sources import Sources
 
@@ -55,6 +56,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "result": pretty(task.result) if message and message.result else "",
         "steps": [(name, pretty(value)) for name, value in task.steps.items() if name not in task.sleeps],
         "reasons": [one for one in reasons if one.code != "not-due"],  # the heading has the time
+        "buttons": buttons_for(queue, key=task.key),
         "is_sleeping": task.is_sleeping,
         "current_sleep": task.current_sleep,
         "group": group and replace(group, failed=tuple(map(for_page, group.failed))),
@@ -79,4 +81,4 @@ def _details(task: TaskDetails) -> Iterator[tuple[str, str]]:
         if fact.at is None and fact.label not in _SHOWN_ELSEWHERE:  # the template formats the times
             yield fact.label.capitalize(), fact.text
     if task.message is not None and task.message.unique_key:
-        yield "Unique", "identical tasks are refused"
+        yield "Unique", "duplicates are rejected"

@@ -9,19 +9,30 @@ from typing import Any
 from starlette.requests import Request
 
 from chronosd.errors import BrokerUnavailable
+from chronosd.inspector.inspector import QueueStats
 from chronosd.web.console import history
 from chronosd.web.console.attention import items
-from chronosd.web.console.sources import SPANS, Sources
+from chronosd.web.console.sorting import Columns, table
+from chronosd.web.console.sources import Sources, hours_in
 
 _MOST_QUEUES = 500
 _MOST_SPARKS = 50
 """With more queues their small charts are left out: they would make most of the page."""
 
+_COLUMNS: Columns[QueueStats] = {
+    "pending": ("Pending", lambda queue: queue.pending),
+    "active": ("Active", lambda queue: queue.active),
+    "scheduled": ("Scheduled", lambda queue: queue.scheduled),
+    "retry": ("Retry", lambda queue: queue.retry),
+    "archived": ("Dead letters", lambda queue: queue.archived),
+    "completed": ("Completed", lambda queue: queue.completed),
+    "wait": ("Longest wait", lambda queue: queue.oldest_pending_s or 0),
+}
+
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The state of everything, worst first."""
-    hours = request.query_params.get("hours", "1")
-    hours = hours if hours in SPANS else "1"
+    hours = hours_in(request.query_params)
     queues = await sources.queues.get()
     if queues is None:
         raise sources.queues.error or BrokerUnavailable("no answer from Redis yet")
@@ -40,16 +51,19 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         local.findings if local else (),
         sources.now(),
     )
+    rates = history.of_queues(points) if len(queues) <= _MOST_SPARKS else {}
+    columns = dict(_COLUMNS)
+    if rates:
+        columns["rate"] = "Per minute", lambda queue: rates.get(queue.queue, (0.0,))[0]
     return {
         "urgent": urgent,
         "remarks": remarks,
         "is_examined": examined is not None,
         "hours": hours,
-        "spans": [("1", "1 h"), ("3", "3 h"), ("24", "24 h"), ("168", "7 d")],
         "charts": history.charts(points, time.time()),
-        "queues": queues[:_MOST_QUEUES],
+        "queues": table(queues, lambda queue: queue.queue, columns, request.query_params),
         "has_retries": any(one.retry for one in queues),
-        "more_queues": max(len(queues) - _MOST_QUEUES, 0),
-        "rates": history.of_queues(points) if len(queues) <= _MOST_SPARKS else {},
+        "most": _MOST_QUEUES,
+        "rates": rates,
         "daemons": daemons or (),
     }

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from chronosd.config.durations import span
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.handlers.credentials import password_of
 from chronosd.inspector.doctor.daemon import Entry, status_findings
@@ -56,6 +57,11 @@ SPANS = {"1": 3600, "3": 3 * 3600, "24": 86_400, "168": 7 * 86_400}
 """How far back charts can go: seconds by the hours in the URL."""
 
 
+def hours_in(query: Mapping[str, str]) -> str:
+    """The key of `SPANS` that a URL asks for; by default the shortest."""
+    return query["hours"] if query.get("hours") in SPANS else "1"
+
+
 class Asker:
     """Runs calls of an `Inspector`: those of pages four at a time, long ones one after the other.
 
@@ -77,7 +83,7 @@ class Asker:
         try:
             return await asyncio.wait_for(loop.run_in_executor(self._pages, call, self.inspector), _LIMIT_S)
         except TimeoutError:
-            raise BrokerUnavailable(f"Redis has not answered within {_LIMIT_S:g} s") from None
+            raise BrokerUnavailable(f"Redis did not respond within {span(_LIMIT_S)}") from None
 
     async def in_background(self, call: Callable[[Inspector], T]) -> T:
         """The result of a call that may take long. Raises what the call raises."""

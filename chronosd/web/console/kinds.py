@@ -1,0 +1,84 @@
+"""The kinds of tasks on all daemons: their rate, failure rate and run time."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from starlette.requests import Request
+
+from chronosd.inspector.inspector import HistoryPoint, KindCounts
+from chronosd.ipc.metrics import BOUNDS_S, quantile
+from chronosd.web.console.sorting import Columns, table
+from chronosd.web.console.sources import Sources, hours_in
+
+_SHOWN = 200
+
+
+@dataclass(frozen=True, slots=True)
+class KindRow:
+    """One kind over the whole period."""
+
+    kind: str
+    """Empty for the kinds that are not counted by name."""
+    attempts: int
+    per_minute: float
+    failed_share: float
+    mean_s: float | None
+    """None if no attempt was timed, as when all of them crashed their workers."""
+    median_s: float | None
+    """The upper bound of a histogram's bucket, like ``p99_s``; infinite above the highest bound."""
+    p99_s: float | None
+
+
+_COLUMNS: Columns[KindRow] = {
+    "attempts": ("Attempts", lambda row: row.attempts),
+    "rate": ("Per minute", lambda row: row.per_minute),
+    "failed": ("Failed", lambda row: row.failed_share),
+    "mean": ("Mean run time", lambda row: row.mean_s or 0),
+    "median": ("Median", lambda row: row.median_s or 0),
+    "p99": ("p99", lambda row: row.p99_s or 0),
+}
+
+
+async def collect(sources: Sources, request: Request) -> dict[str, Any]:
+    """The kinds with attempts in the chosen period, by default the busiest first."""
+    hours = hours_in(request.query_params)
+    history = sources.history[hours]
+    points = await history.get()
+    if points is None and history.error is not None:
+        raise history.error
+    rows = kind_rows(points or ())
+    return {
+        "hours": hours,
+        "is_read": points is not None,
+        "kinds": table(rows, lambda row: row.kind, _COLUMNS, request.query_params, "attempts"),
+        "most": _SHOWN,
+        "longest_s": BOUNDS_S[-1],
+        "uncounted": sum(point.ended.total() for point in points or ()) - sum(row.attempts for row in rows),
+    }
+
+
+def kind_rows(points: Sequence[HistoryPoint]) -> list[KindRow]:
+    """A row for each kind. Rates are averaged over the time for which a daemon has reported."""
+    parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
+    for point in points:
+        for kind, counts in point.kinds.items():
+            parts[kind].append(counts)
+    minutes = sum(point.seconds for point in points if point.is_known) / 60
+    return [_row(kind, KindCounts.total(some), minutes) for kind, some in parts.items()]
+
+
+def _row(kind: str, counts: KindCounts, minutes: float) -> KindRow:
+    timed = sum(counts.run_times)
+    return KindRow(
+        kind,
+        counts.ended,
+        counts.ended / minutes,
+        counts.failed / (counts.ended or 1),
+        counts.run_ms / 1000 / timed if timed else None,
+        quantile(counts.run_times, 0.5) if timed else None,
+        quantile(counts.run_times, 0.99) if timed else None,
+    )
