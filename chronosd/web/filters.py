@@ -53,7 +53,7 @@ def since(at: float | None, now: float) -> str:
     """``2m ago`` or ``in 2m``, in one unit from ten of it on, so that it changes seldom."""
     if not _is_time(at):
         return ""
-    seconds = round(abs(now - at))
+    seconds = int(abs(now - at))
     unit = next((unit for unit in (_DAY_S, 3600, 60) if seconds >= 10 * unit), 1)
     away = span(seconds // unit * unit)
     return f"{away} ago" if at <= now else f"in {away}"

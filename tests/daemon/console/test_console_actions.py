@@ -239,7 +239,7 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     log_in(page, shop, "queues/retry?state=retry")
     assert page.get_by_role("cell", name="sleeping").count() == 2
     press(page, "Delete all…")
-    page.get_by_text("Tasks that only sleep are kept.").wait_for()
+    page.get_by_text("Sleeping tasks are kept.").wait_for()
     inspector.run_task(later.id, "retry")
     has(inspector, "retry", retry=6)
     press(page, "Delete 3 tasks")
@@ -365,7 +365,7 @@ def test_a_discarded_failure_is_not_shown_as_a_success(tab: Tab, shop: Daemon, c
     page = tab()
     log_in(page, shop, f"tasks/scheduled/{task.id}")
     press(page, "Run now")
-    says(page, "may have failed|has not ended yet")
+    says(page, "may have failed|has not finished yet")
     wait_until(lambda: client.status(task).state is None)
 
 
@@ -474,10 +474,10 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     says(page, "2 workers are being replaced")
     shop.wait_workers(2, without=pids, timeout_s=30)
     press(page, "Stop fetching")
-    says(page, "fetches no more tasks")
+    says(page, "stopped fetching")
     assert shop.ask("status")["quiet"]
-    press(page, "Fetch again")
-    says(page, "fetches tasks again")
+    press(page, "Resume fetching")
+    says(page, "resumed fetching")
     assert not shop.ask("status")["quiet"]
 
 

@@ -123,6 +123,7 @@ PAGES = {
     "overview": "",
     "dead letters": "dead",
     "active": "active",
+    "kinds": "kinds",
     "schedules": "schedules",
     "log of actions": "actions",
     "find": "find?q=busy",

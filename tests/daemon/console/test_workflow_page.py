@@ -40,7 +40,7 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
     wait_until(lambda: inspector.workflow(info).state == "blocked", what="the dead letters")
     page = tab(width=390)
     log_in(page, running, f"find?q={info.last_id}")
-    expect(page.get_by_text("archived, blocks")).to_have_count(2)
+    expect(page.get_by_text("dead letter, blocking")).to_have_count(2)
     assert page.evaluate("document.documentElement.scrollWidth") == 390
 
     (running.directory / "works").touch()
@@ -57,6 +57,6 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
         ("workflow cancel", "anna", 1),
         ("workflow run", "anna", 2),
     ]
-    page.get_by_role("link", name="Log of actions").click()
+    page.get_by_role("link", name="Action log").click()
     page.get_by_role("link", name=info.id).first.click()
     expect(page.locator(".head")).to_contain_text("Cancelled")

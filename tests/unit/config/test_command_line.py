@@ -6,16 +6,17 @@ import shlex
 from pathlib import Path
 
 import click
+import pytest
 
 import chronosd as package
 from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.failure import say
 from chronosd.cli.output import note
 from chronosd.config import command_line
-from chronosd.config.command_line import command, replace_unquoted
+from chronosd.config.command_line import command, replace_unquoted, split_commands
 from chronosd.inspector.doctor.daemon import status_findings
 from chronosd.ipc.control_client import DaemonStatus
-from chronosd.web.filters import remedy_parts
+from chronosd.web.filters import code_parts
 
 SOURCE = Path(package.__file__).parent
 WITHOUT_TARGET = {"help", "init", "demo", "bench", "completion", "outbox"}
@@ -78,7 +79,7 @@ def test_findings_about_the_daemon_of_a_pool_address_it():
 
 def test_quoted_names_are_not_taken_for_parts_of_a_sentence():
     show = command("task show", "q", "it's `redis-cli ping` " + "x" * 500)
-    assert remedy_parts(f"the queue's `key`: {show}") == ["the queue's ", "key", f": {show}"]
+    assert code_parts(f"the queue's `key`: {show}") == ["the queue's ", "key", f": {show}"]
     assert replace_unquoted(f"{show}; redis-cli DEL", "redis-cli ", "cli ") == f"{show}; cli DEL"
 
 
@@ -86,3 +87,15 @@ def test_errors_and_notes_cannot_move_the_cursor(capsys):
     say(["no task \x1b[2J\nsecond line"], 1)
     note("queue \x9b\r")
     assert capsys.readouterr().err == "no task \\x1b[2J\nsecond line\nqueue \\x9b\\r\n"
+
+
+@pytest.mark.parametrize("task_id", ["42", "a.", "a,", "a:", "a; b", "it's (x)", "`x`", "-x", "a\n'; b"])
+@pytest.mark.parametrize("after", ["", "; then wait", ", or wait", ". Then wait", ") or wait"])
+def test_a_command_is_found_whole_in_a_sentence(task_id: str, after: str) -> None:
+    cancel = command("task cancel", "mail", task_id, force=True)
+    assert split_commands(f"the queue's task: {cancel}{after}") == ["the queue's task: ", cancel, after]
+
+
+@pytest.mark.parametrize("text", ["upgrade chronosd there", "key 'chronosd stop' is paused"])
+def test_prose_is_not_taken_for_a_command(text: str) -> None:
+    assert split_commands(text) == [text]

@@ -89,20 +89,10 @@ def test_times_are_said_as_people_say_them(later_s: float, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "text"),
-    [
-        (0.038, "38 ms"),
-        (1.94, "1.9 s"),
-        (59.99, "59 s"),
-        (134, "2m 14s"),
-        (1234, "20m"),
-        (7900, "2h 11m"),
-        (90000 * 9, "9d 9h"),
-        (None, ""),
-    ],
+    ("later_s", "text"), [(-0.4, "0s ago"), (-134, "2m 14s ago"), (1234, "in 20m"), (7900, "in 2h 11m")]
 )
-def test_durations_have_at_most_two_units(seconds: float | None, text: str) -> None:
-    assert filters.rough(seconds) == text
+def test_relative_times_have_at_most_two_units(later_s: float, text: str) -> None:
+    assert filters.since(NOON + later_s, NOON) == text
 
 
 def test_characters_that_turn_others_around_are_shown_and_not_obeyed() -> None:
@@ -121,6 +111,9 @@ def test_a_stack_does_not_repeat_the_error_above_it() -> None:
     ("spec", "words"),
     [
         ("@every 30s", "every 30s"),
+        ("@every 1h0m0s", "every 1h"),
+        ("@every 1h0m30s", "every 1h30s"),
+        ("@every now and then", "every now and then"),
         ("*/15 * * * *", "every 15 minutes"),
         ("* * * * *", "every minute"),
         ("5 * * * *", "every hour at :05"),
@@ -193,8 +186,19 @@ def test_neither_many_queues_nor_many_errors_hide_a_warning() -> None:
     behind = Finding("behind", "its workers cannot keep up", "scale", "mail", is_error=False)
     memory = Finding("memory", "the server refuses new tasks", "raise maxmemory")
     urgent, _ = rows([behind, *unserved, memory], letters=letters)
-    assert [one.title for one in urgent] == ["Redis", "40 queues", *"abcde", "Dead letters", "mail"]
+    assert [one.title for one in urgent] == ["Redis", "40 queues", *"abcde", "mail", "Dead letters"]
     assert len(urgent[1].parts) == 40
+
+
+def test_problems_are_ranked_by_the_tasks_that_they_harm() -> None:
+    findings = [
+        Finding("no-group", "never served", "", "defualt", count=1),
+        Finding("paused", "paused", "", "reports", is_error=False, count=40),
+        Finding("behind", "behind", "", "search", is_error=False, count=50_000),
+        Finding("wrong-type", "not a stream", "", "broken"),
+    ]
+    urgent, _ = rows(findings, [stats("reports", paused=True)], [group("send", 2520, queue="mail")])
+    assert [one.title for one in urgent] == ["broken", "mail", "search", "defualt", "reports"]
 
 
 def test_tasks_that_stay_in_the_outbox_need_attention() -> None:
@@ -207,7 +211,7 @@ def test_tasks_that_stay_in_the_outbox_need_attention() -> None:
 
 def test_a_daemon_that_fetches_no_tasks_has_a_button_for_it() -> None:
     (item,), _ = rows(status={**STATUS, "state": "quiet", "quiet": True})
-    assert (item.title, item.do, item.label) == ("Daemon", "fetch", "Fetch again")
+    assert (item.title, item.do, item.label) == ("Daemon", "fetch", "Resume fetching")
 
 
 def test_a_configuration_that_was_edited_but_not_reloaded_needs_attention(tmp_path: Path) -> None:
@@ -260,8 +264,8 @@ def test_charts_show_the_newest_minute_that_is_known() -> None:
     points = [point(60 * n, 10 * n) for n in range(1, 60)] + [point(3600, 0, is_known=False)]
     ended, failed, wait = history.charts(points, 3660.0)
     assert (ended.now, ended.most) == ("590", "590")
-    assert failed.unit == "per minute, 0.2 %"
-    assert (wait.now, wait.most) == ("0.1 s", "2.5 s")
+    assert failed.unit == "per minute, 0.2%"
+    assert (wait.now, wait.most) == ("100ms", "2.5s")
     assert len(ended.labels) == ended.bars.count == 60
     assert history.of_queues(points)["mail"][0] == 590
 
