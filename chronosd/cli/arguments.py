@@ -171,12 +171,7 @@ def check_queues(
 
 
 limit_option = click.option(
-    "--limit",
-    type=click.IntRange(1),
-    default=50,
-    show_default=True,
-    metavar="N",
-    help="Maximum number of entries to list.",
+    "--limit", type=click.IntRange(1), default=50, show_default=True, metavar="N", help="List at most N."
 )
 
 since_option = click.option(

@@ -156,9 +156,7 @@ def _edit(config: Config) -> Iterator[dict[str, users.User]]:
     try:
         import fcntl  # not at the top: `chronosd --help` imports this module
     except ImportError:
-        raise ChronosError(
-            "cannot lock the users file on this system; edit it on the daemon's host"
-        ) from None
+        raise ChronosError("cannot lock the users file here; edit it on the daemon's host") from None
 
     path = _path(config)
     directory = os.open(path.parent, os.O_RDONLY)  # the file cannot hold the lock: writing replaces it

@@ -212,9 +212,7 @@ def scale(config_file: str | None, pool: str | None, count: int, yes: bool, as_j
         return RUNTIME
     daemon = ControlClient.find(config_file, pool)
     if pool is not None and "pools" not in daemon.demand("status"):  # it would ignore the name
-        raise click.ClickException(
-            "the running daemon is an earlier version that does not support pools; restart it"
-        )
+        raise click.ClickException("the running daemon is too old to support pools; restart it")
     answer = daemon.demand("scale", **_by(), count=count, pool=pool)
     where = f" in pool {answer['pool']}" if "pool" in answer else ""
     before = answer.get("before")
@@ -241,9 +239,7 @@ def restart(config_file: str | None, pool: str | None, wait: bool, as_json: bool
         _done(answer, as_json, f"restarted in {span(time.monotonic() - began_at)}{_replaced(answer)}")
     else:
         count = counted(answer["workers"], "worker") if "workers" in answer else "all workers"
-        _done(
-            answer, as_json, f"replacing {count}, one at a time; see the progress with `{command('status')}`"
-        )
+        _done(answer, as_json, f"replacing {count}, one at a time; follow with `{command('status')}`")
 
 
 @click.command(short_help="Stop fetching tasks; running tasks continue.")
@@ -360,9 +356,7 @@ def stop(config_file: str | None, pool: str | None, wait: bool, now: bool, as_js
     answer = ControlClient.find(config_file, pool).demand(
         "stop", **_by(), wait=wait, now=now, timeout_s=_WAIT_S
     )
-    _done(
-        answer, as_json, "stopped" if wait else "stopping; pass --wait to wait until the daemon has stopped"
-    )
+    _done(answer, as_json, "stopped" if wait else "stopping; pass --wait to wait for the daemon to exit")
 
 
 def _by() -> dict[str, Any]:

@@ -102,10 +102,7 @@ def ls(
     ]
     print_table(columns, [_row(one, wanted, used) for one in tasks], details=["OWNER", "ARGUMENTS", "ERROR"])
     if is_more and sys.stdout.isatty():
-        note(
-            f"more tasks exist; list them with --limit {10 * limit}, or count them with"
-            f" `{command('queue ls')}`"
-        )
+        note(f"more tasks exist; pass --limit {10 * limit}, or count them with `{command('queue ls')}`")
 
 
 @task.command("show", short_help="Show everything stored about a task.")
@@ -249,11 +246,7 @@ def _since(at: float) -> str:
 
 
 def _ended(end_at: float) -> str:
-    return (
-        f"ended {_since(end_at)}"
-        if end_at <= time.time()
-        else f"ended early; was due to end {instant(end_at)}"
-    )
+    return f"ended {_since(end_at)}" if end_at <= time.time() else f"ended early; set until {instant(end_at)}"
 
 
 def _attempt(one: TaskAttempt) -> str:

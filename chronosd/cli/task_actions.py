@@ -125,8 +125,7 @@ def run_all(
     With --state retry, tasks that are waiting for a retry run now and keep their retry counts. Tasks in
     task.sleep are never woken. On a terminal, --all-queues requires confirmation.
 
-    Tasks that fail while this command runs are skipped, as are tasks whose unique lock is held by another
-    task.
+    Skips tasks that fail while this command runs, and tasks whose unique lock is held by another task.
 
     \b
     Examples:
@@ -213,8 +212,7 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
       chronosd task cancel 5b1c3c9e-...
       chronosd task cancel reports report-2026-02 --force
 
-    Exit codes: 0 cancelled, or being cancelled; 1 no such task, or it has already finished; 3 Redis is
-    unreachable.
+    Exit codes: 0 cancelled, or being cancelled; 1 no such task, or already finished; 3 Redis is unreachable.
     """
     from chronosd.inspector import operations
 

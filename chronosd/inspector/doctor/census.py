@@ -230,9 +230,7 @@ def _in_several(queue: QueueKeys, facts: Facts) -> Finding:
         commands.append(redis_cli("XDEL", queue.stream, *surplus))
     if facts.state is not keep:
         commands.append(_set_state(queue.task(facts.name), keep))
-    remedy = (
-        " && ".join(commands) or "no action is needed; the attempt that finishes first decides the outcome"
-    )
+    remedy = " && ".join(commands) or "no action is needed; the first attempt to finish takes effect"
     return Finding("several-places", f"the task may run twice: it is in {' and in '.join(where)}", remedy)
 
 
@@ -272,7 +270,7 @@ def _in_stream(queue: QueueKeys, facts: Facts, entry: Entry) -> Iterator[Finding
     elif facts.sid != entry.id and not _GO_CONSUMER.fullmatch(entry.consumer):
         yield Finding(
             "wrong-owner",
-            f"{entry.consumer} is running the task as entry {entry.id}, but the task's hash refers to"
+            f"{entry.consumer} is running the task as entry {entry.id}, but its hash has"
             f" {facts.sid or 'no entry'}",
             redis_cli("HSET", key, "sid", entry.id),
         )
@@ -448,13 +446,8 @@ class Census:
             message = decode(raw)
         except MessageError as error:
             problem = f"its message cannot be decoded ({error})"
-            self._warn(
-                "undecodable",
-                problem,
-                "no action is needed; the next worker will archive the task",
-                queue,
-                facts,
-            )
+            remedy = "no action is needed; the next worker will archive the task"
+            self._warn("undecodable", problem, remedy, queue, facts)
             return
         if message.id != facts.name or message.queue != queue.name:
             problem = f"its message belongs to task {message.id!r} in queue {message.queue!r}"

@@ -99,14 +99,7 @@ def _slow_tasks(answer: DaemonStatus, name_of: NameOf) -> Iterator[Finding]:
             slow.setdefault((task["queue"], kind), []).append((task["seconds"], task_id))
     for (queue, kind), found in slow.items():
         seconds, task_id = max(found)
-        more = (
-            (
-                f"; {counted(len(found) - 1, 'other task')} of this kind {'is' if len(found) == 2 else 'are'}"
-                " also slow"
-            )
-            if len(found) > 1
-            else ""
-        )
+        more = f"; {counted(len(found) - 1, 'other task', 'is')} also slow" if len(found) > 1 else ""
         yield Finding(
             "slow-task",
             f"the task has been running for {span(seconds)}, but kind {kind!r} usually takes less than"
@@ -133,9 +126,7 @@ def status_findings(status: DaemonStatus, now: float) -> Iterator[Finding]:
             "check the daemon's log for why the other workers exited; the daemon restarts them automatically",
         )
     if status["state"] == "starting":
-        yield Finding(
-            "starting", f"the daemon is {status['status']}", "wait, or check the daemon's log", is_error=False
-        )
+        yield Finding("starting", f"the daemon is {status['status']}", "wait, or see its log", is_error=False)
     if status["quiet"]:
         yield Finding(
             "quiet",

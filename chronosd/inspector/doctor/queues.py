@@ -261,8 +261,7 @@ def _shared_with_go(servers: int) -> Finding:
         "chronos-go",
         f"{counted(servers, 'chronos-go server')} may delete this queue's dead letters after 7 days or"
         " beyond 10,000, regardless of the `janitor` settings",
-        "set ArchivedRetention and MaxArchived in each server's ServerConfig; for other differences:"
-        " chronosd help go",
+        "set ArchivedRetention and MaxArchived in each server's ServerConfig; see also: chronosd help go",
         is_error=False,
     )
 
@@ -368,8 +367,7 @@ def check_follow_ups(queue: QueueKeys) -> Steps[list[Finding]]:
             "follow-ups",
             f"{counted(page.total, 'record', 'is')} waiting for delivery to other cluster nodes, the oldest"
             f" for {span(_age_s(late[0], now))}{effect}",
-            "start a daemon to deliver them; if a daemon is running, check its log for errors in the loop"
-            " follow_ups",
+            "start a daemon to deliver them; if one is running, check its log (loop follow_ups)",
             is_error=bool(targets),
         )
     ]
