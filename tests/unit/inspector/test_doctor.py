@@ -53,7 +53,7 @@ def test_a_task_that_runs_far_longer_than_its_kind_usually_does_is_named() -> No
     assert (finding.code, finding.queue, finding.task_id) == ("slow-task", "q", "id1")
     assert finding.problem == (
         "the task has been running for 2h, but kind 'mail' usually takes less than 10s;"
-        " 1 other task of this kind is also slow"
+        " 1 other task is also slow"
     )
     assert finding.remedy == "to see the stack: chronosd stacks id1; to cancel it: chronosd task cancel q id1"
     assert daemon_findings(document, lambda _: {}) == [], "without Redis their kinds are not known"
