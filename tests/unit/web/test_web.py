@@ -190,7 +190,7 @@ def test_alive_is_who_turns(page: Page) -> None:
     page.beat(time.monotonic_ns() - int(11e9))
     status, _, text = get(page, "/livez")
     assert status == 503
-    assert "the supervisor has been stuck for 11 s" in text
+    assert "the supervisor has been stuck for 11s" in text
 
 
 def test_only_who_has_redis_and_a_worker_is_ready(page: Page) -> None:
