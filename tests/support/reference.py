@@ -26,6 +26,21 @@ INTERNAL_MEMBERS = {
     "Group": {"callback", "check", "end", "link"},
     "Task": {"earlier", "stored"},
 }
+DESCRIBED_ELSEWHERE = {
+    "Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"},
+    "Inspector": {
+        "cancel",
+        "close",
+        "from_config",
+        "limit_key",
+        "namespace",
+        "pause_key",
+        "resume_key",
+        "schedule",
+        "sharing",
+    },
+}
+"""Fields that the row of their class lists, and members that `Inspector` shares with `Client`."""
 COMMON_OPTIONS = {"--config", "--json", "--namespace", "--redis"}
 INTERNAL_VARIABLES = {"CHRONOSD_BENCH_TALLY", "PWD", "PYTHONPATH"}
 DJANGO_SETTINGS = {"CHRONOSD_IGNORE_MODULES", "CHRONOSD_IMPORT_URLCONF"}
@@ -82,7 +97,7 @@ def _module(module):
 
 
 def _members(class_):
-    hidden = INTERNAL_MEMBERS.get(class_.__name__, ())
+    hidden = {*INTERNAL_MEMBERS.get(class_.__name__, ()), *DESCRIBED_ELSEWHERE.get(class_.__name__, ())}
     names = [name for name in dir(class_) if not name.startswith("_") and name not in hidden]
     return dict(_entry(name, getattr(class_, name)) for name in names)
 

@@ -31,6 +31,7 @@ from tests.support.application import run_pytest
 from tests.support.daemon import Daemon
 from tests.support.django_project import manage
 from tests.support.documents import DOCUMENTS, SERVER, blocks, execute
+from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
 
 JOBS = """
@@ -150,6 +151,23 @@ def test_the_project_in_readme_greets(daemon: Callable[..., Daemon]) -> None:
     assert manage(one, "-c", program).stdout == "hello, bob\n"
     wait_until(lambda: "hello, world" in one.log_text(), what="what README says that the terminal says")
     assert one.stop() == 0
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_a_breakpoint_in_a_handler_prompts_in_the_terminal_of_run(
+    keyword: str, daemon: Callable[..., Daemon], client: Client
+) -> None:
+    source = f"{keyword} job(task):\n    number = 41\n    breakpoint()\n    return number\n"
+    one = daemon(handlers=source, config={"handlers": {"job": "handlers:job"}})
+    task = client.enqueue("job", retention="1h")
+    with Terminal("run", env=one.environment, cwd=one.directory) as terminal:
+        terminal.wait_for(lambda shown: "(Pdb)" in shown.text, 60)
+        terminal.type("p f'<{number + 1}>'\n")
+        terminal.wait_for(lambda shown: "<42>" in shown.text)
+        terminal.type("continue\n")
+        assert client.result(task, timeout=30) == 41
+        assert one.run_command("stop").returncode == 0
+        assert terminal.wait(60) == 0
 
 
 def test_an_idempotent_handler_charges_once() -> None:

@@ -1,8 +1,10 @@
 """The reference pages of the manual list what the code has, and nothing else."""
 
+import inspect
+
 import pytest
 
-from chronosd import State, headers
+from chronosd import Client, Inspector, State, headers
 from chronosd.broker import message
 from chronosd.broker.keys import LONGEST_NAME
 from chronosd.broker.tasks import workflow
@@ -11,7 +13,7 @@ from chronosd.config import fields, load
 from chronosd.handlers import outcome, report, steps
 from chronosd.values import payload, payload_checks
 from tests.support.documents import DOCUMENTS, blocks
-from tests.support.reference import tables, updated
+from tests.support.reference import DESCRIBED_ELSEWHERE, tables, updated
 
 HOW = "run `python -m tests.support.reference`, then edit the descriptions of new rows in chronosd/docs/{}.md"
 
@@ -22,6 +24,16 @@ def test_the_reference_tables_match_the_code():
         assert page.splitlines() == updated(page, sections).splitlines(), HOW.format(name)
         assert [row for row in page.splitlines() if row.endswith("` |  |")] == [], HOW.format(name)
         assert all(sections.values())
+
+
+@pytest.mark.parametrize("name", sorted(DESCRIBED_ELSEWHERE["Inspector"]))
+def test_the_row_of_a_client_s_member_also_describes_the_inspector_s(name):
+    def parameters(class_):
+        member = getattr(class_, name)
+        return list(inspect.signature(member).parameters) if callable(member) else None
+
+    assert parameters(Inspector) == parameters(Client)
+    assert f"`{name}`" in DOCUMENTS["api"].partition("### Inspector\n")[2].partition("\n|")[0]
 
 
 def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
