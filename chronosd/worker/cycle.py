@@ -56,7 +56,7 @@ def compose(worker: Worker) -> Cycle:
         _offer_ended(worker, batches)
     ended = _ended_slots(worker, batches) if worker.key_limited else {}
     worker.publish_load()
-    asks = _asks(worker, resting, ended)
+    asks = _asks(worker, resting, ended, is_idle=not batches)
     commands = [batch.command for batch in batches]
     commands += _marks(worker, marked)
     if asks:
@@ -127,14 +127,16 @@ def _marks(worker: Worker, marked: Sequence[Run]) -> Iterator[Command[Any]]:
                 yield sweep.renew_leases(queue, worker.consumer, locked, lock_s=lock_s)
 
 
-def _asks(worker: Worker, resting: Collection[int], ended: Mapping[int, Sequence[bytes]]) -> list[Ask]:
+def _asks(
+    worker: Worker, resting: Collection[int], ended: Mapping[int, Sequence[bytes]], *, is_idle: bool
+) -> list[Ask]:
     delivered = _take_delivered(worker, resting) if worker.delivered else {}
-    shares = _shares(worker, resting, sum(map(len, delivered.values())))
+    shares = _shares(worker, resting, sum(map(len, delivered.values())), is_idle=is_idle)
     queues = {**delivered, **shares, **ended}
     return [Ask(i, shares.get(i, 0), delivered.get(i, []), ended.get(i, ())) for i in queues]
 
 
-def _shares(worker: Worker, resting: Collection[int], taken: int) -> dict[int, int]:
+def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bool) -> dict[int, int]:
     """How many new tasks to fetch of which queue, beside those ``taken`` that are delivered already."""
     being_read = worker.being_read if worker.reads else ()
     # beside a blocking read only those queues are asked that it leaves out
@@ -149,7 +151,9 @@ def _shares(worker: Worker, resting: Collection[int], taken: int) -> dict[int, i
     most = max(worker.concurrency, FEW, (worker.concurrency + ahead) // (MOST_UNDER_WAY + 1))
     free = min(worker.room - taken + ahead, len(worker.free_slots) - coming, most)
     free = min(free, worker.starts_left - worker.unstarted - taken)
-    return dict(worker.picker.share(free, time.monotonic(), without))
+    if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
+        worker.picker.distrust_sleep()
+    return dict(worker.picker.share(free, time.monotonic(), without, is_idle=is_idle))
 
 
 def _take_delivered(worker: Worker, resting: Collection[int]) -> dict[int, list[bytes]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from chronosd.worker.blocking import end_reads
@@ -58,6 +59,14 @@ def offer(worker: Worker, counts: Mapping[str, int]) -> None:
     if any(worker.queues[index].name in counts for index in worker.being_read):
         end_reads(worker)
     worker.wake.set()
+
+
+def note_awake(worker: Worker, names: Collection[str] | None, number: int) -> None:
+    """These queues are awake, and the others sleep; with None all are awake."""
+    awake = set(names or ())
+    asleep = {i for i, queue in enumerate(worker.queues) if names is not None and queue.name not in awake}
+    if worker.picker.note_sleep(asleep, number, time.monotonic()):
+        worker.wake.set()
 
 
 def lose_entries(worker: Worker, entries: Entries, *, was_fresh: bool) -> None:

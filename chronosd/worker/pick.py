@@ -19,6 +19,9 @@ empty, its part falls to the other two, so that the three together have the same
 A worker that is recycled after a few tasks never completes a round, and each successor would begin with the
 heaviest queue again. It draws lots by weight instead, and asks queues with limits without a first offer.
 
+An idle worker asks a queue once more after the supervisor has put it to sleep, to learn its current limits,
+and then not until it wakes.
+
 A worker whose handlers are quick reads ahead, but no more than it can start within a moment.
 """
 
@@ -41,6 +44,12 @@ PROBE_S = 0.002
 
 SHORT_LIFE = 1000
 """A worker that runs no more tasks than this draws lots."""
+
+ORDER_S = 2.5
+"""How long the supervisor's list of sleeping queues is valid; it is renewed every second."""
+
+_KEEP_ALIVE = 5
+"""With every fifth list one sleeping queue is asked, so that the connection is not closed as idle."""
 
 _WHOLE = 2340
 """Can be divided by the sum of any of the parts 9, 3 and 1."""
@@ -77,6 +86,11 @@ class Picker:
         self._order = sorted(range(len(weights)), key=lambda q: -weights[q])
         self._probe_s = 0.0 if strict else PROBE_S * len(weights)
         self._only_probed = False
+        self._asleep: set[int] = set()
+        self._skipped: set[int] = set()
+        """The sleeping queues that have been asked since they fell asleep."""
+        self._order_number = 0
+        self._asleep_until = 0.0
         self._lots = random.Random() if is_short_lived else None  # the application may seed the shared one
         for queue in limited if is_short_lived else ():
             self.offer(queue, 1)
@@ -96,15 +110,19 @@ class Picker:
         strict, is_short_lived = config.strict_priority, 0 < config.recycle.max_tasks <= SHORT_LIFE
         return cls(weights, strict=strict, limited=limited, levels=levels, is_short_lived=is_short_lived)
 
-    def share(self, free: int, now: float, without: Collection[int] = ()) -> list[tuple[int, int]]:
+    def share(
+        self, free: int, now: float, without: Collection[int] = (), *, is_idle: bool = False
+    ) -> list[tuple[int, int]]:
         """(queue, how many) for up to ``free`` slots; ``now`` is monotonic seconds.
 
-        Queues in ``without`` are not asked now.
+        Queues in ``without`` are not asked now. ``is_idle``: no task has just ended.
         """
         if free <= 0:
             return []
         order = [q for q in self._order if q not in without] if without else self._order
         stocked = [q for q in order if not self._empty[q]]
+        if is_idle and not stocked and now < self._asleep_until:
+            order = [q for q in order if q not in self._skipped]
         asks = [] if len(stocked) == len(order) else self._probes(order, stocked, free, now)
         free -= len(asks)
         self._only_probed = bool(asks) and not free
@@ -136,6 +154,7 @@ class Picker:
         due = due[:free]
         for queue in due:
             self._asked_at[queue] = now
+        self._skipped.update(self._asleep.intersection(due))
         return [(queue, 1) for queue in due]
 
     def _heaviest(self, stocked: Sequence[int], free: int) -> list[tuple[int, int]]:
@@ -226,6 +245,27 @@ class Picker:
         self._empty[queue] = got < asked or self._is_single.get(queue, False)
         if got < asked:
             self._credit[queue] = 0
+
+    def note_sleep(self, asleep: set[int], number: int, now: float) -> bool:
+        """Notes the supervisor's numbered list of sleeping queues. Returns whether any has woken."""
+        if number != self._order_number + 1:  # any queue may have been awake in a list that was lost
+            self.distrust_sleep()
+        woken = self._asleep - asleep
+        for queue in woken:
+            self._asked_at[queue] = float("-inf")
+        self._asleep, self._order_number, self._asleep_until = asleep, number, now + ORDER_S
+        self._skipped &= asleep
+        if self._skipped and number % _KEEP_ALIVE == 0:
+            self._skipped.pop()
+        return bool(woken)
+
+    def distrust_sleep(self) -> None:
+        """Has every sleeping queue asked once more."""
+        self._skipped.clear()
+
+    def skips_all(self, queues: Collection[int], now: float) -> bool:
+        """Whether an idle worker would ask none of these queues."""
+        return now < self._asleep_until and self._skipped.issuperset(queues)
 
     def stocked(self, queue: int) -> None:
         """A queue is known to have work; for one with limits that is not enough."""

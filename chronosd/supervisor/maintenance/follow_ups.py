@@ -25,6 +25,7 @@ from chronosd.broker.tasks.follow_ups import (
 )
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _IDLE_S = 0.5
 """The interval while there has been nothing to deliver for so long."""
@@ -94,7 +95,9 @@ class FollowUps:
         interval_s: float,
         others_every_s: float,
         clock: Callable[[], float] = time.monotonic,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
         self.interval_s = interval_s
         self._namespace = namespace
         self._served = {queue.name: _Progress(queue) for queue in queues}
@@ -115,7 +118,8 @@ class FollowUps:
         if is_all:
             self._errors = {}
             yield from self._find_others(now)
-            queues = [*self._served.values(), *self._others.values()]
+            queues = [one for name, one in self._served.items() if one.known or not self._sleeps(name)]
+            queues += self._others.values()
         replies = yield [
             read_follow_ups(one.queue, one.newest, [*one.due_again(now), *islice(one.failed, PAGE)])
             for one in queues

@@ -30,6 +30,7 @@ from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerError
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 
 log = get_logger("chronosd.supervisor")
 
@@ -39,6 +40,8 @@ ABANDONED_S = 30.0
 HEAD_START_S = 3.0
 """How long the workers of a daemon that starts wait for a backlog to be indexed."""
 _POLL_S = 0.1
+_ASLEEP_S = 10.0
+"""How often a sleeping queue is visited, and its limits are renewed."""
 _MOST_BEHIND = 4
 """How many queues index a full batch in one round trip."""
 
@@ -87,7 +90,9 @@ class Indexes:
         clock: Callable[[], float] = time.monotonic,
         *,
         is_serving: Callable[[], bool] = lambda: True,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
         self._is_serving = is_serving
         self._namespace = namespace
         self._offer = offer
@@ -139,7 +144,10 @@ class Indexes:
         is_serving = self._is_serving()
         is_first = is_serving and self._head_start_until is None
         is_poll = is_first or not behind or now >= self._poll_at
-        visited, most = (indexed, max(BATCH // len(indexed), 1)) if is_poll else (behind, BATCH)
+        polled = indexed if is_first else [queue for queue in indexed if self._needs_visit(queue, now)]
+        if not polled:
+            return Done(next_in_s=idle_s(now))
+        visited, most = (polled, max(BATCH // len(polled), 1)) if is_poll else (behind, BATCH)
         storing = [queue for queue in visited if _must_store(queue, now, is_serving=is_serving)]
         commands: list[Command[Any]] = [
             store_key_limits(queue.keys, queue.limits, may_replace=is_serving and queue.must_replace)
@@ -157,6 +165,12 @@ class Indexes:
         has_progress = self._note(visited, replies[len(storing) :], now, is_poll=is_poll)
         is_behind = any(queue.is_behind for queue in indexed)
         return Done(has_progress, 0.0 if is_behind else _POLL_S, dict(self._errors))
+
+    def _needs_visit(self, queue: _Queue, now: float) -> bool:
+        if queue.is_behind or queue.must_replace or queue.foreign or now - queue.seen_at >= _ASLEEP_S:
+            return True
+        is_missing = queue.limits is not None and not queue.is_in_effect
+        return is_missing or not self._sleeps(_name(queue), queue.seen_at)
 
     def _note(self, visited: Sequence[_Queue], replies: Sequence[Any], now: float, *, is_poll: bool) -> bool:
         """Acts on the replies of `maintain_index`. Returns whether any succeeded."""

@@ -17,6 +17,7 @@ from chronosd.ipc.metrics import TRIMMED
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.sleep import Sleeps, never
 from chronosd.task import State
 
 log = get_logger("chronosd.supervisor")
@@ -33,7 +34,8 @@ class Janitor:
     """Deletes batches until every set is within its limits; 0 is no limit.
 
     All sets are trimmed at the configured interval. In between, a check each second finds those that have a
-    full batch to delete: at 30,000 tasks a second, kept for five, a minute would be two million.
+    full batch to delete: at 30,000 tasks a second, kept for five, a minute would be two million. A sleeping
+    queue needs no check, because it wakes when it has a full batch.
 
     A pass ends after some hundred round trips, and the next one goes on at once: only a pass that has ended
     is progress, and without progress the watchdog ends the daemon.
@@ -49,7 +51,9 @@ class Janitor:
         totals: Totals,
         dead_letters: DeadLetters | None = None,
         clock: Callable[[], float] = time.monotonic,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
         self._totals = totals
         self._then = nothing_more if dead_letters is None else dead_letters.following
         self.interval_s = min(limits.interval, _CHECK_S)
@@ -70,9 +74,10 @@ class Janitor:
         sets = self._sets
         is_early = began_at < self._trim_at
         if is_early:
-            replies = yield self._checks
+            awake = [i for i, (queue, *_) in enumerate(sets) if not self._sleeps(queue.name)]
+            replies = yield [self._checks[i] for i in awake]
             # An error, as of a key of the wrong type, is reported when all sets are trimmed.
-            sets = [s for s, n in zip(sets, replies, strict=True) if isinstance(n, int) and n >= BATCH]
+            sets = [sets[i] for i, n in zip(awake, replies, strict=True) if isinstance(n, int) and n >= BATCH]
             if not sets:
                 return Done()
         has_progress = False

@@ -19,6 +19,7 @@ from chronosd.broker.tasks import limits
 from chronosd.broker.tasks.limits import Limit
 from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 from chronosd.supervisor.processes.worker import Phase, Worker
 
 _ASK_S = 0.05
@@ -30,7 +31,7 @@ _BLOCKED_S = 1.0
 
 
 class Limits:
-    """One pass asks every queue that has limits and is not paused, in one round trip."""
+    """One pass asks every queue that has limits and is neither paused nor asleep, in one round trip."""
 
     name = "limits"
     action = "read queues with limits"
@@ -41,7 +42,9 @@ class Limits:
         workers: Iterable[Worker],
         paused: Callable[[], frozenset[str]],
         clock: Callable[[], float] = time.monotonic,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
         self._queues = queues
         self._workers = workers
         self._paused = paused
@@ -50,11 +53,10 @@ class Limits:
 
     def run_once(self) -> Steps[Done]:
         paused = self._paused()
-        asked = {
-            queue.name: (queue, limit) for queue, limit in self._queues.items() if queue.name not in paused
-        }
+        awake = [(queue, limit) for queue, limit in self._queues.items() if not self._sleeps(queue.name)]
+        asked = {queue.name: (queue, limit) for queue, limit in awake if queue.name not in paused}
         if not asked:
-            return Done()
+            return Done(next_in_s=idle_s(self._clock()) if self._queues and not awake else None)
         replies = yield [limits.count_startable(queue, limit) for queue, limit in asked.values()]
         errors: dict[str, BrokerError] = {}
         offers = {name: room for name, room in succeeded(asked, replies, errors) if room}

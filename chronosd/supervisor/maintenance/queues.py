@@ -24,6 +24,7 @@ from chronosd.errors import BrokerError, Trouble
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.loop import Done, MaintenanceLoop, succeeded
 from chronosd.supervisor.maintenance.recoverer import GracePeriod
+from chronosd.supervisor.maintenance.sleep import Sleep, Sleeps, never
 from chronosd.supervisor.processes.fleet import Fleet
 
 log = get_logger("chronosd.supervisor")
@@ -39,13 +40,25 @@ class ServedQueues:
     """
 
     def __init__(
-        self, namespace: Namespace, names: Iterable[str], fleet: Fleet, grace: GracePeriod, now: float
+        self,
+        namespace: Namespace,
+        names: Iterable[str],
+        fleet: Fleet,
+        grace: GracePeriod,
+        sleep: Sleep,
+        now: float,
     ) -> None:
+        def on_clock(server_ahead_s: float) -> None:
+            fleet.set_clock(server_ahead_s)
+            sleep.note_clock(server_ahead_s)
+
         self._namespace = namespace
         self.names = tuple(names)
         self.ever = set(self.names)
         """Every queue that was served since the start."""
-        self.setup = QueueSetup(namespace, self.keys(self.names), grace, on_clock=fleet.set_clock)
+        self.setup = QueueSetup(
+            namespace, self.keys(self.names), grace, on_clock=on_clock, sleeps=sleep.sleeps
+        )
         self.pauses = Pauses(namespace, self.names, on_change=fleet.pause)
         self.setup_loop = MaintenanceLoop(self.setup, now=now)
         self.pauses_loop = MaintenanceLoop(self.pauses, now=now)
@@ -120,7 +133,9 @@ class QueueSetup:
         grace: GracePeriod,
         clock: Callable[[], float] = time.monotonic,
         on_clock: Callable[[float], None] = lambda _: None,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
         self._namespace = namespace
         self._queues = tuple(queues)
         self._grace = grace
@@ -143,11 +158,13 @@ class QueueSetup:
         self.ready &= {queue.name for queue in queues}
 
     def run_once(self) -> Steps[Done]:
-        names = [queue.name for queue in self._queues]  # they may change while the replies are on their way
+        served = [queue.name for queue in self._queues]  # they may change while the replies are on their way
+        # A queue falls asleep only if it has its group.
+        names = [name for name in served if name not in self.ready or not self._sleeps(name)]
         commands: list[Command[Any]] = [
             server.time(),
-            enqueue.register_queues(self._namespace, names),
-            *(consume.create_group(queue) for queue in self._queues),
+            enqueue.register_queues(self._namespace, served),
+            *(consume.create_group(self._namespace.queue(name)) for name in names),
         ]
         if self.is_connection_new:
             # Scripts are loaded beforehand, so that the first settlement of a dead worker need not wait for
@@ -170,7 +187,7 @@ class QueueSetup:
                 log.warning("consumer group had vanished, created again", queue=name)
             self.ready.add(name)
         # One queue is enough: a key of the wrong type under another must not keep the daemon from starting.
-        is_any_ready = any(name not in errors for name in names)
+        is_any_ready = any(name not in errors for name in served)
         self.is_ready = self.is_ready or is_any_ready
         # A full server takes writes that need no memory, such as the creation of a group that exists.
         is_refused = isinstance(registered, BrokerError) and (

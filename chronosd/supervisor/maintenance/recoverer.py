@@ -20,6 +20,7 @@ from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import log_outcome
 from chronosd.supervisor.maintenance.loop import Done, run_together
+from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 log = get_logger("chronosd.supervisor")
 
@@ -89,7 +90,8 @@ class Recoverer:
 
     Until the interval is over, further passes visit only the queues whose list was not read to its end.
 
-    In queues that chronos-go serves too, it also sets unique locks to their full time again.
+    In queues that chronos-go serves too, it also sets unique locks to their full time again. Other
+    queues are visited only once after they have fallen asleep.
     """
 
     name = "recoverer"
@@ -107,7 +109,11 @@ class Recoverer:
         own_entries: Callable[[], Mapping[str, Mapping[str, str]]],
         totals: Totals,
         clock: Callable[[], float] = time.monotonic,
+        sleeps: Sleeps = never,
     ) -> None:
+        self._sleeps = sleeps
+        self._visited_at = dict.fromkeys((queue.name for queue in queues), -math.inf)
+        """The last visit to each queue that found no chronos-go server."""
         self._totals = totals
         self.interval_s = interval_s
         self._queues = {queue.name: queue for queue in queues}
@@ -128,7 +134,8 @@ class Recoverer:
         if not self._grace.is_over(now):
             return Done(next_in_s=min(max(self._grace.left_s(now), 0.5), self.interval_s))
         if not self._unfinished or now >= self._all_at:
-            self._unfinished, self._errors = list(self._queues), {}
+            self._unfinished = [name for name, at in self._visited_at.items() if not self._sleeps(name, at)]
+            self._errors = {}
             self._all_at = now + self.interval_s
         own = self._own_entries()
         passes = {
@@ -150,6 +157,7 @@ class Recoverer:
         for name, result in results.items():
             # Only a pass that succeeded moves the cursor; one that failed reads the same part again.
             self._cursors[name] = result.cursor
+            self._visited_at[name] = -math.inf if result.is_shared_with_go else now
             settled = result.settled
             self._totals.settled("host", settled)
             errors.update(settled.errors)

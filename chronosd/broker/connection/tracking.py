@@ -1,0 +1,163 @@
+"""A connection on which the server reports writes, and which never blocks once it is open.
+
+With ``CLIENT TRACKING`` the server remembers the keys that a connection has read. At the first write to such
+a key, by any program, it sends one notification and forgets the key. Notifications and replies arrive in the
+order in which the server produced them.
+
+A proxy may accept tracking and send nothing. The connection therefore proves itself: it writes a key that it
+has read, and expects the notification.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import hiredis
+
+from chronosd.broker import server
+from chronosd.broker.commands import Command, checked, plain, text
+from chronosd.broker.connection.replies import results_of
+from chronosd.broker.connection.sync_connection import SyncConnection
+from chronosd.errors import BrokerRefused
+
+try:
+    from ssl import SSLWantReadError, SSLWantWriteError
+
+    _WOULD_BLOCK: tuple[type[OSError], ...] = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
+except ImportError:  # some builds of Python lack ssl
+    _WOULD_BLOCK = (BlockingIOError,)
+
+_CHECK_S = 0.9
+_SILENT_S = 1.9
+"""How long a reply, or the notification of a proof, may take."""
+_PROBE_MS = 10_000
+
+
+class NoTracking(BrokerRefused):
+    """The server, its access list or a proxy does not provide notifications."""
+
+
+class TrackingConnection:
+    """Close it after any error. Its methods raise OSError and BrokerError.
+
+    Args:
+        connection: an open connection, which it takes over.
+        probe: a key on this server that it may write.
+        on_write: called with each key that was written; with None after a flush.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        connection: SyncConnection,
+        probe: str,
+        on_write: Callable[[str | None], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._connection = connection
+        self.server = connection.server
+        self.socket = connection.nonblocking_socket()
+        self._probe = probe
+        self._on_write = on_write
+        self._clock = clock
+        self._reader = hiredis.Reader()
+        self._unsent = b""
+        self._expected: deque[tuple[Command[Any], Callable[[Any], object]]] = deque()
+        self._heard_at = self._asked_at = clock()
+        self._proof_by = math.inf
+        self._is_tracking = False
+        self.is_proved = False
+        """Whether a notification has arrived."""
+        self.send(plain("HELLO", 3), _raise_refusal)
+        self.send(plain("CLIENT", "TRACKING", "ON"), self._begin)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it is proved, and waits for no reply."""
+        return self.is_proved and not self._expected
+
+    def send(self, command: Command[Any], handle: Callable[[Any], object] | None = None) -> None:
+        """Queues a command for `exchange`. ``handle`` gets its result or its BrokerError; without a handler,
+        an error is raised."""
+        if not self._expected:
+            self._asked_at = self._clock()
+        self._expected.append((command, handle or (lambda reply: checked([reply]))))
+        self._unsent += hiredis.pack_command(command.words)
+
+    def prove(self) -> None:
+        """Provokes a notification. `check` raises NoTracking if it does not arrive."""
+        if self._is_tracking:
+            self._proof_by = self._clock() + _SILENT_S
+            self.send(plain("EXISTS", self._probe))
+            self.send(plain("SET", self._probe, "", "PX", _PROBE_MS))
+            self.send(plain("DEL", self._probe))
+
+    def check(self) -> None:
+        """Raises if the server is silent, or is no longer the primary. To be called twice a second."""
+        self.exchange()  # first, because the caller may have been too busy to read
+        now = self._clock()
+        if self._expected:
+            if now - max(self._asked_at, self._heard_at) > _SILENT_S:
+                raise TimeoutError("timed out")
+        elif now > self._proof_by:
+            raise NoTracking("CLIENT TRACKING was accepted, but no notification arrives")
+        elif now - self._asked_at > _CHECK_S:
+            self.send(plain("EXISTS", self._probe))  # unlike PING, it fails on a node that has lost the slot
+
+    def exchange(self) -> None:
+        """Handles all that has arrived, and sends as much as the socket takes."""
+        try:
+            while data := self.socket.recv(1 << 16):  # to the end: TLS buffers data that no selector sees
+                self._heard_at = self._clock()
+                self._parse(data)
+            closed = "connection closed by server"
+            raise ConnectionError(closed) if self._is_tracking else NoTracking(f"{closed} after HELLO 3")
+        except _WOULD_BLOCK:
+            self.flush()
+
+    def flush(self) -> None:
+        """Sends as much as the socket takes."""
+        try:
+            while self._unsent:
+                self._unsent = self._unsent[self.socket.send(self._unsent) :]
+        except _WOULD_BLOCK:
+            pass
+
+    def close(self) -> None:
+        """Disconnects. In a forked child it only closes the descriptor."""
+        self._connection.close()
+
+    def _parse(self, data: bytes) -> None:
+        try:
+            self._reader.feed(data)
+            while (reply := self._reader.gets()) is not False:
+                if isinstance(reply, list) and reply[:1] == [b"invalidate"]:
+                    self._notice(reply[1])
+                else:
+                    command, handle = self._expected.popleft()
+                    if command.script and isinstance(reply, Exception) and "NOSCRIPT" in str(reply):
+                        self.send(server.load(command.script.name))
+                    handle(results_of([command], [reply])[0])
+        except (hiredis.HiredisError, IndexError, TypeError, ValueError) as error:
+            raise ConnectionError(f"unexpected reply: {error}") from error
+
+    def _begin(self, reply: Any) -> None:
+        _raise_refusal(reply)
+        self._is_tracking = True
+        self.prove()
+
+    def _notice(self, keys: list[bytes] | None) -> None:
+        for key in [None] if keys is None else map(text, keys):
+            if key == self._probe:
+                self.is_proved, self._proof_by = True, math.inf
+            else:
+                self._on_write(key)
+
+
+def _raise_refusal(reply: Any) -> None:
+    if isinstance(reply, BrokerRefused):
+        raise NoTracking(str(reply))
+    checked([reply])

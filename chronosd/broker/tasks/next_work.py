@@ -1,0 +1,35 @@
+"""Asks when a daemon next has work in a queue, so that the queue can sleep until then."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from chronosd.broker.commands import BATCH, Command, call, text
+from chronosd.broker.keys import GROUP, QueueKeys
+from chronosd.config.schema import JanitorConfig
+
+
+class NextWork(NamedTuple):
+    """The prospects of one queue, which hold until one of its keys is written."""
+
+    in_s: float
+    """0 if it has work now; at most a day."""
+    is_indexed: bool
+    limits: str
+    """Its stored limits per key or kind."""
+
+
+def next_work(queues: Sequence[QueueKeys], janitor: JanitorConfig) -> Command[list[NextWork]]:
+    """On a cluster, pass one queue at a time."""
+
+    def parse(reply: Any) -> list[NextWork]:
+        return [NextWork(wait_ms / 1000, bool(indexed), text(limits)) for wait_ms, indexed, limits in reply]
+
+    keys: list[str] = []
+    for queue in queues:
+        keys += (queue.stream, queue.scheduled, queue.retry, queue.due, queue.completed, queue.archived)
+        keys += (queue.failed, queue.cancelled, queue.follow_ups)
+        keys += (queue.flow, queue.overrides, queue.paused_keys)
+    args = [GROUP, BATCH, janitor.max_completed, janitor.max_archived, janitor.archived_retention]
+    return call("next_work", tuple(keys), args, parse)

@@ -1,0 +1,325 @@
+"""Lets queues without work sleep, so that the other loops and idle workers need not poll them.
+
+Each primary gets one :mod:`~chronosd.broker.connection.tracking` connection. There a script asks when a queue
+next has work, and thereby has the server track the queue's keys. Both happen atomically, so any later write
+is reported. The queue sleeps until that report, or until shortly before its work is due. A queue that is
+awake is polled, and is asked again twice a second.
+
+- A reply does not count if the queue has woken since the question.
+- A primary's queues are awake while it has no proved connection. The other primaries are not affected.
+- In case a notification is lost, all sleeping queues are asked again every `SWEEP_S`, and every connection is
+  proved again.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
+
+from chronosd.broker import server
+from chronosd.broker.commands import in_parts
+from chronosd.broker.connection.sync_runner import SyncRunner
+from chronosd.broker.connection.tracking import NoTracking, TrackingConnection
+from chronosd.broker.keys import Namespace, QueueKeys, queue_of_key
+from chronosd.broker.tasks.next_work import NextWork, next_work
+from chronosd.config.schema import Config
+from chronosd.errors import BrokerError
+from chronosd.log import get_logger
+from chronosd.supervisor.backoff import Backoff
+from chronosd.supervisor.selector import Selector, align_to_tick
+
+log = get_logger("chronosd.supervisor")
+
+SWEEP_S = 30.0
+_CHECK_S = 0.5
+_CONNECT_S = 1.0
+_JUMP_S = 0.25
+_TELL_SOONEST_S, _TELL_LATEST_S = 0.01, 1.0
+_QUEUES_PER_TRIP = 100
+_QUEUES_PER_SCRIPT = 10
+"""Few, because Redis 6.2 tracks all keys of a script again for each command in it."""
+
+
+class Sleeps(Protocol):
+    """Whether a queue sleeps; with ``since``, whether it has slept since before that monotonic instant."""
+
+    def __call__(self, name: str, since: float = ..., /) -> bool: ...
+
+
+def never(name: str, since: float = math.inf, /) -> bool:
+    """The `Sleeps` of a loop that polls all its queues."""
+    return False
+
+
+def idle_s(now: float) -> float:
+    """The time until the next pass of a loop whose queues all sleep. Such loops share one wake-up."""
+    return math.floor(now + 1.01) - now
+
+
+@dataclass(slots=True, eq=False)
+class _Node:
+    """A primary."""
+
+    runner: SyncRunner
+    connection: TrackingConnection | None = None
+    unasked: dict[str, None] = field(default_factory=dict)
+    """The queues to ask about next, in order."""
+    connect_at: float = 0.0
+    backoff: Backoff = field(default_factory=lambda: Backoff(1.0, 30.0))
+    error: Exception | None = None
+    """Why it has no proved connection."""
+
+
+class _Sleeper(NamedTuple):
+    node: _Node
+    since: float
+    until: float
+    flow: tuple[bool, str]
+    """Whether it has an index, and its stored limits."""
+
+
+class Sleep:
+    """A timer of the supervisor. Instants are monotonic. No queue sleeps before `attach`.
+
+    Args:
+        on_wake: called when queues have woken.
+        on_index: called with a queue that is found to have an index.
+        tell_workers: sends workers an order that names the queues that are awake.
+    """
+
+    def __init__(
+        self,
+        namespace: Namespace,
+        config: Config,
+        *,
+        on_wake: Callable[[], None],
+        on_index: Callable[[str], None],
+        tell_workers: Callable[[dict[str, Any]], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._namespace = namespace
+        self._on_wake = on_wake
+        self._on_index = on_index
+        self._tell_workers = tell_workers
+        self._clock = clock
+        self._current_runner: Callable[[], SyncRunner | None] = lambda: None
+        self._runner: SyncRunner | None = None
+        self._nodes: dict[SyncRunner, _Node] = {}
+        self._asleep: dict[str, _Sleeper] = {}
+        self._doubted: set[str] = set()
+        """Queues to ask about again, without waking them."""
+        self._untold: set[str] = set()
+        """Queues that have woken since the last order."""
+        self._orders = 0
+        self._check_at = self._sweep_at = self._told_at = 0.0
+        self._tell_at = math.inf
+        self._server_ahead_s = math.inf
+        self._logged_refusal = ""
+        self.apply(config)
+
+    def attach(self, selector: Selector, runner: Callable[[], SyncRunner | None]) -> None:
+        """``runner`` returns the supervisor's connection; None while Redis is away."""
+        self._selector, self._current_runner = selector, runner
+
+    def apply(self, config: Config) -> None:
+        """From now on this configuration is in effect. All its queues begin awake."""
+        self._disconnect()
+        self._config = config
+        self._queues = {name: self._namespace.queue(name) for name in config.queues}
+        self._woke_at = dict.fromkeys(self._queues, -math.inf)
+        """Has the queues that are awake."""
+        self._doubted.clear()
+
+    def stop(self) -> None:
+        """Wakes all queues for good, and closes the connections."""
+        self._current_runner = lambda: None
+        self._disconnect()
+
+    def close_in_child(self) -> None:
+        """In a forked child: closes the descriptors."""
+        for node in self._nodes.values():
+            if node.connection is not None:
+                node.connection.close()
+
+    def sleeps(self, name: str, since: float = math.inf, /) -> bool:
+        """See `Sleeps`."""
+        return name in self._asleep and self._asleep[name].since < since
+
+    def note_clock(self, server_ahead_s: float) -> None:
+        """After a jump of the server's clock, work is due at other instants than it was."""
+        if abs(server_ahead_s - self._server_ahead_s) > _JUMP_S:
+            self._server_ahead_s = server_ahead_s
+            self._doubted.update(self._asleep)
+
+    def document(self) -> dict[str, Any]:
+        """For the status: the sleeping queues, and why a primary reports no writes."""
+        errors = [node.error for node in self._nodes.values() if node.error is not None]
+        refusals = [error for error in errors if isinstance(error, NoTracking)]
+        error = str((refusals or errors)[0]) if errors else ""
+        return {"asleep": sorted(self._asleep), "error": error, "refused": bool(refusals)}
+
+    # -- the timer ------------------------------------------------------------------------------------
+
+    @property
+    def due_at(self) -> float:
+        return min(self._check_at, self._tell_at)
+
+    def tick(self, now: float) -> None:
+        """Checks queues and connections, and informs the workers, if that is due."""
+        if now >= self._check_at:
+            self._check_at = align_to_tick(now + _CHECK_S, now)
+            if (runner := self._current_runner()) is not self._runner:  # it may lead to another server
+                self._disconnect()
+                self._runner = runner
+            if runner is not None:
+                self._check(runner, now)
+        if now >= self._tell_at:
+            self._tell(now)
+
+    def _check(self, runner: SyncRunner, now: float) -> None:
+        self._wake([name for name, sleeper in self._asleep.items() if sleeper.until <= now])
+        if is_sweep := now >= self._sweep_at:
+            self._sweep_at = now + SWEEP_S
+            self._doubted.update(self._asleep)
+        settled = [name for name, woke_at in self._woke_at.items() if now - woke_at > _CHECK_S / 2]
+        for name in self._doubted.union(settled):
+            primary = runner.node_of(self._queues[name].stream)
+            if primary is not None and primary not in self._nodes:
+                self._nodes[primary] = _Node(primary)
+            if primary is not None:
+                self._nodes[primary].unasked[name] = None
+            if name in self._asleep and self._asleep[name].node.runner is not primary:
+                self._wake([name])
+        self._doubted.clear()
+        # At most one attempt, and only where the supervisor's last call was answered: it blocks.
+        for node in self._nodes.values():
+            if not node.connection and node.unasked and now >= node.connect_at and node.runner.is_connected:
+                self._connect(node)
+                break
+        for node in self._nodes.values():
+            if (connection := node.connection) is None:
+                node.unasked.clear()
+                if now > node.connect_at + SWEEP_S:  # it no longer has any of the queues
+                    node.error = None
+                continue
+            with self._guarded(node):
+                if connection.server != node.runner.server:
+                    raise ConnectionError("the primary has changed")
+                connection.check()
+                self._ask(node, connection)
+                if is_sweep:
+                    connection.prove()
+                    connection.flush()
+
+    def _tell(self, now: float) -> None:
+        self._orders += 1
+        awake = [*self._untold.union(self._woke_at)] if self._asleep else None
+        self._tell_workers({"t": "awake", "number": self._orders, "queues": awake})
+        self._untold.clear()
+        self._told_at = now
+        self._tell_at = align_to_tick(now + _TELL_LATEST_S, now) if self._asleep else math.inf
+
+    # -- connections ----------------------------------------------------------------------------------
+
+    @contextmanager
+    def _guarded(self, node: _Node) -> Iterator[None]:
+        """After an error the node's queues are polled, until a new connection is proved."""
+        try:
+            yield
+        except (OSError, BrokerError) as error:
+            self._close(node)
+            node.error, node.connect_at = error, self._clock() + node.backoff.after_failure()
+            # A single refusal may be a server that was stopping.
+            if isinstance(error, NoTracking) and node.backoff.failures == 1:
+                node.error = ConnectionError(str(error))
+            elif isinstance(error, NoTracking) and str(error) != self._logged_refusal:
+                self._logged_refusal = str(error)
+                log.info("idle queues are polled, because the server reports no writes", error=str(error))
+
+    def _connect(self, node: _Node) -> None:
+        probe = self._queues[next(iter(node.unasked))].probe
+        with self._guarded(node):
+            opened = node.runner.open_connection("chronosd-tracking", _CONNECT_S)
+            node.connection = connection = TrackingConnection(opened, probe, self._notice, self._clock)
+            self._selector.watch(connection.socket, partial(self._read, node, connection))
+            connection.send(server.load("next_work"))
+
+    def _read(self, node: _Node, connection: TrackingConnection) -> None:
+        with self._guarded(node):
+            connection.exchange()
+            self._ask(node, connection)
+
+    def _close(self, node: _Node) -> None:
+        if node.connection is not None:
+            self._selector.unwatch(node.connection.socket)
+            node.connection.close()
+            node.connection = None
+        self._wake([name for name, sleeper in self._asleep.items() if sleeper.node is node])
+
+    def _disconnect(self) -> None:
+        for node in self._nodes.values():
+            self._close(node)
+        self._nodes.clear()
+
+    # -- questions, replies and notifications -----------------------------------------------------------
+
+    def _ask(self, node: _Node, connection: TrackingConnection) -> None:
+        if connection.is_ready:
+            node.error, node.backoff.failures = None, 0
+            queues = [self._queues[name] for name in islice(node.unasked, _QUEUES_PER_TRIP)]
+            for queue in queues:
+                del node.unasked[queue.name]
+            for part in in_parts(queues, 1 if self._namespace.is_cluster else _QUEUES_PER_SCRIPT):
+                handle = partial(self._handle_reply, node, part, self._clock())
+                connection.send(next_work(part, self._config.janitor), handle)
+        connection.flush()
+
+    def _handle_reply(
+        self, node: _Node, queues: Sequence[QueueKeys], asked_at: float, reply: list[NextWork] | BrokerError
+    ) -> None:
+        if isinstance(reply, BrokerError):  # such as MOVED: the polls find the new node
+            self._wake([queue.name for queue in queues])
+            return
+        now = self._clock()
+        for queue, work in zip(queues, reply, strict=True):
+            name, flow = queue.name, (work.is_indexed, work.limits)
+            if self._woke_at.get(name, -math.inf) >= asked_at:
+                continue
+            # It wakes early enough for the forwarder to learn the exact instant.
+            until = asked_at + work.in_s - self._config.forward_interval - _CHECK_S
+            before = self._asleep.get(name)
+            if until < now + _CHECK_S or (before is not None and before.flow != flow):
+                self._wake([name] if before else [])
+                continue
+            self._asleep[name] = _Sleeper(node, before.since if before else now, until, flow)
+            if self._woke_at.pop(name, None) is not None:
+                self._tell_at = min(self._tell_at, self._check_at)
+            if work.is_indexed:
+                self._on_index(name)
+
+    def _notice(self, key: str | None) -> None:
+        if key is None:
+            self._wake(self._queues)
+        elif queue := self._queues.get(queue_of_key(key)):
+            # Daemons renew limits and trim finished tasks regularly, which seldom makes work.
+            if key in (queue.flow, queue.completed, queue.archived):
+                self._doubted.add(queue.name)
+            else:
+                self._wake([queue.name])
+
+    def _wake(self, names: Iterable[str]) -> None:
+        now, woken = self._clock(), []
+        for name in names:
+            self._woke_at[name] = now
+            if self._asleep.pop(name, None):
+                woken.append(name)
+        if woken:
+            self._untold.update(woken)
+            self._tell_at = min(self._tell_at, self._told_at + _TELL_SOONEST_S)
+            self._on_wake()
