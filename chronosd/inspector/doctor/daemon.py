@@ -36,7 +36,20 @@ def daemon_findings(answer: DaemonStatus, name_of: NameOf) -> list[Finding]:
     known = {finding.task_id for finding in blocked}
     slow = [finding for finding in _slow_tasks(answer, name_of) if finding.task_id not in known]
     state = status_findings(answer, answer["at"])
-    return [*_redis(answer["redis"]), *_stuck(answer), *state, *blocked, *slow]
+    return [*_redis(answer["redis"]), *_stuck(answer), *state, *blocked, *slow, *_polling(answer)]
+
+
+def _polling(answer: DaemonStatus) -> Iterator[Finding]:
+    tracking = answer.get("tracking")  # earlier versions have none
+    # the check of permissions reports a missing one, with the command that grants it
+    if tracking and tracking["refused"] and not tracking["error"].startswith("NOPERM"):
+        yield Finding(
+            "daemon-polls",
+            f"the daemon polls idle queues, because the server reports no writes: {tracking['error']}",
+            "tasks still run; to reduce the load, connect without a proxy, or use one that supports RESP3 and"
+            " CLIENT TRACKING",
+            is_error=False,
+        )
 
 
 def _redis(redis: Mapping[str, Any]) -> Iterator[Finding]:
