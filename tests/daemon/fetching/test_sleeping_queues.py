@@ -1,0 +1,176 @@
+"""Every kind of work reaches a queue that sleeps, also after faults of the server."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from urllib.parse import unquote, urlsplit
+
+import pytest
+
+from chronosd import Chain, Client
+from chronosd.broker.commands import BATCH, script
+from tests.conftest import connect
+from tests.support.bench import Bench
+from tests.support.daemon import Daemon
+from tests.support.go import Go
+from tests.support.monitor import Monitor
+from tests.support.notification_filter import NotificationFilter
+from tests.support.sentinels import Sentinels
+from tests.support.waiting import wait_until
+
+
+def wait_asleep(daemon: Daemon, names: Iterable[str] = ("default",)) -> None:
+    wait_until(lambda: set(daemon.ask("status")["tracking"]["asleep"]).issuperset(names), timeout_s=60)
+
+
+def wait_ended(daemon: Daemon, task_id: str) -> None:
+    """Gives up before the sweep could hide a missing notification, unless the machine is busy."""
+    wait_until(lambda: daemon.ledger.ends()[task_id], timeout_s=25, what=f"the end of {task_id}")
+
+
+def run_delayed(daemon: Daemon, client: Client, task_id: str, queue: str = "default") -> None:
+    wait_asleep(daemon, [queue])
+    client.enqueue("count", {}, task_id=task_id, queue=queue, delay=0.05)
+    wait_ended(daemon, task_id)
+
+
+def test_sleeping_queues_are_not_polled(daemon, fresh_server, namespace):
+    queues = {"plain": 1, "limited": {"max_in_flight": 1}, "timed": 1}
+    with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+        client.enqueue("count", {}, queue="timed", delay="1h")
+        client.schedule("yearly", "count", {}, every="8760h", queue="timed")
+    running = daemon(redis_url=fresh_server.url, queues=queues).start()
+    wait_asleep(running, queues)
+
+    def is_quiet() -> bool:
+        """Whether a whole round of the queue setup passes without a script that polls a queue."""
+        with Monitor(unquote(urlsplit(fresh_server.url).path)) as seen:
+            wait_until(lambda: seen._is_all_here() or [w[0] for w in seen.commands].count("SADD") >= 2)
+        return not any(words[0] == "EVALSHA" and words[1] in polls for words in seen.commands)
+
+    names = ("forward", "fetch", "count_startable", "count_trimmable", "create_group", "list_cancelled")
+    polls = {script(name).sha for name in (*names, "read_stored")}
+    wait_until(is_quiet, timeout_s=60)
+
+
+def test_work_of_every_kind_wakes_a_queue(daemon, client, runner, redis, ns):
+    queues = {"q": 1, "limited": {"rate_limit": "100/s"}, "keyed": {"per_key": {"max_in_flight": 1}}}
+    queues |= {"later": 1, "stored": 1, "retained": 1}
+    running = daemon(queues=queues, janitor={"interval": "1h"}).start()
+    wait_asleep(running, queues)
+    Go(Bench(redis, runner, ns.prefix)).schedule("go", time.time(), kind="count", payload=b"{}")
+    for queue in ("limited", "keyed"):
+        client.enqueue("count", {}, task_id=queue, queue=queue, key="k", delay=0.05)
+    client.enqueue("count", {}, task_id="later", queue="later", delay=3)
+    client.schedule("soon", "count", {}, every="3s", queue="stored")
+    completed = ns.queue("retained").completed
+    redis.zadd(completed, dict.fromkeys(map(str, range(BATCH)), time.time() + 3))
+    for task_id in ("go", "limited", "keyed", "later"):
+        wait_ended(running, task_id)
+    wait_until(lambda: len(running.ledger.ends()) > 4 and not redis.exists(completed), timeout_s=25)
+    assert not running.maintenance_errors()
+
+
+def test_pauses_cancellations_and_reloads_apply_to_sleeping_queues(daemon, client, inspector):
+    running = daemon().start()
+    wait_asleep(running)
+    inspector.pause("default")
+    wait_until(lambda: running.ask("status")["paused"])
+    inspector.resume("default")
+    client.enqueue("count", {"sleep": 600}, task_id="long")
+    wait_until(lambda: running.ledger.starts()["long"])
+    client.cancel("long", "default")
+    wait_until(lambda: running.log_records("task cancelled"), timeout_s=25)
+    wait_asleep(running)
+    running.write_config({"queues": {"default": 1, "new": 1}})
+    assert running.run_command("reload", "--wait").returncode == 0
+    run_delayed(running, client, "reloaded", "new")
+
+
+def test_an_idle_worker_learns_of_a_key_that_is_paused_while_its_queue_sleeps(daemon, client, redis):
+    others = {one["id"] for one in redis.client_list()}
+    running = daemon().start()
+    wait_asleep(running)
+
+    def is_watching() -> bool:
+        """A worker that knows of limits waits with a read that claims nothing."""
+        return any(one["cmd"] == "xread" and one["id"] not in others for one in redis.client_list())
+
+    assert not is_watching()
+    client.pause_key("default", "k")
+    wait_until(is_watching, timeout_s=25)
+    wait_asleep(running)
+    client.enqueue("count", {}, task_id="held", key="k")
+    client.enqueue("count", {}, task_id="free", key="other")
+    wait_ended(running, "free")
+    assert "held" not in running.ledger.starts()
+    client.resume_key("default", "k")
+    wait_ended(running, "held")
+
+
+def test_queues_sleep_and_wake_after_a_flush_and_a_restart(daemon, fresh_server, namespace):
+    running = daemon(redis_url=fresh_server.url).start()
+    with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+        wait_asleep(running)
+        with connect(fresh_server.url) as admin:
+            admin.flushall()
+        run_delayed(running, client, "flushed")
+        wait_asleep(running)
+        fresh_server.kill()
+        fresh_server.start()
+        wait_until(lambda: _is_tracked(fresh_server.url), timeout_s=60)
+        run_delayed(running, client, "restarted")
+
+
+def _is_tracked(url: str) -> bool:
+    with connect(url) as admin:
+        return any("t" in one["flags"] for one in admin.client_list())
+
+
+def test_queues_sleep_and_wake_after_a_failover_by_sentinels(daemon, tmp_path, namespace):
+    with Sentinels(tmp_path) as sentinels, Client(sentinels.url, namespace=namespace, timeout=60) as client:
+        running = daemon(redis_url=sentinels.url).start()
+        wait_asleep(running)
+        old = sentinels.primary
+        (new,) = sentinels.servers.keys() - {old}
+        sentinels.fail_over()
+        wait_until(lambda: sentinels.agree_on(new) and _is_tracked(sentinels.servers[new].url), timeout_s=60)
+        run_delayed(running, client, "after")
+
+
+def test_many_queues_of_a_cluster_sleep_and_wake_across_a_failover(daemon, fresh_cluster, namespace):
+    """With more than 32 queues a worker polls, and only the queues that are awake."""
+    first, second = (fresh_cluster.queue_on(node) for node in fresh_cluster.primaries[:2])
+    queues = dict.fromkeys([first, second, *(f"other{i}" for i in range(40))], 1)
+    running = daemon(redis_url=fresh_cluster.url, queues=queues).start()
+    with Client(fresh_cluster.url, namespace=namespace, timeout=60) as client:
+        wait_asleep(running, queues)
+        chain = client.enqueue_chain(Chain().then("count", {}, queue=first).then("count", {}, queue=second))
+        wait_ended(running, f"{chain.id}:1")
+        wait_asleep(running, queues)
+        replica = fresh_cluster.nodes[3]
+        wait_until(lambda: replica.redis.info("replication").get("master_link_status") == "up", timeout_s=30)
+        replica.redis.execute_command("CLUSTER", "FAILOVER")
+        wait_until(lambda: _is_tracked(replica.server.url), timeout_s=60)
+        run_delayed(running, client, "after", first)
+
+
+@pytest.mark.parametrize("obstacle", ["acl", "proxy"])
+def test_without_notifications_the_daemon_polls_and_says_why(daemon, fresh_server, namespace, obstacle):
+    with NotificationFilter(fresh_server.url, is_dropping=obstacle == "proxy") as proxy:
+        with connect(fresh_server.url) as admin:
+            rights = ["-client", "+client|id", "+client|setname", "+client|unblock"] * (obstacle == "acl")
+            admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", *rights)
+        running = daemon(redis_url=proxy.url.replace("//", "//app:secret@")).start()
+        wait_until(lambda: running.ask("status")["tracking"]["refused"], timeout_s=60)
+        with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+            client.enqueue("count", {}, task_id="polled", delay=0.05)
+        wait_ended(running, "polled")
+        assert running.ask("status")["tracking"]["asleep"] == []
+        assert len(running.log_records("idle queues are polled, because the server reports no writes")) == 1
+        doctor = running.run_command("doctor")
+        assert doctor.returncode == 0
+        assert doctor.stdout.count("polls idle queues") == 1
+        assert ("+client|tracking" in doctor.stdout) == (obstacle == "acl")
+        running.stop()
