@@ -80,6 +80,15 @@ class Terminal:
         """Sends keys."""
         os.write(self._fd, keys.encode())
 
+    def send_signal(self, signum: int) -> None:
+        """The pty is not the command's controlling terminal, so typing Ctrl-C sends no signal."""
+        self._process.send_signal(signum)
+
+    @property
+    def echoes(self) -> bool:
+        """Whether the terminal shows what is typed, as it does unless a command has changed its mode."""
+        return bool(termios.tcgetattr(self._fd)[3] & termios.ECHO)
+
     def wait(self, timeout_s: float = 20.0) -> int:
         """Reads until the command has ended; returns its exit code (negative: the signal)."""
         deadline = time.monotonic() + at_most(timeout_s)

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import select
 import sys
 import time
-from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +13,7 @@ from chronosd.cli.arguments import duration
 from chronosd.cli.failure import OK, UNREACHABLE, say
 from chronosd.cli.options import Server, json_option, pool_option, server_options
 from chronosd.cli.output import print_json
+from chronosd.config.durations import span
 from chronosd.errors import InvalidTask
 from chronosd.ipc.control_client import ControlClient
 
@@ -29,6 +26,8 @@ _TIMEOUT_S = 1.0
 _APART_S = 1.0
 """Between the two samples of a single frame, which rates need."""
 _PIPE_COLUMNS = 100
+_LOOK_S = 0.2
+"""How soon a signal or a new size of the terminal is noticed."""
 
 
 @click.command(short_help="Watch queues, workers and rates live.")
@@ -45,19 +44,27 @@ _PIPE_COLUMNS = 100
 @pool_option
 @json_option
 def top(once: bool, interval: float, server: Server, pool: str | None, as_json: bool) -> int:
-    """Shows queues, workers and schedules live. Press q to quit, or any other key to refresh.
+    """Shows queues, workers, running tasks and schedules live.
 
     \b
-    OK/S, FAIL/S   attempts per second that succeeded, that failed
-    PEND to ARCH   tasks by state, see `chronosd queue ls --help`
-    OLDEST         how long the oldest pending task has been waiting
-    WAIT99         99 of 100 tasks start within this time of becoming pending
-    LAG            how long the worker's event loop has been blocked
-    RUNNING        how long a task has been running; those that block an event loop first
-    DONE           how much of it is done, if its handler reports that
+    Keys:
+      up, down, j, k   scroll; also Page Up, Page Down, Home and End
+      tab              select the next table, and give it the most rows
+      s, S, r          sort queues by the next or previous column, or in reverse
+      q                quit; any other key refreshes
 
-    Rates and waits cover the last ten seconds of the daemon on this host; queues include the tasks of all
-    hosts. If the daemon or Redis does not answer, the other one is still shown.
+    \b
+    Columns:
+      OK/S, FAIL/S   successful and failed attempts per second
+      PEND to ARCH   tasks by state, see `chronosd queue ls --help`
+      OLDEST         age of the oldest pending task
+      WAIT99         99th percentile of the time from pending to started
+      LAG            how long the worker's event loop has been blocked
+      RUNNING        run time so far; tasks that block an event loop come first
+      DONE           progress, if the handler reports it
+
+    Rates and wait times cover the last ten seconds of the daemon on this host; task counts cover all hosts.
+    If either the daemon or Redis does not answer, the other is still shown.
 
     \b
     Examples:
@@ -65,18 +72,18 @@ def top(once: bool, interval: float, server: Server, pool: str | None, as_json: 
       chronosd top --once
       chronosd top --once --json | jq .daemon.workers
 
-    Exit codes: 0 success; 2 wrong usage; 3 neither a daemon nor Redis answers.
+    Exit codes: 0 success; 2 usage error; 3 neither a daemon nor Redis answers.
     """
     if not 0.1 <= interval <= 3600:
-        raise InvalidTask("--interval must be between 100ms and 1h")
+        raise InvalidTask(f"--interval must be between 100ms and 1h, got {span(interval)}")
     control = None if server.config is None else ControlClient.find(str(server.config.path), pool)
-    from chronosd.cli.top.data import Collector, History
+    from chronosd.cli.top.data import Collector
 
     with server.inspector(_TIMEOUT_S) as inspector:
         collector = Collector(control, inspector, server.config)
         if once or as_json or not sys.stdout.isatty():
             return _once(collector, as_json)
-        _live(collector, History(), interval)
+        _live(collector, interval)
     return OK
 
 
@@ -101,8 +108,8 @@ def _once(collector: Collector, as_json: bool) -> int:
     if as_json:
         print_json(_document(last, rates))
         return OK
-    width = None if sys.stdout.isatty() else _PIPE_COLUMNS
-    _console(width).print(frame(last, rates, height=1000))
+    console = _console(None if sys.stdout.isatty() else _PIPE_COLUMNS)
+    console.print(frame(last, rates, width=console.width, height=1000))
     return OK
 
 
@@ -121,46 +128,30 @@ def _document(sample: Sample, rates: Rates) -> dict[str, Any]:
     }
 
 
-def _live(collector: Collector, history: Any, pause_s: float) -> None:
+def _live(collector: Collector, interval_s: float) -> None:
     from rich.live import Live
 
+    from chronosd.cli.top.data import History
+    from chronosd.cli.top.keyboard import keys, postponed_signals
+    from chronosd.cli.top.layout import Viewport
     from chronosd.cli.top.view import frame
 
-    console = _console()
-    with _keys() as key, Live(console=console, screen=True, auto_refresh=False) as live:
-        while True:
-            sample = collector.take()
-            rates = history.add(sample)
-            live.update(frame(sample, rates, height=console.size.height), refresh=True)
-            if key(pause_s) in ("q", "Q", "\x03", "\x04"):
-                return
-
-
-def _no_key(seconds: float) -> str:
-    time.sleep(seconds)
-    return ""
-
-
-@contextlib.contextmanager
-def _keys() -> Iterator[Any]:
-    """Yields a function that waits some seconds for a key and returns it, or "" if none is pressed."""
-    if not sys.stdin.isatty() or sys.platform == "win32":
-        yield _no_key
-        return
-    import termios
-    import tty
-
-    fd = sys.stdin.fileno()
-    before = termios.tcgetattr(fd)
-    tty.setcbreak(fd)
-
-    def key(seconds: float) -> str:
-        ready, _, _ = select.select([fd], [], [], seconds)
-        if not ready:
-            return ""
-        return os.read(fd, 1).decode("latin-1") or "q"  # nothing to read means that the terminal was closed
-
-    try:
-        yield key
-    finally:
-        termios.tcsetattr(fd, termios.TCSADRAIN, before)
+    console, history, viewport = _console(), History(), Viewport()
+    while True:  # again after Ctrl-Z and `fg`
+        screen = Live(console=console, screen=True, auto_refresh=False)
+        with postponed_signals() as caught, keys() as read_keys, screen:
+            due_at, size, pressed = 0.0, None, list[str]()
+            while not caught:
+                if is_due := time.monotonic() >= due_at:
+                    sample = collector.take()
+                    rates, due_at = history.add(sample), time.monotonic() + interval_s
+                if is_due or pressed or size != console.size:
+                    size = console.size
+                    drawn = frame(sample, rates, width=size.width, height=size.height, viewport=viewport)
+                    screen.update(drawn, refresh=True)
+                pressed = read_keys(min(max(due_at - time.monotonic(), 0.0), _LOOK_S))
+                for key in pressed:
+                    if key == "q":
+                        return
+                    if not viewport.press(key):
+                        due_at = 0.0

@@ -122,7 +122,7 @@ class Collector:
 
     def _ask(self) -> tuple[DaemonStatus | None, str]:
         if self._control is None:
-            return None, "no configuration, so no daemon is shown"
+            return None, "no chronos.yaml here; pass -c FILE to see the daemon"
         try:
             answer = self._control.ask("measures", timeout_s=_ANSWER_S)
         except ChronosError as error:

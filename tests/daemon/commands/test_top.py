@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,19 @@ def test_a_frame_shows_queues_workers_and_schedules_and_keys_are_obeyed(
         screen.type("q")
         assert screen.wait() == 0
         assert screen.raw.endswith("\x1b[?25h\x1b[?1049l"), "cursor and screen are as before"
+
+
+def test_arrow_keys_scroll_and_a_signal_restores_the_terminal(daemon: MakeDaemon) -> None:
+    one = daemon(queues={f"queue-{n:02}": 1 for n in range(30)})
+    with terminal(one, "top", "--interval", "1h") as screen:
+        screen.wait_for(lambda s: "QUEUE 1-21 of 30" in s.text)
+        assert not screen.echoes
+        screen.type("\x1b[B\x1b[B")
+        screen.wait_for(lambda s: "QUEUE 3-23 of 30" in s.text)
+        screen.send_signal(signal.SIGTERM)
+        assert screen.wait() == -signal.SIGTERM
+        assert "\x1b[?25h\x1b[?1049l" in screen.raw, "cursor and screen are as before"
+        assert screen.echoes
 
 
 def test_one_frame_on_a_pipe_and_as_json(
