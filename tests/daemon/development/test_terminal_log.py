@@ -1,0 +1,103 @@
+"""The log on a terminal, with the project of README's first task; and ``log.successes``."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from chronosd import Client
+from tests.support.terminal import Terminal
+from tests.support.waiting import wait_until
+
+SLOW = """
+import time
+
+@handler("slow")
+def slow():
+    print("slow has started")
+    time.sleep(120)
+"""
+
+
+def lines(screen):
+    """The complete lines, with ``T`` for the time of day, ``D`` for durations and ``ID`` for task ids."""
+    text = re.sub(r"(?m)^\d\d:\d\d:\d\d ", "T ", screen.text)
+    text = re.sub(r" in [\d.]+m?s\b", " in D", text)
+    return re.sub(r"id=[0-9a-f-]{36}", "id=ID", text).split("\n")[:-1]
+
+
+def lines_until(screen, last):
+    """The further lines, once one of them contains ``last``."""
+    screen.wait_for(lambda _: any(last in line for line in lines(screen)), timeout_s=60)
+    found, screen.raw = lines(screen), screen.raw.rpartition("\n")[2]
+    return [line for line in found if "supervisor stood still" not in line]  # on a busy machine
+
+
+def save(file, text):
+    """As editors do: in one step."""
+    file.with_suffix(".new").write_text(text)
+    file.with_suffix(".new").replace(file)
+
+
+@pytest.mark.fresh_interpreters
+def test_the_first_task_prints_one_line_for_each_thing_that_happens(tmp_path):
+    env = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("CHRONOSD_CONFIG", "CHRONOSD_REDIS_URL")
+    }
+    subprocess.run([sys.executable, "-m", "chronosd", "init", "hello"], cwd=tmp_path, env=env, check=True)
+    project = tmp_path / "hello"
+    module = project / "tasks.py"
+    code = module.read_text()
+    with Terminal("run", "--reload", env=env, cwd=project) as screen:
+        start = lines_until(screen, "ready in")
+        assert len(start) <= 6, start
+        assert start[0] == "T watching for edits; press Ctrl-C to stop"
+        assert re.fullmatch(r"T console at http://127.0.0.1:\d+; log in with: chronosd console", start[1])
+        assert re.fullmatch(r"T ready in D: \d+ workers?, 1 queue", start[-1])
+
+        with Client.from_config(project / "chronos.yaml") as client:
+            client.enqueue("greet", {"name": "world\x1b[2J"})
+            assert lines_until(screen, "succeeded") == [
+                "T greet: hello, world\\x1b[2J",
+                "T greet succeeded in D id=ID",
+            ]
+
+            save(module, code + SLOW)
+            assert lines_until(screen, "reloaded") == ["T tasks.py changed: reloaded in D"]
+
+            save(module, "import no_such_module\n")
+            failed = lines_until(screen, "ModuleNotFoundError")
+            assert failed[0] == "T error: tasks.py changed: reload failed; the previous code keeps running"
+            assert re.match(r"  chronos.yaml:\d+:\d+: handlers\[0\]: .*no_such_module", failed[1])
+            assert failed[2:5] == [
+                "    Traceback (most recent call last):",
+                f'      File "{module}", line 1, in <module>',
+                "        import no_such_module",
+            ]
+
+            client.enqueue("slow", {})
+            assert lines_until(screen, "started") == ["slow has started"]
+        screen.send_signal(signal.SIGINT)
+        assert lines_until(screen, "Ctrl-C") == [
+            "T waiting up to 25s for 1 running task in default; press Ctrl-C to stop at once"
+        ]
+        screen.send_signal(signal.SIGINT)
+        assert screen.wait() == 1
+        assert lines(screen)[-1] == "T tasks of the exited worker: 1 requeued"
+
+
+@pytest.mark.parametrize(
+    ("settings", "levels"), [({}, []), ({"successes": True, "level": "warning"}, ["info"])]
+)
+def test_successes_are_logged_only_on_request(daemon, client, settings, levels):
+    one = daemon(workers=1, log=settings).start()
+    task = client.enqueue("count", {})
+    wait_until(lambda: one.ledger.ends())
+    assert one.stop() == 0
+    logged = [line for line in one.log_records() if line.get("task_id") == task.id]
+    assert [(line["event"], line["level"]) for line in logged] == [("task succeeded", one) for one in levels]
