@@ -12,16 +12,12 @@ import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import hiredis
 
 from chronosd.errors import BrokerError, BrokerUnavailable, ConfigError, Trouble
-
-if TYPE_CHECKING:
-    from importlib.resources.abc import Traversable
-
+from chronosd.snapshot import lua_sources
 
 T = TypeVar("T")
 
@@ -69,42 +65,32 @@ class Script:
     sha: str
 
 
-def _read_sources(folder: Traversable) -> dict[str, str]:
-    return {
-        file.name.removesuffix(".lua"): file.read_text("utf-8")
-        for file in folder.iterdir()
-        if file.name.endswith(".lua")
-    }
-
-
-# Read with this module, not at first use: a process that goes on while another version is installed would
-# call new Lua from old Python.
-_SCRIPTS = _read_sources(files("chronosd.broker") / "lua")
-_PARTS = _read_sources(files("chronosd.broker") / "lua" / "parts")
-_INCLUDE = re.compile(r"^--#include (\w+)\n", re.MULTILINE)
+_SCRIPTS = lua_sources("broker", "lua")
+_PARTS = lua_sources("broker", "lua", "parts")
+_INCLUDE = re.compile(rb"^--#include (\w+)\r?\n", re.MULTILINE)
 
 
 @cache
 def script(name: str) -> Script:
     """The script in ``lua/<name>.lua``, with the files of ``lua/parts/`` that it and they include
     (``--#include part``): each once, where it is first needed."""
-    included: set[str] = set()
+    included: set[bytes] = set()
 
-    def part(line: re.Match[str]) -> str:
+    def part(line: re.Match[bytes]) -> bytes:
         if line[1] in included:
-            return ""
+            return b""
         included.add(line[1])
-        return _INCLUDE.sub(part, _PARTS[line[1]])
+        return _INCLUDE.sub(part, _PARTS[line[1].decode()])
 
     source = _PARTS["long_call"] + _INCLUDE.sub(part, _SCRIPTS[name])
-    return Script(name, source, hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest())
+    return Script(name, source.decode(), hashlib.sha1(source, usedforsecurity=False).hexdigest())
 
 
 def _as_is(reply: Any) -> Any:
     return reply
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never changed, but a frozen class takes three times as long to instantiate
 class Command(Generic[T]):
     """One request: its words as Redis takes them, and how its reply becomes a ``T``.
 
@@ -179,7 +165,7 @@ def ask(command: Command[T]) -> Steps[T]:
     return result
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, like Command
 class Attempt:
     """One round trip of a procedure that controls its own retries: pause, reconnect if asked, then send."""
 

@@ -1,0 +1,95 @@
+"""Keeps a process on one version of chronosd while another version is installed over it.
+
+Most modules are imported at first use, which may be long after ``pip install -U`` has replaced their files.
+So ``import chronosd`` reads all Python and Lua files of the package, without running them, and later imports
+get this source. Other packages are imported from disk as usual.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+_ROOT = os.path.dirname(__file__)
+
+
+def _read(folder: str) -> dict[str, bytes]:
+    found: dict[str, bytes] = {}
+    for name in os.listdir(folder):
+        path = f"{folder}{os.sep}{name}"
+        if name.endswith((".py", ".lua")):
+            if name[0] != ".":  # an editor's lock file may be a dangling link
+                with open(path, "rb", buffering=0) as file:
+                    found[path] = file.readall()
+        elif name.isidentifier() and name != "__pycache__" and os.path.isdir(path):
+            found |= _read(path)
+    return found
+
+
+_sources: dict[str, bytes | None] = {**_read(_ROOT)} if os.path.isdir(_ROOT) else {}
+"""By path; None once a module has been imported. Empty if the package is imported from an archive."""
+
+
+def lua_sources(*folder: str) -> dict[str, bytes]:
+    """The Lua files in a folder of the package, by name without the suffix."""
+    if _sources:
+        prefix = os.path.join(_ROOT, *folder, "")
+        files = {path.removeprefix(prefix): raw for path, raw in _sources.items() if path.startswith(prefix)}
+    else:
+        from importlib import resources
+
+        listed = resources.files("chronosd").joinpath("/".join(folder)).iterdir()
+        files = {file.name: file.read_bytes() for file in listed if file.is_file()}
+    return {
+        name.removesuffix(".lua"): raw
+        for name, raw in files.items()
+        if raw is not None and name.endswith(".lua") and os.sep not in name
+    }
+
+
+class _Loader(SourceFileLoader):
+    """Uses the cached bytecode of an unchanged file, and otherwise compiles the snapshot's source."""
+
+    def get_code(self, fullname: str | None) -> CodeType | None:
+        source = _sources[self.path]
+        if source is None:  # an explicit reload
+            return super().get_code(self.name)
+        try:
+            code = super().get_code(self.name)
+            if self.get_data(self.path) == source:  # afterwards, because it may be replaced at any moment
+                return code
+        except (OSError, SyntaxError, ValueError, EOFError):
+            pass  # it has been removed, or is half written
+        return self.source_to_code(source, self.path)
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _sources[self.path] = None
+
+
+class _Finder:
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if not fullname.startswith("chronosd."):
+            return None
+        base = os.sep.join((_ROOT, *fullname.split(".")[1:]))
+        for file, folders in ((f"{base}{os.sep}__init__.py", [base]), (f"{base}.py", None)):
+            if file in _sources:
+                spec = ModuleSpec(fullname, _Loader(fullname, file), origin=file)
+                spec.submodule_search_locations, spec.has_location = folders, True
+                return spec
+        if os.path.isfile(f"{base}.py") or os.path.isfile(f"{base}{os.sep}__init__.py"):
+            problem = f"{fullname} was installed after this process imported chronosd; restart the process"
+            raise ImportError(problem, name=fullname)
+        return None
+
+
+def serve_imports() -> None:
+    """Makes all later imports of chronosd's modules use the snapshot, also in forked children."""
+    # a program that has dropped chronosd from sys.modules and imports it again starts afresh
+    sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
+    # behind the hooks of tracers and test runners, which may wrap the loader
+    position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
+    sys.meta_path.insert(position, _Finder())
