@@ -47,6 +47,7 @@ class Parameters:
             name: one.default for name, one in self.named.items() if one.default is not one.empty
         }
         self._positional = tuple(one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD)
+        self._names = tuple(self.named)
         self._is_wrapped = bool(wrappers)
         self.call = func if all(map(self._takes_keywords, wrappers)) else self._by_position()
         """Calls the function with keyword arguments."""
@@ -56,9 +57,11 @@ class Parameters:
 
         Several times faster than `inspect.Signature.bind`. Raises SignatureMismatch.
         """
+        given = dict(zip(self._positional, args))  # noqa: B905 - there may be fewer, and the keyword costs time
+        if (*given, *kwargs) == self._names and len(args) == len(given):  # all of them, in order
+            return {**given, **kwargs} if kwargs else given
         if len(args) > len(self._positional):
             raise SignatureMismatch(f"too many positional arguments for ({', '.join(self._positional)})")
-        given = dict(zip(self._positional, args, strict=False))
         for name in kwargs:
             if name in given:
                 raise SignatureMismatch(f"multiple values for the argument {name!r}")

@@ -6,6 +6,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     payload           writes and reads the JSON
     payload_checks    finds the parts of a value that JSON cannot represent
     payload_size      rejects an oversized value before it is serialised
+    plain_types       checks values of the usual types without pydantic
     readers           reads JSON as a declared type
     written_form      lets a type read its own JSON if pydantic writes it in another form
     differences       reports where and why two values differ

@@ -74,8 +74,11 @@ def encode_json(value: Any, name: str, max_bytes: int = sys.maxsize) -> bytes:
 def encode_plain(value: Any, name: str, max_bytes: int) -> bytes | None:
     """The fast path of :func:`encode_json`; None if the value needs an `Encoder`."""
     check_size(value, name, max_bytes)
-    if type(value) not in _PLAIN:
-        return None
+    return encode_small(value, name, max_bytes) if type(value) in _PLAIN else None
+
+
+def encode_small(value: Any, name: str, max_bytes: int) -> bytes | None:
+    """:func:`encode_plain` for a value that is known to pass `check_size`."""
     try:
         raw = go_escapes(orjson.dumps(value, _decimal_text, _OPTIONS))
     except TypeError:

@@ -1,0 +1,69 @@
+"""Recognises values that arrive equal as their declared type, without pydantic, which is slow to import.
+
+A plain type is a JSON scalar, ``Any``, a ``list`` or ``dict[str, ...]`` of plain types, or a union of scalars
+and at most one such container. A check goes by exact types, and only its yes is final: after a no, pydantic
+decides and words the error.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Collection, Mapping
+from types import NoneType, UnionType
+from typing import Any, NamedTuple
+
+_SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
+
+_DEEPEST = 100
+"""Well below the nesting at which pydantic's parser stops."""
+
+_EXACT_FLOATS = range(-(2**53), 2**53 + 1)
+
+
+class PlainType(NamedTuple):
+    """The values of a plain type."""
+
+    scalars: frozenset[type]
+    items: Mapping[type, PlainType]
+    """For ``list`` and ``dict``, if it allows them: the type of their items."""
+
+    def has(self, value: Any, levels: int = _DEEPEST) -> bool:
+        """Whether a value that has a JSON form is certain to be read from it as equal."""
+        kind = type(value)
+        if kind in self.scalars:
+            return True
+        if kind is int:
+            return float in self.scalars and value in _EXACT_FLOATS
+        if kind not in self.items or not levels:
+            return False
+        if kind is dict and not set(map(type, value)) <= {str}:
+            return False
+        return self.items[kind]._has_all(value.values() if kind is dict else value, levels - 1)
+
+    def _has_all(self, values: Collection[Any], levels: int) -> bool:
+        return self.scalars.issuperset(map(type, values)) or all(self.has(value, levels) for value in values)
+
+
+_containers: dict[type, PlainType] = {}
+_JSON = PlainType(_SCALARS, _containers)
+_containers.update({list: _JSON, dict: _JSON})
+
+
+def plain_type(hint: Any) -> PlainType | None:
+    """The check for an annotation; None if it is not a plain type."""
+    if hint is Any:
+        return _JSON
+    is_union = typing.get_origin(hint) in (typing.Union, UnionType)
+    members = [NoneType if one is None else one for one in (typing.get_args(hint) if is_union else (hint,))]
+    scalars: frozenset[type] = frozenset(one for one in members if type(one) is type and one in _SCALARS)
+    others = [one for one in members if type(one) is not type or one not in scalars]
+    if not others:
+        return PlainType(scalars, {})
+    container, arguments = typing.get_origin(others[0]) or others[0], typing.get_args(others[0])
+    if len(others) == 1 and container is list and len(arguments) <= 1:
+        item = plain_type(arguments[0] if arguments else Any)
+    elif len(others) == 1 and container is dict and (not arguments or arguments[:-1] == (str,)):
+        item = plain_type(arguments[1] if arguments else Any)
+    else:
+        return None
+    return None if item is None else PlainType(scalars, {container: item})
