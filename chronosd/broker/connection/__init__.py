@@ -11,7 +11,7 @@ socket::
     pool                                 limits the number and idle time of blocking callers' connections
     sync_connection, async_connection    one logged-in connection, with one deadline per call
     tracking                             a connection on which the server reports writes
-    redis_py                             the only module that imports redis-py
+    redis_py                             connects and logs in; the only module that imports redis-py
     sentinel                             asks sentinels for the current primary
     credentials, tls                     the login and the TLS context of a new connection
     target                               a parsed URL, and the commands that follow the login

@@ -1,4 +1,4 @@
-"""redis-py's connections, with one deadline for a whole call. Imported at first use, because that is slow.
+"""Connects and logs in with redis-py, within a deadline. Imported at first use, because that is slow.
 
 The timeouts of redis-py apply to each read, so a server that sends one byte a second would never reach them.
 The classes here implement ``_connect``, the abstract method by which a connection class supplies its socket,
@@ -44,8 +44,6 @@ class _DeadlineSocket:
         self._socket = sock
         self._left_s = left_s
         self._timeout_s: float | None = None
-        self.fileno = sock.fileno
-        self.pending = getattr(sock, "pending", int)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._socket, name)
@@ -89,26 +87,6 @@ class _Connection:
             self.connect()
         except redis.ResponseError as error:
             raise classify(str(error)) from None
-        except redis.RedisError as error:
-            raise _os_error(error) from None
-
-    def send(self: Any, packed: bytes) -> None:
-        try:
-            self.send_packed_command((packed,), check_health=False)
-        except redis.RedisError as error:
-            raise _os_error(error) from None
-
-    def receive(self: Any) -> Any:
-        try:
-            return self.read_response()
-        except redis.ResponseError as error:
-            return error.with_traceback(None)
-        except redis.RedisError as error:
-            raise _os_error(error) from None
-
-    def has_reply(self: Any, timeout_s: float) -> bool:
-        try:
-            return bool(self.can_read(timeout_s))
         except redis.RedisError as error:
             raise _os_error(error) from None
 

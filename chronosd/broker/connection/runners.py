@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from chronosd.broker.connection.sync_cluster import SyncClusterRunner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import Password, is_cluster
 
@@ -14,7 +13,11 @@ if TYPE_CHECKING:
 
 def sync_runner(url: str, password: Password = None, **options: Any) -> SyncRunner:
     """For blocking callers; the options are those of :class:`SyncRunner`. Raises ConfigError."""
-    return (SyncClusterRunner if is_cluster(url) else SyncRunner)(url, password, **options)
+    if not is_cluster(url):
+        return SyncRunner(url, password, **options)
+    from chronosd.broker.connection.sync_cluster import SyncClusterRunner  # most producers never need it
+
+    return SyncClusterRunner(url, password, **options)
 
 
 def async_runner(url: str, password: Password = None, **options: Any) -> AsyncRunner:

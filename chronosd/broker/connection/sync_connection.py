@@ -1,20 +1,28 @@
-"""One connection to Redis for blocking callers. redis-py opens it, logs in, and carries the traffic."""
+"""One connection to Redis for blocking callers. redis-py opens it and logs in; hiredis reads replies."""
 
 from __future__ import annotations
 
+import contextlib
+import select
+import socket
+import sys
 import time
 from pathlib import Path
+from types import BuiltinFunctionType
 from typing import Any
 
 import hiredis
 
 from chronosd.broker.connection.addresses import Address, look_up
 from chronosd.broker.connection.credentials import Login
-from chronosd.broker.connection.replies import check_greeting
+from chronosd.broker.connection.replies import ReplyError, check_greeting, raise_if_full
 from chronosd.broker.connection.target import Target, greeting
 from chronosd.broker.connection.tls import is_name_mismatch
 from chronosd.config.paths import socket_address
 from chronosd.errors import BrokerRefused
+
+_READ_BYTES = 65536
+_SLACK_S = 0.001
 
 
 class Deadline:
@@ -27,7 +35,7 @@ class Deadline:
         left = self.at - time.monotonic()
         if left <= 0:
             raise TimeoutError("timed out")
-        return min(left, 86_400.0)
+        return left if left < 86_400.0 else 86_400.0
 
 
 class SyncConnection:
@@ -41,7 +49,19 @@ class SyncConnection:
     Raises: OSError; TimeoutError, which is one, at the deadline.
     """
 
-    __slots__ = ("_address", "_client_name", "_redis", "_target", "deadline", "server")
+    __slots__ = (
+        "_address",
+        "_buffer",
+        "_client_name",
+        "_poll",
+        "_reader",
+        "_redis",
+        "_socket",
+        "_target",
+        "_timeout_s",
+        "deadline",
+        "server",
+    )
 
     def __init__(
         self, target: Target, server: Address | None = None, *, address: str = "", client_name: str = ""
@@ -52,6 +72,8 @@ class SyncConnection:
         self._address = address
         self._client_name = client_name
         self._redis: Any = None
+        self._timeout_s = -1.0
+        """The socket's timeout; negative until it has been set."""
 
     def connect(self) -> None:
         """Connects and logs in, unless it has. Raises BrokerError as well, if the login is refused."""
@@ -66,15 +88,28 @@ class SyncConnection:
 
     def send(self, packed: bytes) -> None:
         """Writes all of it."""
-        self._redis.send(packed)
+        try:
+            self._limited(self.deadline.left_s()).sendall(packed)
+        except ConnectionError:
+            with contextlib.suppress(OSError):  # the server may have given its reason before it closed
+                raise_if_full(self._socket.recv(200))
+            raise
 
     def receive(self) -> Any:
         """The next reply; an error of the server is returned as an exception, not raised."""
-        return self._redis.receive()
+        while (reply := self._reader.gets()) is False:
+            self._read(self.deadline.left_s())
+        return reply
 
     def has_reply(self, timeout_s: float) -> bool:
         """Whether anything arrives within this time."""
-        return bool(self._redis.has_reply(min(timeout_s, self.deadline.left_s())))
+        if not self._reader.has_data():
+            timeout_s = min(timeout_s, self.deadline.left_s())
+            try:
+                self._read(timeout_s)
+            except TimeoutError:
+                return False
+        return True
 
     def is_closed(self) -> bool:
         """Whether the server has sent anything unasked, which mostly is the end of the connection.
@@ -82,10 +117,17 @@ class SyncConnection:
         Ask before a write: writing to a closed connection succeeds, and then a resend may run a command
         twice.
         """
-        try:
-            return self._redis is None or self._redis.has_reply(0)
-        except OSError:
+        if self._redis is None or self._reader.has_data():
             return True
+        if self._poll is not None and not self._poll.poll(0):
+            return False
+        try:
+            self._read(0)
+        except (BlockingIOError, TimeoutError):
+            return False
+        except OSError as error:  # a record of TLS need not contain data
+            return not isinstance(error, getattr(sys.modules.get("ssl"), "SSLWantReadError", ()))
+        return True
 
     def nonblocking_socket(self) -> Any:
         """The socket, for a caller that from now on reads and writes it directly."""
@@ -102,18 +144,37 @@ class SyncConnection:
         if self._redis is not None:  # a client that was never closed ends without a ResourceWarning
             self._socket.close()
 
-    @property
-    def _socket(self) -> Any:
-        return self._redis.socket
+    def _read(self, timeout_s: float) -> None:
+        if not (length := self._limited(timeout_s).recv_into(self._buffer)):
+            raise ConnectionError("connection closed by server")
+        self._reader.feed(self._buffer, 0, length)
+
+    def _limited(self, timeout_s: float) -> socket.socket:
+        """The socket, with this timeout or a slightly longer one: each change is a system call."""
+        if not timeout_s <= self._timeout_s <= timeout_s + 2 * _SLACK_S or not timeout_s:
+            self._timeout_s = timeout_s and timeout_s + _SLACK_S
+            self._socket.settimeout(self._timeout_s)
+        return self._socket
 
     def _log_in(self, login: Login) -> None:
         try:
-            self._redis = self._open_unix(login) if self._target.path else self._open_tcp(login)
+            self._take_over(self._open_unix(login) if self._target.path else self._open_tcp(login))
         except BrokerRefused as refusal:
             if (other := login.stripped(refusal)) is None:
                 self._target.credentials.forget()
                 raise
             self._log_in(other)
+
+    def _take_over(self, connection: Any) -> None:
+        self._socket: socket.socket = connection.socket
+        self._timeout_s = -1.0
+        self._buffer = bytearray(_READ_BYTES)
+        self._reader: Any = hiredis.Reader(replyError=ReplyError, protocolError=ConnectionError)
+        # gevent replaces poll with a function that may sleep; eventlet and Windows have none
+        self._poll = select.poll() if isinstance(getattr(select, "poll", None), BuiltinFunctionType) else None
+        if self._poll is not None:
+            self._poll.register(self._socket, select.POLLIN)
+        self._redis = connection
 
     def _open_unix(self, login: Login) -> Any:
         from chronosd.broker.connection.redis_py import UnixConnection

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import hiredis
@@ -24,6 +25,8 @@ from chronosd.broker.connection.target import Password, Target, no_answer, parse
 from chronosd.errors import BrokerError, BrokerUnavailable
 
 T = TypeVar("T")
+
+_words_of = attrgetter("words")
 
 
 class SyncRunner:
@@ -309,7 +312,7 @@ class SyncRunner:
         try:
             connection.connect()
             is_connected = True
-            connection.send(b"".join([hiredis.pack_command(command.words) for command in commands]))
+            connection.send(b"".join(map(hiredis.pack_command, map(_words_of, commands))))
         except OSError as error:
             self.discard(connection)
             raise no_answer(error, self.target, maybe_enqueued=is_connected) from error
@@ -322,8 +325,11 @@ class SyncRunner:
     def finish(self, connection: SyncConnection, commands: Sequence[Command[Any]]) -> list[Any]:
         """For each command its result, or its BrokerError. Raises BrokerUnavailable."""
         try:
-            replies = [self._receive(connection) for _ in commands]
-            if again := unknown_scripts(commands, replies):
+            replies, has_errors = [], False
+            for _ in commands:
+                replies.append(reply := self._receive(connection) if self._tracker else connection.receive())
+                has_errors |= isinstance(reply, Exception)
+            if has_errors and (again := unknown_scripts(commands, replies)):
                 connection.send(b"".join([hiredis.pack_command(words) for words in again]))
                 merge(commands, replies, [self._receive(connection) for _ in again])
         except OSError as error:
@@ -333,4 +339,6 @@ class SyncRunner:
             connection.close()  # the next caller would take a reply that is still on its way for its own
             raise
         self._idle.put(connection)
+        if len(replies) == 1 and not has_errors:
+            return [commands[0].parse(replies[0])]
         return results_of(commands, replies)
