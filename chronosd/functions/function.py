@@ -12,11 +12,11 @@ from datetime import timedelta
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
+from chronosd.broker.message import LONGEST_PAYLOAD
 from chronosd.broker.tasks.options import KEY_OPTIONS, EnqueueOptions
 from chronosd.client.draft import TaskInfo
 from chronosd.client.options import TaskId, override
 from chronosd.client.results import TaskStatus
-from chronosd.client.transactions import aenqueue_in, enqueue_in
 from chronosd.errors import InvalidTask, PayloadTooLarge
 from chronosd.functions.default_client import ClientPair, default_clients
 from chronosd.functions.patches import options_in_effect, patched_origin, redirected
@@ -58,7 +58,7 @@ class Enqueued(TaskInfo, Generic[V]):
     _type: Any
 
     def __init__(self, info: TaskInfo, clients: ClientPair, result_type: Any) -> None:
-        super().__init__(*_values_of(info))
+        TaskInfo.__init__(self, *_values_of(info))
         object.__setattr__(self, "_clients", clients)
         object.__setattr__(self, "_type", result_type)
 
@@ -194,6 +194,8 @@ class Function(Generic[P, R, V]):
         if transaction is None:
             info = clients.sync.enqueue(call)
         else:
+            from chronosd.client.transactions import enqueue_in  # imports the outbox
+
             info = enqueue_in(clients.sync, transaction, call)
         return Enqueued(info, clients, self._arguments.result_type)
 
@@ -207,6 +209,8 @@ class Function(Generic[P, R, V]):
         if transaction is None:
             info = await clients.aio.enqueue(call)
         else:
+            from chronosd.client.transactions import aenqueue_in
+
             info = await aenqueue_in(clients.aio, transaction, call)
         return Enqueued(info, clients, self._arguments.result_type)
 
@@ -253,23 +257,26 @@ class Function(Generic[P, R, V]):
         *,
         any_client: bool = False,
     ) -> tuple[Call, Any]:
+        arguments, kind = self._arguments, self.declaration.kind
+        parameters = arguments.parameters
         try:
-            values = self._arguments.parameters.bind(args, kwargs)
-            payload = self._arguments.encode(values) if any_client else self._for_default_client(values)
+            values = parameters.bind(args, kwargs)
+            try:  # reports mistakes even without a client
+                payload = arguments.encode(values, LONGEST_PAYLOAD if any_client else _USUAL_LIMIT)
+            except PayloadTooLarge:
+                if any_client:
+                    raise
+                payload = b""
+            if (
+                not payload
+            ):  # validation takes 25 times its size, so it is skipped if the client would reject it
+                payload = arguments.encode(values, default_clients().sync.core.drafter.max_payload)
         except (InvalidTask, PayloadTooLarge) as error:
-            raise type(error)(f"{self.kind}: {str(error).removeprefix('args.')}") from None
-        options = dict(given)
+            raise type(error)(f"{kind}: {str(error).removeprefix('args.')}") from None
+        options = {**given}
         transaction = options.pop("transaction", None)
-        defaults = self._arguments.parameters.omitted(args, kwargs)
-        return Call(self.kind, values, payload, options, defaults), transaction
-
-    def _for_default_client(self, values: Mapping[str, Any]) -> bytes:
-        """The payload. Validation takes 25 times its size, so it is skipped if the client would refuse it."""
-        try:
-            return self._arguments.encode(values, _USUAL_LIMIT)  # reports mistakes even without a client
-        except PayloadTooLarge:
-            pass
-        return self._arguments.encode(values, default_clients().sync.core.drafter.max_payload)
+        defaults = parameters.omitted(args, kwargs) if parameters.defaults else ""
+        return Call(kind, values, payload, options, defaults), transaction
 
     if not TYPE_CHECKING:  # or type checkers would accept any attribute
 

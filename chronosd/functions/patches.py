@@ -47,7 +47,7 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
     """The function's own options, or those of the copy whose call its patch has passed on."""
-    redirect = _redirect_to(function)
+    redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options
 
 

@@ -10,12 +10,26 @@
 --          in the long form per task three: that word, the id of the task into which a debounced call was merged
 --          ('' = none), and ''; or 'duplicate', and the id and the state of the lock's holder ('' = what is under the
 --          key is no lock)
--- Note     Both forms are one script: if the server had only one of two, it would store batches out of order.
+-- Single   The usual call has one task, with a random id and without options, that is ready at once. Its form also
+--          registers the queue, so it is not for a cluster, and returns 1.
+--          KEYS  1 stream  2 caller
+--          ARGV  1 id, which is also the name of the call  2 task key prefix  3 msg  4 the set of all queues
+--                5 the queue's name  6 the trace context, if it has one
+-- Note     All forms are one script: if the server had only one of two, it would store batches out of order.
 --#include once
---#include place
+--#include states
+--#include store
 local earlier = earlier_reply()
 if earlier then return earlier end
 local argv, prefix = ARGV, ARGV[2] -- locals: a global is looked up each time
+
+if argv[5] and not argv[7] then
+  store(redis.call, prefix .. argv[1], argv[1], argv[3], PENDING, KEYS[1], nil, argv[6])
+  redis.pcall('SADD', argv[4], argv[5])
+  return remember(1)
+end
+
+--#include place
 local out, n = {}, 0
 
 if argv[3] == '' then

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from chronosd.broker.commands import NOT_CONFIRMED, Attempt, Attempts, Command, Confirm, fitted, script
 from chronosd.broker.keys import QueueKeys
-from chronosd.errors import BrokerRefused, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Trouble
 
 T = TypeVar("T")
 
@@ -37,24 +37,31 @@ def call_once(
     name: str, queue: QueueKeys, keys: Sequence[str], args: Iterable[Any], parse: Callable[[Any], T]
 ) -> Command[T]:
     """A command that runs a script which includes ``once.lua``: sent again, it gets the same reply."""
-    global _pid
-    if _pid != os.getpid():
-        _callers.clear()
-        _pid = os.getpid()
-    try:
-        caller = _callers.pop()
-    except IndexError:
-        caller = os.urandom(8).hex()
+    caller = take_caller()
     # random: a clock may stand still, and processes restored from one snapshot share callers and counters
     script_, call_name = script(name), os.urandom(8).hex()
     words = ("EVALSHA", script_.sha, len(keys) + 1, *keys, queue.call(caller), *fitted([call_name, *args]))
     return Command(words, parse, script_, True, caller)
 
 
+def take_caller() -> str:
+    """The name of a caller that has no call under way."""
+    global _pid
+    if _pid != os.getpid():
+        _callers.clear()
+        _pid = os.getpid()
+    try:
+        return _callers.pop()
+    except IndexError:
+        return os.urandom(8).hex()
+
+
 def release_callers(commands: Iterable[Command[Any]]) -> None:
     """Makes the callers of these commands free for other calls. Only for commands that were sent once and
     have their reply: a copy that is still on its way would find another call's name, and be carried out."""
-    _callers.extend([command.caller for command in commands if command.caller])
+    for command in commands:
+        if command.caller:
+            _callers.append(command.caller)
 
 
 def insist(
@@ -65,6 +72,7 @@ def insist(
     beside: Sequence[Command[Any]] = (),
     confirm: Confirm | None = None,
     on_failure: Callable[[BrokerUnavailable], object] = lambda error: None,
+    first: list[Any] | BrokerError | None = None,
 ) -> Attempts[list[Any]]:
     """Sends commands until each has an answer, or until the monotonic time *until*.
 
@@ -76,6 +84,7 @@ def insist(
         beside: commands that are sent along each time. Their results do not matter.
         confirm: a command has its answer only once its writes are confirmed.
         on_failure: called with the reason before commands are sent again.
+        first: the results or the error of the first attempt, if the caller has made it.
 
     Returns for each command its result or its BrokerError, whose ``maybe_enqueued`` covers all attempts.
     """
@@ -86,7 +95,10 @@ def insist(
     attempt = Attempt([*beside, *commands], until - monotonic(), confirm=confirm)
     while True:
         try:
-            answers = (yield attempt)[len(beside) :]
+            made, first = first, None
+            if isinstance(made, BrokerError):
+                raise made
+            answers = made or (yield attempt)[len(beside) :]
         except BrokerRefused as exc:  # the login, so nothing was sent this time
             for i in left:
                 if not getattr(results[i], "maybe_enqueued", False):

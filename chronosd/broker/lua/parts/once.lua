@@ -3,7 +3,7 @@
 -- A client whose reply was lost sends its call again, and by then the task may have run and be gone. So a call stores
 -- its name and its reply under its caller, which makes one call at a time. The same call then gets the same reply, and
 -- does nothing.
-local KEPT_MS = 600000 -- see RESEND_S in once.py
+local KEPT_MS = '600000' -- see RESEND_S in once.py; as text, which the server need not format
 local caller, call_name = KEYS[#KEYS], ARGV[1]
 
 -- The reply that this very call was given before; nil if it is new.

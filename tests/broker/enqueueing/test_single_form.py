@@ -1,0 +1,110 @@
+"""The single form of enqueue.lua stores and rejects the same as the form for any tasks."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from chronosd.broker.keys import Namespace
+from chronosd.broker.tasks.enqueue import NewTask, enqueue, enqueue_single, register_queues
+from chronosd.broker.tasks.options import Flow
+from chronosd.errors import BrokerError
+
+PARENT = f"00-{'1' * 32}-{'2' * 16}-01"
+TASKS = st.builds(
+    NewTask,
+    id=st.uuids().map(str),
+    msg=st.binary(max_size=20),
+    delay_ms=st.just(0),
+    at_ms=st.none(),
+    is_custom=st.just(False),
+    lock=st.just(""),
+    lock_ms=st.just(0),
+    trace=st.sampled_from(["", PARENT, f"{PARENT} a=b"]),
+    headers=st.sampled_from(["", '{"a":"b c"}']),
+    flow=st.none(),
+    defaults=st.sampled_from(["", "a", "a b"]),
+)
+DAMAGES = {
+    "none": lambda redis, queue, caller: None,
+    "stream": lambda redis, queue, caller: redis.set(queue.stream, "x"),
+    "last id": lambda redis, queue, caller: redis.xadd(
+        queue.stream, {"task_id": "x"}, f"{2**64 - 1}-{2**64 - 1}"
+    ),
+    "names": lambda redis, queue, caller: redis.set(queue.namespace.queues, "x"),
+    "caller": lambda redis, queue, caller: redis.rpush(caller, "x"),
+    "other call": lambda redis, queue, caller: redis.set(caller, "x" * 40, px=5000),
+    "memory": lambda redis, queue, caller: redis.config_set("maxmemory", 1),
+}
+
+
+def outcome(bench, task, damage, resend_damage, *, is_single):
+    """The replies to a call and to its resend, and all that the server has afterwards."""
+    redis, queue = bench.redis, Namespace("same").queue("q")
+    redis.flushall()
+    command = enqueue_single(queue, task) if is_single else enqueue(queue, [task])
+    commands = [command] if is_single else [command, register_queues(queue.namespace, ["q"])]
+    caller, replies = queue.call(command.caller), []
+    began_ms = redis.time()[0] * 1000
+    for name in (damage, resend_damage):
+        DAMAGES[name](redis, queue, caller)
+        reply = bench.runner.run_many(commands)[0]
+        redis.config_set("maxmemory", 0)
+        is_error = isinstance(reply, BrokerError)
+        replies.append((type(reply), str(reply).split()[0]) if is_error else reply if is_single else reply[0])
+    fields = redis.hgetall(queue.task(task.id))
+    if fields:
+        assert began_ms <= int(fields.pop(b"enqueued_at")) <= (redis.time()[0] + 1) * 1000
+    entries = redis.xrange(queue.stream) if redis.type(queue.stream) == b"stream" else []
+    keys = {key: redis.type(key) for key in redis.keys("*") if key != caller.encode()}
+    names = queue.namespace.queues.encode()
+    if fields:
+        assert keys[names] == b"string" or redis.smembers(names) == {b"q"}
+    else:  # only the single form does not register the queue of a rejected task
+        keys.pop(names, None)
+    return replies, fields, [entry for _, entry in entries], keys, redis.pttl(caller) > 500_000
+
+
+@settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(TASKS, st.sampled_from(list(DAMAGES)), st.sampled_from(["none", "memory"]))
+def test_both_forms_store_and_reject_the_same(fresh_bench, task, damage, resend_damage):
+    single = outcome(fresh_bench, task, damage, resend_damage, is_single=True)
+    assert single == outcome(fresh_bench, task, damage, resend_damage, is_single=False)
+    if damage == "none":
+        assert (single[0], single[2]) == (["pending", "pending"], [{b"task_id": task.id.encode()}])
+
+
+@pytest.mark.parametrize(
+    "option", [{"delay_ms": 1}, {"at_ms": 0}, {"is_custom": True}, {"lock": "a"}, {"flow": Flow(key="a")}]
+)
+def test_a_task_with_an_option_has_no_single_form(ns, option):
+    assert enqueue_single(ns.queue("q"), NewTask("a", b"", **option)) is None
+
+
+def test_a_cluster_has_no_single_form():
+    assert enqueue_single(Namespace("a", is_cluster=True).queue("q"), NewTask("a", b"")) is None
+
+
+PRODUCER = """
+import sys
+from chronosd import handler
+
+@handler("plain")
+def plain(user_id: int, tags: list[str], share: float | None = None) -> dict[str, int]: ...
+
+plain.enqueue(7, ["a"])
+print(*sys.modules)
+"""
+
+
+def test_a_function_of_plain_types_is_enqueued_without_pydantic(fresh_bench, fresh_server, tmp_path):
+    env = os.environ | {"CHRONOSD_REDIS_URL": fresh_server.url, "CHRONOSD_CONFIG": ""}
+    loaded = subprocess.check_output(
+        [sys.executable, "-c", PRODUCER], env=env, cwd=tmp_path, text=True
+    ).split()
+    assert fresh_bench.redis.xlen("chronos:{default}:stream") == 1
+    assert {"pydantic", "pydantic_core", "yaml"}.isdisjoint(loaded)
+    assert len([name for name in loaded if name.startswith("chronosd")]) <= 95
