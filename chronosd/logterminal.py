@@ -65,13 +65,17 @@ def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
         source = kind or logger
         text = f"{source}: {text}" if source else text
         task_id = task_id if color else ""
-    elif not color and _is_routine(text, fields):
-        return ""
-    elif text.startswith("task ") and fields.get("kind") and fields.get("task_id"):
-        color = _GREEN if text == "task succeeded" else color
-        task_id, text = fields.pop("task_id"), _task(text.removeprefix("task "), fields)
-    elif text in _SENTENCES:
-        text = _SENTENCES[text](fields)
+    else:
+        with suppress(KeyError, TypeError, AttributeError):  # unexpected fields are printed as they are
+            if not color and _is_routine(text, fields):
+                return ""
+            unused = dict(fields)
+            if text.startswith("task ") and fields.get("kind") and fields.get("task_id"):
+                color = _GREEN if text == "task succeeded" else color
+                task_id, text = unused.pop("task_id"), _task(text.removeprefix("task "), unused)
+            elif text in _SENTENCES:
+                text = _SENTENCES[text](unused)
+            fields = unused
     first, _, below = text.partition("\n")
     blocks = [below, *(_listed(fields.pop(name, None) or "") for name in _BLOCKS)]
     details = " ".join(f"{name}={_listed(value, ',')}" for name, value in fields.items() if value is not None)
@@ -118,7 +122,7 @@ def _is_routine(event: str, fields: Fields) -> bool:
 
 
 def _task(outcome: str, fields: Fields) -> str:
-    """``greet failed in 3ms, attempt 2, retry in 8s: ValueError: no name``."""
+    """``greet failed in 3ms (attempt 2), will retry in 8s: ValueError: no name``."""
     if outcome in ("archived", "discarded"):
         outcome = f"failed, {outcome}"
     outcome, comma, rest = outcome.partition(", ")
@@ -214,6 +218,9 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
     "worker died": partial(_exited, "died"),
     "worker ended": partial(_exited, "ended"),
     "tasks settled": _settled,
+    "worker restart delayed": lambda fields: (
+        f"restart of worker {fields.pop('worker')} delayed by {span(fields.pop('retry_in_s'))}"
+    ),
     "worker could not load": _not_loaded,
 }
 

@@ -46,8 +46,8 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
     """
     edits = _edits(config_file, folders)
     next(edits)  # the watch is set up before the daemon reads a file
-    with tempfile.NamedTemporaryFile(prefix="chronosd-edit-") as record:
-        report = _Report(config_file, Path(record.name))
+    with contextlib.ExitStack() as cleanup:
+        report = _Report(config_file, cleanup)
         if report.is_brief:
             report.say("info", "watching for edits; press Ctrl-C to stop")
         daemon = _Daemon(config_file, words, in_process, report)
@@ -63,15 +63,15 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
 class _Report:
     """The watcher's own lines. They match a brief log, in which the daemon names the edited file."""
 
-    def __init__(self, config_file: Path, record: Path) -> None:
-        self._record = record
+    def __init__(self, config_file: Path, cleanup: contextlib.ExitStack) -> None:
         settings = LogConfig()
         with contextlib.suppress(ConfigError):  # the child reports it
             settings = load(config_file).log
         self.is_brief = log.is_brief(settings.level, settings.format) and settings.level == "info"
         self._is_terminal = os.isatty(2)
         if self._is_terminal:
-            os.environ[logterminal.EDIT_VARIABLE] = str(record)
+            record = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="chronosd-edit-"))
+            os.environ[logterminal.EDIT_VARIABLE] = record.name
 
     @property
     def has_lost_terminal(self) -> bool:
@@ -79,7 +79,7 @@ class _Report:
 
     def note_edit(self, file: str) -> None:
         if self.is_brief:
-            self._record.write_bytes(os.fsencode(file))
+            Path(os.environ[logterminal.EDIT_VARIABLE]).write_bytes(os.fsencode(file))
         else:
             note(f"{file} changed: reloading")
 

@@ -41,6 +41,10 @@ def test_only_named_routine_events_are_left_out():
     assert text("info", "worker ready", logger="shop", pid=7) == "shop: worker ready pid=7"
 
 
+def test_an_event_with_unexpected_fields_is_printed_as_it_is():
+    assert text("error", "worker died", worker=0, exit_code=1) == "error: worker died worker=0 exit_code=1"
+
+
 @pytest.mark.parametrize(("signal", "is_shown"), [(9, False), (11, True)])
 def test_a_replaced_worker_is_mentioned_if_it_crashes(signal, is_shown):
     facts = {"worker": 0, "pid": 7, "cause": "why", "uptime_s": 1.0, "max_rss_mb": 50.0, "tasks": {}}
