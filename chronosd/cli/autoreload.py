@@ -70,8 +70,8 @@ class _Report:
         self.is_brief = log.is_brief(settings.level, settings.format) and settings.level == "info"
         self._is_terminal = os.isatty(2)
         if self._is_terminal:
-            record = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="chronosd-edit-"))
-            os.environ[logterminal.EDIT_VARIABLE] = record.name
+            record = tempfile.NamedTemporaryFile(prefix="chronosd-edit-")  # noqa: SIM115 (cleanup closes it)
+            os.environ[logterminal.EDIT_VARIABLE] = cleanup.enter_context(record).name
 
     @property
     def has_lost_terminal(self) -> bool:
