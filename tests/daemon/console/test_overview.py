@@ -42,7 +42,7 @@ def test_an_operator_works_through_the_problems_of_the_overview(
         for key in (KEY, "other"):
             client.enqueue_many([("post", {}, {"queue": "hooks", "key": key})] * 2)
             inspector.pause_key("hooks", key, math.inf)
-        running = daemon(handlers=HANDLERS, **CONFIG).start()
+        running = daemon(handlers=HANDLERS, config=CONFIG).start()
         wait_until(lambda: inspector.stats_of(["ledger"])[0].retry, what="the first task failed")
         page = tab(permissions=["clipboard-read", "clipboard-write"])
         base = log_in(page, running)

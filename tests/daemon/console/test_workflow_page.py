@@ -52,7 +52,7 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
     page.get_by_role("button", name="Cancel", exact=True).click()
     page.get_by_role("button", name="Cancel this workflow").click()
     expect(page.locator(".notice")).to_have_text("The workflow is cancelled, with 1 unfinished task.")
-    expect(page.locator(".flow li", has_text="merge")).to_contain_text("archived")
+    expect(page.locator(".flow li", has_text="merge")).to_contain_text("dead letter")
     assert [(action.action, action.user, action.count) for action in inspector.actions()] == [
         ("workflow cancel", "anna", 1),
         ("workflow run", "anna", 2),
