@@ -160,7 +160,7 @@ def test_41_dead_letters_among_5000_others_are_found_tried_and_run_again_from_th
     page = tab()
     log_in(page, shop)
     if way == "mouse":
-        page.get_by_role("link", name="Dead letters").click()
+        page.get_by_label("Pages").get_by_role("link", name="Dead letters").click()
         letter = page.locator(".letter", has_text="mail:send in many")
         letter.get_by_role("button", name="Try one").click()
         says(page, "has succeeded")
