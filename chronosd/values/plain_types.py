@@ -10,7 +10,7 @@ from __future__ import annotations
 import typing
 from collections.abc import Collection, Mapping
 from types import NoneType, UnionType
-from typing import Any, NamedTuple
+from typing import Any
 
 _SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
 
@@ -20,12 +20,14 @@ _DEEPEST = 100
 _EXACT_FLOATS = range(-(2**53), 2**53 + 1)
 
 
-class PlainType(NamedTuple):
-    """The values of a plain type."""
+class PlainType:
+    """The values of a plain type. ``items`` maps ``list`` or ``dict``, if allowed, to the items' type."""
 
-    scalars: frozenset[type]
-    items: Mapping[type, PlainType]
-    """For ``list`` and ``dict``, if it allows them: the type of their items."""
+    __slots__ = ("items", "scalars")
+
+    def __init__(self, scalars: frozenset[type], items: Mapping[type, PlainType]) -> None:
+        self.scalars = scalars
+        self.items = items
 
     def has(self, value: Any, levels: int = _DEEPEST) -> bool:
         """Whether a value that has a JSON form is certain to be read from it as equal."""

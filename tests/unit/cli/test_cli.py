@@ -206,7 +206,7 @@ def test_nothing_of_weight_is_imported_before_signals_are_caught() -> None:
     assert {"click", "redis", "pydantic", "chronosd.errors"}.isdisjoint(started)
 
 
-@pytest.mark.parametrize(("name", "most"), [("Client", 84), ("AsyncClient", 84), ("handler", 94)])
+@pytest.mark.parametrize(("name", "most"), [("Client", 79), ("AsyncClient", 79), ("handler", 89)])
 def test_a_producer_imports_only_what_it_needs(name, most):
     """Every web process pays for these imports. Only our own modules are counted: the number of the
     standard library's depends on the version of Python."""
