@@ -19,6 +19,8 @@ from chronosd.wording import counted, shortened
 
 _OF_SETTINGS = {"chronos-go", "consumers-left", "far-future"}
 """Warnings that are the same every day."""
+_QUOTING_ERRORS = {"behind", "outbox-failed"}
+"""Findings that name no task or kind, but may quote an error of the application."""
 _STEP_S = 60
 """The start of the last 24 hours is rounded to this, so that the page does not change with every request."""
 _MOST_PARTS = 100
@@ -72,6 +74,9 @@ def items(
     since = (now - RECENT_S) // _STEP_S * _STEP_S
     stats = {one.queue: one for one in queues}
     current = [one for one in findings if _still_holds(one, stats.get(one.queue))]
+    # a backlog that consists of blocked or paused keys is reported once, with the button for the key
+    held = {(one.queue, one.count) for one in current if one.code in ("key-blocked", "key-paused")}
+    current = [one for one in current if one.code != "behind" or (one.queue, one.count) not in held]
     if letters is not None:
         crashing = {(one.queue, one.task_id) for one in current if one.code == "poison"}
         current = [one for one in current if one.code != "new-dead-letters"]
@@ -176,7 +181,7 @@ def _of_finding(one: Finding, *, is_of_daemon: bool) -> Item:
         key=f"{one.code} {one.queue} {one.task_id}",
         stack=one.stack,
         buttons=buttons_for(one.queue, one.task_id, one.key),
-        is_verbatim=bool(one.task_id or one.kinds),
+        is_verbatim=bool(one.task_id or one.kinds) or one.code in _QUOTING_ERRORS,
     )
     if one.task_id:
         problem = f"Task {shortened(one.task_id, 60)}: {one.problem}"

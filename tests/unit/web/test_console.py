@@ -201,6 +201,13 @@ def test_problems_are_ranked_by_the_tasks_that_they_harm() -> None:
     assert [one.title for one in urgent] == ["broken", "mail", "search", "defualt", "reports"]
 
 
+@pytest.mark.parametrize(("pending", "listed"), [(120, ["blocked"]), (500, ["behind", "blocked"])])
+def test_a_backlog_behind_a_blocked_key_is_listed_once(pending: int, listed: list[str]) -> None:
+    behind = Finding("behind", "behind", "", "ledger", is_error=False, count=pending)
+    blocked = Finding("key-blocked", "blocked", "", "ledger", is_error=False, count=120)
+    assert [one.problem.lower() for one in rows([behind, blocked])[0]] == listed
+
+
 def test_tasks_that_stay_in_the_outbox_need_attention() -> None:
     """Only `chronosd doctor` said so."""
     outbox = {"at": time.time(), "oldest_at": None, "refused": 2, "refusal": "no kind", "error": ""}
