@@ -200,7 +200,7 @@ def test_a_large_group_is_folded_with_its_failures_first(
         flow.bury(run)
     text, html = call("workflow", "show", id_), page(bench_url, namespace, f"/workflows/{id_}")
     assert "group of 1,200: 250 archived, 50 active, 900 pending" in text
-    assert (text.count(" boom"), html.count("archived, blocks")) == (20, 20)
+    assert (text.count(" boom"), html.count("dead letter, blocking")) == (20, 20)
     assert "and 1,180 more" in text
     assert "and 1,180 more" in html
     assert "data-live" not in html
