@@ -90,7 +90,7 @@ def _as_is(reply: Any) -> Any:
     return reply
 
 
-@dataclass(slots=True)  # never changed, but a frozen class takes three times as long to instantiate
+@dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
 class Command(Generic[T]):
     """One request: its words as Redis takes them, and how its reply becomes a ``T``.
 

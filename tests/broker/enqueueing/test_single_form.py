@@ -62,7 +62,7 @@ def outcome(bench, task, damage, resend_damage, *, is_single):
     keys = {key: redis.type(key) for key in redis.keys("*") if key != caller.encode()}
     names = queue.namespace.queues.encode()
     if fields:
-        assert keys[names] == b"string" or redis.smembers(names) == {b"q"}
+        assert keys[names] == b"string" or set(redis.smembers(names)) == {b"q"}
     else:  # only the single form does not register the queue of a rejected task
         keys.pop(names, None)
     return replies, fields, [entry for _, entry in entries], keys, redis.pttl(caller) > 500_000
