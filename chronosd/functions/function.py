@@ -267,9 +267,8 @@ class Function(Generic[P, R, V]):
                 if any_client:
                     raise
                 payload = b""
-            if (
-                not payload
-            ):  # validation takes 25 times its size, so it is skipped if the client would reject it
+            if not payload:
+                # validation takes 25 times the payload's size, so it is skipped if the client would reject it
                 payload = arguments.encode(values, default_clients().sync.core.drafter.max_payload)
         except (InvalidTask, PayloadTooLarge) as error:
             raise type(error)(f"{kind}: {str(error).removeprefix('args.')}") from None
