@@ -5,11 +5,12 @@
 -- ARGV     1 group  2 the size of a batch that the janitor deletes before its interval is over
 --          3 the most completed tasks to keep  4 the most archived tasks (0 = no limit)
 --          5 seconds for which archived tasks are kept (0 = no limit)
--- Returns  per queue: {milliseconds until then, at most a day; 1 if it has an index, else 0; its stored limits}
+-- Returns  per queue: {milliseconds until then, at most a day; 1 if it has no task in any state, else 0;
+--          1 if it has an index, else 0; its stored limits}
 -- Note     A queue without its group, or with a key of the wrong type, has work now: an error to repair or report.
 --#include clock
 local group, batch, retention = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[5])
-local KEYS_PER_QUEUE, DAY = 12, 86400
+local KEYS_PER_QUEUE, DAY, BUSY = 12, 86400, { 0, 0, 0, '' }
 
 local function score_at(set, rank)
   return tonumber(redis.call('ZRANGE', set, rank, rank, 'WITHSCORES')[2] or math.huge)
@@ -21,23 +22,25 @@ local function full_batch_at(set, keep, age)
 end
 
 local function examine(stream, scheduled, retry, due, completed, archived, failed, cancelled, follow_ups, flow, ...)
-  if redis.call('XLEN', stream) > 0 or redis.call('XPENDING', stream, group)[1] > 0 then return { 0, 0, '' } end
+  if redis.call('XLEN', stream) > 0 or redis.call('XPENDING', stream, group)[1] > 0 then return BUSY end
   if redis.call('EXISTS', scheduled, retry, due, completed, archived, failed, cancelled, follow_ups, flow, ...) == 0 then
-    return { DAY * 1000, 0, '' }
+    return { DAY * 1000, 1, 0, '' }
   end
-  if redis.call('EXISTS', failed, cancelled) > 0 or redis.call('XLEN', follow_ups) > 0 then return { 0, 0, '' } end
+  if redis.call('EXISTS', failed, cancelled) > 0 or redis.call('XLEN', follow_ups) > 0 then return BUSY end
   local at = math.min(
     now + DAY, score_at(scheduled, 0), score_at(retry, 0), score_at(due, 0),
     full_batch_at(completed, tonumber(ARGV[3]), 0),
     full_batch_at(archived, tonumber(ARGV[4]), retention > 0 and retention or math.huge)
   )
-  local has_index = math.min(redis.call('EXISTS', flow, ...), 1)
-  return { math.max(at - now, 0) * 1000, has_index, redis.call('HGET', flow, 'limits') or '' }
+  return {
+    math.max(at - now, 0) * 1000, redis.call('EXISTS', scheduled, retry, completed, archived) == 0 and 1 or 0,
+    math.min(redis.call('EXISTS', flow, ...), 1), redis.call('HGET', flow, 'limits') or '',
+  }
 end
 
 local replies = {}
 for first = 1, #KEYS, KEYS_PER_QUEUE do
   local is_readable, reply = pcall(examine, unpack(KEYS, first, first + KEYS_PER_QUEUE - 1))
-  replies[#replies + 1] = is_readable and reply or { 0, 0, '' }
+  replies[#replies + 1] = is_readable and reply or BUSY
 end
 return replies

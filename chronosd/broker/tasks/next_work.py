@@ -15,6 +15,8 @@ class NextWork(NamedTuple):
 
     in_s: float
     """0 if it has work now; at most a day."""
+    is_empty: bool
+    """It has no task in any state."""
     is_indexed: bool
     limits: str
     """Its stored limits per key or kind."""
@@ -24,7 +26,10 @@ def next_work(queues: Sequence[QueueKeys], janitor: JanitorConfig) -> Command[li
     """On a cluster, pass one queue at a time."""
 
     def parse(reply: Any) -> list[NextWork]:
-        return [NextWork(wait_ms / 1000, bool(indexed), text(limits)) for wait_ms, indexed, limits in reply]
+        return [
+            NextWork(ms / 1000, bool(empty), bool(indexed), text(limits))
+            for ms, empty, indexed, limits in reply
+        ]
 
     keys: list[str] = []
     for queue in queues:

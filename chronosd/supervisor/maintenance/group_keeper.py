@@ -12,6 +12,7 @@ from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.waiting_members import hold_groups, list_waiting
 from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.sleep import never
 from chronosd.task import WAITING_SETS, State
 
 _EVERY_S = 6 * 3600.0
@@ -22,13 +23,19 @@ _PAUSE_S = 0.01
 
 
 class GroupKeeper:
-    """A round reads all queues, also those that no daemon serves; one pass reads one page."""
+    """A round reads all queues that may have tasks, also those that no daemon serves; a pass reads a page."""
 
     name = "group_keeper"
     action = "keep groups open"
     interval_s = 5.0
 
-    def __init__(self, namespace: Namespace, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        namespace: Namespace,
+        clock: Callable[[], float] = time.monotonic,
+        is_empty: Callable[[str], bool] = never,
+    ) -> None:
+        self._is_empty = is_empty
         self._namespace = namespace
         self._clock = clock
         self._round_at = clock() + _FIRST_S
@@ -41,7 +48,8 @@ class GroupKeeper:
     def run_once(self) -> Steps[Done]:
         if not self._left and self._clock() >= self._round_at:
             self._server_time = yield from ask(server.time())
-            queues = map(self._namespace.queue, (yield from queue_names(self._namespace)))
+            names = yield from queue_names(self._namespace)
+            queues = [self._namespace.queue(name) for name in names if not self._is_empty(name)]
             self._left = [(queue, state, "") for queue in queues for state in (State.PENDING, *WAITING_SETS)]
             self._round_at, self._errors = self._clock() + _EVERY_S, {}
         if self._left:

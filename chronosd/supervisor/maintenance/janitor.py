@@ -35,7 +35,7 @@ class Janitor:
 
     All sets are trimmed at the configured interval. In between, a check each second finds those that have a
     full batch to delete: at 30,000 tasks a second, kept for five, a minute would be two million. A sleeping
-    queue needs no check, because it wakes when it has a full batch.
+    queue needs no check, because it wakes when it has a full batch; an empty one is not trimmed either.
 
     A pass ends after some hundred round trips, and the next one goes on at once: only a pass that has ended
     is progress, and without progress the watchdog ends the daemon.
@@ -52,7 +52,9 @@ class Janitor:
         dead_letters: DeadLetters | None = None,
         clock: Callable[[], float] = time.monotonic,
         sleeps: Sleeps = never,
+        is_empty: Callable[[str], bool] = never,
     ) -> None:
+        self._is_empty = is_empty
         self._sleeps = sleeps
         self._totals = totals
         self._then = nothing_more if dead_letters is None else dead_letters.following
@@ -80,7 +82,9 @@ class Janitor:
             sets = [sets[i] for i, n in zip(awake, replies, strict=True) if isinstance(n, int) and n >= BATCH]
             if not sets:
                 return Done()
-        has_progress = False
+        else:
+            sets = [one for one in sets if not self._is_empty(one[0].name)]
+        has_progress = len(sets) < len(self._sets) and not is_early
         errors: dict[str, BrokerError] = {}
         for trip in range(_ROUND_TRIPS):
             if not sets or self._clock() - began_at > _PASS_S:

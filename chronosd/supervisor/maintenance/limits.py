@@ -67,10 +67,14 @@ class Limits:
         )
 
 
+def responsive(workers: Iterable[Worker], now: float) -> list[Worker]:
+    """The running workers that read their links."""
+    return [w for w in workers if w.phase is Phase.RUNNING and w.beat_age_s(now) < _BLOCKED_S]
+
+
 def offer(workers: Iterable[Worker], offers: Mapping[str, int], now: float) -> None:
     """Divides the tasks that may start, by queue, among the workers that fetch from each queue."""
-    fetching = [w for w in workers if w.phase is Phase.RUNNING and w.beat_age_s(now) < _BLOCKED_S]
-    fetching = [w for w in fetching if w.last_tasks is None]  # a spent one fetches no more
+    fetching = [w for w in responsive(workers, now) if w.last_tasks is None]  # a spent one fetches no more
     random.shuffle(fetching)  # so that no worker is always first
     serving = Counter(name for worker in fetching for name in worker.board.queues)
     for worker in fetching:

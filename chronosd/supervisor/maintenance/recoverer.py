@@ -91,7 +91,7 @@ class Recoverer:
     Until the interval is over, further passes visit only the queues whose list was not read to its end.
 
     In queues that chronos-go serves too, it also sets unique locks to their full time again. Other
-    queues are visited only once after they have fallen asleep.
+    queues are visited at most once after they have fallen asleep.
     """
 
     name = "recoverer"
@@ -110,7 +110,9 @@ class Recoverer:
         totals: Totals,
         clock: Callable[[], float] = time.monotonic,
         sleeps: Sleeps = never,
+        is_empty: Callable[[str], bool] = never,
     ) -> None:
+        self._is_empty = is_empty
         self._sleeps = sleeps
         self._visited_at = dict.fromkeys((queue.name for queue in queues), -math.inf)
         """The last visit to each queue that found no chronos-go server."""
@@ -134,8 +136,8 @@ class Recoverer:
         if not self._grace.is_over(now):
             return Done(next_in_s=min(max(self._grace.left_s(now), 0.5), self.interval_s))
         if not self._unfinished or now >= self._all_at:
-            self._unfinished = [name for name, at in self._visited_at.items() if not self._sleeps(name, at)]
-            self._errors = {}
+            names = [name for name, at in self._visited_at.items() if not self._sleeps(name, at)]
+            self._unfinished, self._errors = [name for name in names if not self._is_empty(name)], {}
             self._all_at = now + self.interval_s
         own = self._own_entries()
         passes = {

@@ -40,7 +40,9 @@ SWEEP_S = 30.0
 _CHECK_S = 0.5
 _CONNECT_S = 1.0
 _JUMP_S = 0.25
-_TELL_SOONEST_S, _TELL_LATEST_S = 0.01, 1.0
+_TELL_SOONEST_S, _TELL_LATEST_S = 0.05, 1.0
+_MOST_TOLD = 200
+"""With more queues awake, workers are told that all are: long orders would fill their links."""
 _QUEUES_PER_TRIP = 100
 _QUEUES_PER_SCRIPT = 10
 """Few, because Redis 6.2 tracks all keys of a script again for each command in it."""
@@ -80,8 +82,7 @@ class _Sleeper(NamedTuple):
     node: _Node
     since: float
     until: float
-    flow: tuple[bool, str]
-    """Whether it has an index, and its stored limits."""
+    work: NextWork
 
 
 class Sleep:
@@ -129,17 +130,23 @@ class Sleep:
 
     def apply(self, config: Config) -> None:
         """From now on this configuration is in effect. All its queues begin awake."""
-        self._disconnect()
+        self.reset()
         self._config = config
         self._queues = {name: self._namespace.queue(name) for name in config.queues}
         self._woke_at = dict.fromkeys(self._queues, -math.inf)
         """Has the queues that are awake."""
         self._doubted.clear()
 
+    def reset(self) -> None:
+        """Wakes all queues, and closes the connections. The next check opens new ones."""
+        for node in self._nodes.values():
+            self._close(node)
+        self._nodes.clear()
+
     def stop(self) -> None:
-        """Wakes all queues for good, and closes the connections."""
+        """From now on no queue sleeps."""
         self._current_runner = lambda: None
-        self._disconnect()
+        self.reset()
 
     def close_in_child(self) -> None:
         """In a forked child: closes the descriptors."""
@@ -150,6 +157,10 @@ class Sleep:
     def sleeps(self, name: str, since: float = math.inf, /) -> bool:
         """See `Sleeps`."""
         return name in self._asleep and self._asleep[name].since < since
+
+    def is_empty(self, name: str) -> bool:
+        """Whether a queue sleeps, and has no task in any state."""
+        return name in self._asleep and self._asleep[name].work.is_empty
 
     def note_clock(self, server_ahead_s: float) -> None:
         """After a jump of the server's clock, work is due at other instants than it was."""
@@ -175,7 +186,7 @@ class Sleep:
         if now >= self._check_at:
             self._check_at = align_to_tick(now + _CHECK_S, now)
             if (runner := self._current_runner()) is not self._runner:  # it may lead to another server
-                self._disconnect()
+                self.reset()
                 self._runner = runner
             if runner is not None:
                 self._check(runner, now)
@@ -219,7 +230,8 @@ class Sleep:
 
     def _tell(self, now: float) -> None:
         self._orders += 1
-        awake = [*self._untold.union(self._woke_at)] if self._asleep else None
+        names = self._untold.union(self._woke_at)
+        awake = [*names] if self._asleep and len(names) <= _MOST_TOLD else None
         self._tell_workers({"t": "awake", "number": self._orders, "queues": awake})
         self._untold.clear()
         self._told_at = now
@@ -262,11 +274,6 @@ class Sleep:
             node.connection = None
         self._wake([name for name, sleeper in self._asleep.items() if sleeper.node is node])
 
-    def _disconnect(self) -> None:
-        for node in self._nodes.values():
-            self._close(node)
-        self._nodes.clear()
-
     # -- questions, replies and notifications -----------------------------------------------------------
 
     def _ask(self, node: _Node, connection: TrackingConnection) -> None:
@@ -288,16 +295,17 @@ class Sleep:
             return
         now = self._clock()
         for queue, work in zip(queues, reply, strict=True):
-            name, flow = queue.name, (work.is_indexed, work.limits)
+            name = queue.name
             if self._woke_at.get(name, -math.inf) >= asked_at:
                 continue
             # It wakes early enough for the forwarder to learn the exact instant.
             until = asked_at + work.in_s - self._config.forward_interval - _CHECK_S
             before = self._asleep.get(name)
-            if until < now + _CHECK_S or (before is not None and before.flow != flow):
+            known = before.work if before else work
+            if until < now + _CHECK_S or (known.is_indexed, known.limits) != (work.is_indexed, work.limits):
                 self._wake([name] if before else [])
                 continue
-            self._asleep[name] = _Sleeper(node, before.since if before else now, until, flow)
+            self._asleep[name] = _Sleeper(node, before.since if before else now, until, work)
             if self._woke_at.pop(name, None) is not None:
                 self._tell_at = min(self._tell_at, self._check_at)
             if work.is_indexed:

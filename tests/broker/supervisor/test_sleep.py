@@ -262,6 +262,16 @@ def test_new_limits_wake_a_queue_and_their_renewal_does_not(start, redis):
     assert (supervisor.wakes, supervisor.asleep, supervisor.indexed) == (2, {"a", "b"}, {"a"})
 
 
+def test_a_sleeping_queue_is_empty_only_while_it_has_no_finished_task(start, redis):
+    supervisor = start()
+    assert not supervisor.sleep.is_empty("a")
+    supervisor.fall_asleep()
+    assert supervisor.sleep.is_empty("a")
+    redis.zadd(supervisor.ns.queue("a").archived, {"t": time.time()})
+    wait_until(lambda: supervisor.step() or not supervisor.sleep.is_empty("a"))
+    assert (supervisor.wakes, supervisor.sleep.is_empty("b")) == (0, True)
+
+
 def test_workers_hear_of_every_queue_that_has_woken(start, redis):
     supervisor = start()
     supervisor.fall_asleep()
@@ -269,7 +279,7 @@ def test_workers_hear_of_every_queue_that_has_woken(start, redis):
     assert supervisor.orders[-1]["queues"] == []
     redis.xadd(supervisor.ns.queue("a").stream, {"task_id": "t"})
     supervisor.wait_woken("a")
-    supervisor.tick(0.02)
+    supervisor.tick(0.06)
     assert supervisor.orders[-1]["queues"] == ["a"]
     supervisor.sleep.stop()
     supervisor.tick()

@@ -8,8 +8,9 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from chronosd import Chain, Client
+from chronosd import Chain, Client, Worker, handler, log
 from chronosd.broker.commands import BATCH, script
+from chronosd.supervisor.maintenance.sleep import Sleep
 from tests.conftest import connect
 from tests.support.bench import Bench
 from tests.support.daemon import Daemon
@@ -18,6 +19,11 @@ from tests.support.monitor import Monitor
 from tests.support.notification_filter import NotificationFilter
 from tests.support.sentinels import Sentinels
 from tests.support.waiting import wait_until
+
+
+@handler(kind="ring")
+async def ring() -> str:
+    return "rung"
 
 
 def wait_asleep(daemon: Daemon, names: Iterable[str] = ("default",)) -> None:
@@ -107,6 +113,16 @@ def test_an_idle_worker_learns_of_a_key_that_is_paused_while_its_queue_sleeps(da
     assert "held" not in running.ledger.starts()
     client.resume_key("default", "k")
     wait_ended(running, "held")
+
+
+def test_the_queue_of_an_in_process_worker_sleeps_and_wakes(client, redis_url, namespace, monkeypatch):
+    monkeypatch.setattr(log, "_is_configured", False)  # by an earlier test in this process
+    sleeps: list[Sleep] = []
+    attach = Sleep.attach
+    monkeypatch.setattr(Sleep, "attach", lambda self, *args: (sleeps.append(self), attach(self, *args)))
+    with Worker([ring], redis=redis_url, namespace=namespace):
+        wait_until(lambda: sleeps[0].sleeps("default"), timeout_s=60)
+        assert client.result(client.enqueue("ring", {}, delay=0.05, retention="1h"), timeout=25) == "rung"
 
 
 def test_queues_sleep_and_wake_after_a_flush_and_a_restart(daemon, fresh_server, namespace):

@@ -1,0 +1,48 @@
+"""Which sleeping queues an idle worker asks."""
+
+from __future__ import annotations
+
+import pytest
+
+from chronosd.worker.pick import ORDER_S, Picker
+
+
+def asked(picker: Picker, now: float, *, is_idle: bool = True) -> set[int]:
+    return {queue for queue, _ in picker.share(10, now, is_idle=is_idle)}
+
+
+@pytest.fixture
+def picker() -> Picker:
+    """Of three empty queues, the first two sleep and have been asked once more."""
+    picker = Picker([3, 2, 1], strict=True)
+    for queue in range(3):
+        picker.report(queue, 1, 0)
+    picker.note_sleep({0, 1}, 1, 0.0)
+    assert asked(picker, 0.0) == {0, 1, 2}
+    return picker
+
+
+def test_sleeping_queues_are_skipped_until_the_order_expires(picker):
+    assert asked(picker, 1.0) == {2}
+    assert picker.skips_all({0, 1}, 1.0)
+    assert asked(picker, ORDER_S) == {0, 1, 2}
+    assert not picker.skips_all({0, 1}, ORDER_S)
+
+
+def test_a_busy_worker_asks_sleeping_queues_so_that_priorities_do_not_wait_for_a_notification(picker):
+    assert asked(picker, 1.0, is_idle=False) == {0, 1, 2}
+    picker.stocked(2)
+    assert asked(picker, 1.1) == {0, 1, 2}
+
+
+def test_a_queue_that_was_awake_between_two_cycles_is_asked_once(picker):
+    assert picker.note_sleep({1}, 2, 0.1)
+    assert not picker.note_sleep({0, 1}, 3, 0.2)
+    assert asked(picker, 0.3) == {0, 2}
+    assert asked(picker, 0.4) == {2}
+
+
+def test_all_queues_are_asked_once_after_a_lost_order(picker):
+    picker.note_sleep({0, 1}, 3, 0.1)
+    assert asked(picker, 0.2) == {0, 1, 2}
+    assert asked(picker, 0.3) == {2}
