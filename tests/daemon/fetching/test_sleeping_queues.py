@@ -21,7 +21,7 @@ from tests.support.sentinels import Sentinels
 from tests.support.waiting import wait_until
 
 
-@handler(kind="ring")
+@handler("ring")
 async def ring() -> str:
     return "rung"
 
