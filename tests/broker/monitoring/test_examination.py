@@ -478,7 +478,7 @@ def test_every_command_that_is_used_is_asked_for() -> None:
     }
     asked = {str(words[0]) for words in commands_used("k")}
     # the first three ask for the rights, SCAN is doctor's own, and without CLUSTER no node of one is found
-    assert used - asked == {"ACL", "MULTI", "DISCARD", "SCAN", "CLUSTER"}
+    assert used - asked == {"ACL", "MULTI", "DISCARD", "SCAN", "CLUSTER", "HELLO"}  # no ACL restricts HELLO
 
 
 def test_the_rights_that_the_manual_grants_are_enough(
