@@ -208,7 +208,9 @@ class Confirm:
                 return found if found.replicas or found.disk else None
         except (TypeError, ValueError):
             pass
-        raise ConfigError([f'confirm: must be such as {{"replicas": 1}} or {{"disk": True}} (got {given!r})'])
+        raise ConfigError(
+            [f'confirm: must be a dict like {{"replicas": 1}} or {{"disk": True}} (got {given!r})']
+        )
 
     def repeated(self) -> Confirm:
         """For a write that is sent again: a lagging replica needs one long wait, not several short ones."""
@@ -241,7 +243,11 @@ class Confirm:
     def _problem(self, reply: Any) -> str:
         if isinstance(reply, BrokerError):
             is_old = self.disk and "unknown command" in str(reply)
-            return "the server has no WAITAOF, which needs Redis 7.2 or Valkey" if is_old else str(reply)
+            return (
+                "the server does not support WAITAOF, which needs Redis 7.2 or Valkey"
+                if is_old
+                else str(reply)
+            )
         is_flushed, replicas = reply if self.disk else (True, reply)
         if replicas < self.replicas:
             return f"{replicas} of {self.replicas} replicas have it{' on disk' if self.disk else ''}"

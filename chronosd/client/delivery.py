@@ -184,7 +184,7 @@ class Bulk:
         count = f" (tasks enqueued: {self._stored})"
         failure = self._failure
         if isinstance(failure, BrokerUnavailable) and failure.maybe_enqueued:
-            count = f" (tasks enqueued: {self._stored}, perhaps more)"
+            count = f" (tasks enqueued: {self._stored}, possibly more)"
         if isinstance(failure, BrokerError):
             raise _copy(failure, count, maybe_enqueued=self._stored > 0)
         if failure is not None:
@@ -193,7 +193,7 @@ class Bulk:
             ids = ", ".join(repr(draft.new.id) for draft in self._conflicts[:10])
             more = ", ..." if len(self._conflicts) > 10 else ""
             raise TaskIdConflict(
-                f"task ids of tasks that have not ended: {ids}{more}{count}",
+                f"task ids already in use by unfinished tasks: {ids}{more}{count}",
                 task_id=self._conflicts[0].new.id,
             )
         if self._duplicates:

@@ -225,7 +225,9 @@ class Relay:
             try:
                 drafts.append((seq, draft_of_row(row)))
             except UnknownOption as exc:
-                postponed = postponed or _text(f"seq {seq}, {row.kind}: {exc}; a newer version may know it")
+                postponed = postponed or _text(
+                    f"seq {seq}, {row.kind}: {exc}; a newer version of chronosd may support it"
+                )
             except Exception as exc:  # whatever another program has written there, the other rows go on
                 errors.append((_text(exc), row.options, seq))
         self._sender.deliver(list(batched(draft for _, draft in drafts)))

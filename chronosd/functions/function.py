@@ -100,13 +100,13 @@ def _by_name(option: str, func: Callable[..., Any], parameters: Parameters) -> C
     try:
         own = list(signature_of(func).parameters.values())
     except ValueError:  # a built-in, such as str
-        raise SignatureMismatch(f"{option}: its function must name the arguments that it takes") from None
+        raise SignatureMismatch(f"{option}: its function must have named parameters") from None
     for one in own:
         is_known = one.name in parameters.named or parameters.rest is not None
         is_by_name = one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)
         if one.default is one.empty and one.kind is not one.VAR_KEYWORD and not (is_known and is_by_name):
             raise SignatureMismatch(
-                f"{option}: its function gets the task's arguments by name, and {one} is none of"
+                f"{option}: its function gets the task's arguments by name, but {one} is not one of"
                 f" ({', '.join(parameters.named)})"
             )
     names = None if own and own[-1].kind is own[-1].VAR_KEYWORD else {one.name for one in own}

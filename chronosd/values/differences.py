@@ -134,7 +134,7 @@ def _compare(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterat
         if isinstance(sent, COLLECTIONS) and isinstance(arrived, COLLECTIONS):
             yield from _compare_items(sent, arrived, place, exact_keys)
         elif is_same_type and not place.is_input and not _is_equivalent(sent, arrived):
-            reason = "would arrive with another value: serialization or validation changes it"
+            reason = "would arrive with a different value: serialization or validation changes it"
             is_secret = hasattr(sent, "get_secret_value")
             yield Difference(place.path, reason, Severity.REPLACED if is_secret else Severity.CHANGED)
 

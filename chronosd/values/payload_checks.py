@@ -99,12 +99,12 @@ def check_scalars(value: Any, name: str) -> None:
         if isinstance(one, float) and not math.isfinite(one):
             raise InvalidTask(f"{path}: {one} cannot be stored as JSON")
         if isinstance(one, int) and not INT_MIN <= one <= INT_MAX:
-            raise InvalidTask(f"{path}: an integer beyond 64 bits; store it as a string")
+            raise InvalidTask(f"{path}: the integer exceeds 64 bits; store it as a string")
         if isinstance(one, str) and _has_surrogate(one):
             raise InvalidTask(f"{path}: a lone surrogate cannot be stored as UTF-8")
         for key in one if isinstance(one, dict) else ():
             if isinstance(key, str) and _has_surrogate(key):
-                raise InvalidTask(f"{path}: the key {ascii(key)[:100]} holds a lone surrogate")
+                raise InvalidTask(f"{path}: the key {ascii(key)[:100]} contains a lone surrogate")
 
 
 def check_keys(value: Any, name: str, advice: str = "") -> None:

@@ -45,7 +45,7 @@ def too_large(name: str, size: object, max_bytes: int) -> PayloadTooLarge:
     """The error for a value called ``name``, or for a part of the arguments."""
     if name.startswith("args"):
         return PayloadTooLarge(f"the arguments are {size} bytes long; max_payload is {max_bytes}")
-    return PayloadTooLarge(f"the {name} is {size} bytes long; at most {max_bytes} are kept")
+    return PayloadTooLarge(f"the {name} is {size} bytes long; the limit is {max_bytes}")
 
 
 def _room_after(items: Iterable[Any], room: int, levels: int) -> int:

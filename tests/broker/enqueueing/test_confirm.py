@@ -114,7 +114,7 @@ def test_on_a_cluster_the_node_of_the_queue_confirms(fresh_cluster):
 
 @pytest.mark.parametrize("wrong", [True, 1, "disk", {"replica": 1}, {"replicas": -1}, {"disk": "no"}])
 def test_a_wrong_value_is_rejected(wrong, redis_url):
-    with pytest.raises(ConfigError, match="confirm: must be such as"):
+    with pytest.raises(ConfigError, match="confirm: must be a dict like"):
         Client(redis_url, confirm=wrong)
 
 

@@ -186,7 +186,7 @@ def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, dat
     with Client(f"unix://{tmp_path}/none", declarations=True) as client:
         assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     (warning,) = warnings_in(caplog)
-    assert "without declared options" in warning
+    assert "without their declared options" in warning
 
 
 @pytest.mark.parametrize("had_read", [False, True])
@@ -222,7 +222,7 @@ def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, 
     info = applying.enqueue("book", {"day": "2026-02-03"})
     assert redis.hget(ns.queue("ledger").task(info.id), "key") == b"2026-02-03"
     for args, problem in (
-        ({"day": "soon"}, "do not fit"),
+        ({"day": "soon"}, "do not match"),
         ({"day": "2026-02-03", "x": 1}, "no parameter 'x'"),
     ):
         with pytest.raises(InvalidTask, match=f"^book: .*{problem}"):

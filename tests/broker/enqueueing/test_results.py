@@ -116,9 +116,7 @@ def test_a_task_that_failed_has_none_and_its_error_is_told(bench: Bench, ask: As
 
 def test_a_task_that_has_not_ended_in_time_says_where_it_is(bench: Bench, ask: Ask) -> None:
     bench.add("a", delay_ms=60_000)
-    with pytest.raises(
-        ResultTimeout, match=r"did not finish within 0.05 s; it is scheduled for later"
-    ) as late:
+    with pytest.raises(ResultTimeout, match=r"did not finish within 50ms; it is scheduled for later") as late:
         ask("a", "q", timeout=0.05)
     assert late.value.state is State.SCHEDULED
     assert isinstance(late.value, TimeoutError)
@@ -129,7 +127,7 @@ def test_a_task_that_waits_for_a_retry_says_why(bench: Bench, ask: Ask) -> None:
     run = bench.take("a")
     bench.run(finish.retry(bench.queue, [Retried(run.entry, "a", bench.message("a", last_err="boom"), 60)]))
     with pytest.raises(
-        ResultTimeout, match=r"within 0 s; it is waiting for a retry; its last error: boom"
+        ResultTimeout, match=r"within 0s; it is waiting for a retry; its last error: boom"
     ) as late:
         ask("a", "q", timeout=0)
     assert late.value.error == "boom"

@@ -467,7 +467,7 @@ def test_a_late_row_does_not_make_a_later_debounced_call_expire(database, client
 
 
 def test_a_debounce_key_is_refused_before_a_row_is_written(database):
-    with pytest.raises(InvalidTask, match="debounce_key: not possible in an outbox"):
+    with pytest.raises(InvalidTask, match="debounce_key: not supported in an outbox"):
         database.add(Kind("ship", debounce="5s", debounce_key="a"))
     assert database.rows() == []
 

@@ -335,9 +335,9 @@ def test_a_paused_schedule_of_a_daemon_skips_occurrences_also_with_new_times(
     assert [client.resume_schedule("tick"), client.resume_schedule("tick")] == [True, False]
     assert [stage.run(fire(stage.namespace, loaded, at, 5)).word for at in (10, 11)] == ["old", "fired"]
     assert stage.pending() == [loaded.task_id(11)]
-    with pytest.raises(InvalidTask, match="declares a schedule of this name"):
+    with pytest.raises(InvalidTask, match="declares a schedule with this name"):
         client.schedule("tick", "k", every="1h")
-    with pytest.raises(InvalidTask, match="declares a schedule of this name"):
+    with pytest.raises(InvalidTask, match="declares a schedule with this name"):
         client.unschedule("tick")
     with pytest.raises(UnknownSchedule, match="did you mean 'tick'"):
         client.pause_schedule("tock")
@@ -455,7 +455,7 @@ def test_a_client_knows_the_schedules_of_its_file_before_a_daemon_has_them(
     )
     with cls.from_config(path) as client:
         assert client.pause_schedule("nightly")
-        with pytest.raises(InvalidTask, match="declares a schedule of this name"):
+        with pytest.raises(InvalidTask, match="declares a schedule with this name"):
             client.schedule("nightly", "k", every="1h")
 
 
@@ -469,9 +469,9 @@ def test_a_wrong_call_is_rejected_with_the_reason(any_client: Client) -> None:
         ({"timezone": "UTC"}, "an interval has no time zone"),
         ({"misfire": "all"}, "misfire: "),
         ({"time_zone": "UTC"}, "did you mean 'timezone'"),
-        ({"delay": 0}, "delay: is for a single call"),
-        ({"task_id": "x"}, "task_id: is for a single call"),
-        ({"debounce": "5s"}, "debounce: is for a single call"),
+        ({"delay": 0}, "delay: not supported in a schedule"),
+        ({"task_id": "x"}, "task_id: not supported in a schedule"),
+        ({"debounce": "5s"}, "debounce: not supported in a schedule"),
         ({"expires": datetime.now(UTC)}, "expires: must be a positive duration"),
         ({"queue": "a b"}, "queue: "),
     ]

@@ -75,7 +75,7 @@ def test_the_result_of_a_callback_is_waited_for_while_its_group_is_open(flow):
     group = flow.client.enqueue_group(Group().add("member").on_complete("merge", retention="1h"))
     with ThreadPoolExecutor() as pool:
         result = pool.submit(flow.client.result, group.callback_id, timeout=30)
-        with pytest.raises(TaskNotFound, match="its group still waits"):
+        with pytest.raises(TaskNotFound, match="its group is still waiting"):
             flow.client.result(group.callback_id, timeout=0.05)
         with pytest.raises(TaskNotFound, match="no task"):
             flow.client.result("unknown:cb", timeout=30)

@@ -64,7 +64,7 @@ def test_chains_and_groups_refuse_debouncing_also_from_a_kind(name):
     option = {name: "5s"}
     for add in (Chain().then, Group().add, Group().on_complete):
         for kind, options in (("k", option), (Kind("k", **option), {})):
-            with pytest.raises(InvalidTask, match=f"{name}: not possible in a chain or group"):
+            with pytest.raises(InvalidTask, match=f"{name}: not supported in a chain or group"):
                 add(kind, **options)
 
 

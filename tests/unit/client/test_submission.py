@@ -227,7 +227,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"unique": 0}, "unique: must be longer than 0"),
     ({"unique": True}, "unique: "),
     ({"args": {"a": math.nan}}, r"args\.a: nan cannot be stored as JSON"),
-    ({"args": {"a": 2**64}}, r"args\.a: an integer beyond 64 bits"),
+    ({"args": {"a": 2**64}}, r"args\.a: the integer exceeds 64 bits"),
 ]
 
 

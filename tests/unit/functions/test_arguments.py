@@ -98,7 +98,7 @@ def test_a_value_arrives_equal(hint, value):
         (int | None, "x" * 9999, r"expected (Optional\[int\]|int \| None), got str$"),
         (str, [1], "expected str, got list$"),
         (dict[str, int], {"pin": "1234"}, "pin: expected int, got str$"),
-        (int, 2**70, "beyond 64 bits"),
+        (int, 2**70, "exceeds 64 bits"),
         (dict, None, "expected dict, got None"),
         (str, ID, "expected str, got UUID"),
         (float, float("nan"), "cannot be stored"),

@@ -41,8 +41,8 @@ def test_debounced_calls_are_equal_however_their_arguments_were_passed():
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"key": lambda args: args}, r"key: .* by name, and args is none of \(report_id, customer\)"),
-        ({"key": lambda *args: ""}, r"\*args is none of"),
+        ({"key": lambda args: args}, r"key: .* by name, but args is not one of \(report_id, customer\)"),
+        ({"key": lambda *args: ""}, r"\*args is not one of"),
         ({"debounce_key": lambda customer: customer}, "has no effect without debounce"),
         ({"debounce": "5s", "unique": "1h"}, "pass only one"),
         ({"priority": 1000}, "-100 to 100"),

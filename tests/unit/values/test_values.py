@@ -366,7 +366,7 @@ def test_a_subclass_arrives_as_the_declared_class(route, caplog):
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
-        (Price(1), ".cents: would arrive with another value"),
+        (Price(1), ".cents: would arrive with a different value"),
         (model(str | date, DAY), ".x: date would arrive as str"),
         (model(Any, [math.nan]), ".x[0]: nan"),
         (model(dict, {1: "a", "1": "b"}), ".x[1]: the key would not arrive"),
