@@ -58,7 +58,7 @@ def test_a_task_that_blocks_its_subtask_is_told_of_the_deadlock(daemon, client):
     for kind, in_chain in (("parent", False), ("parent", True), ("async parent", False)):
         with pytest.raises(TaskFailed, match=r"deadlock.*Chain.*own pool"):
             client.result(client.enqueue(kind, {"in_chain": in_chain}, max_retry=0), timeout=60)
-    with pytest.raises(ResultTimeout, match=r"within 0 s; it is waiting for a worker$"):
+    with pytest.raises(ResultTimeout, match=r"within 0s; it is waiting for a worker$"):
         client.result(client.enqueue("welcome", queue="unserved"), timeout=0)
 
 
