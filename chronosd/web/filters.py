@@ -90,8 +90,9 @@ def code_parts(message: str) -> list[str]:
 
 
 def command_parts(remedy: str) -> list[str]:
-    """Text and shell commands in turn."""
-    return split_commands(cut(remedy, _LONGEST_MESSAGE))
+    """Text and shell commands in turn. The text begins with a capital letter."""
+    first, *rest = split_commands(cut(remedy, _LONGEST_MESSAGE))
+    return [first[:1].upper() + first[1:], *rest]
 
 
 def state_name(state: str) -> str:

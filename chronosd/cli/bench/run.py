@@ -21,6 +21,7 @@ from chronosd.cli.bench import latency, rates
 from chronosd.cli.bench.lab import FULL, QUICK, Lab, Load
 from chronosd.cli.bench.report import Figure, Report, progress, show
 from chronosd.cli.output import print_json
+from chronosd.config.durations import span
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,5 +96,5 @@ def headline(about: dict[str, Any]) -> str:
     """The same in one line."""
     return (
         f"chronosd {about['chronosd']}, Python {about['python']}, {about['server']} ({about['persistence']}),"
-        f" {about['cpus']} CPUs, {about['seconds']:.0f} s"
+        f" {about['cpus']} CPUs, {span(about['seconds'])}"
     )

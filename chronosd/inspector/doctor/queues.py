@@ -19,11 +19,12 @@ from chronosd.broker.admin.partial import ask_reachable
 from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_all, ask_each, plain, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.follow_ups import KEPT_S, FollowUp, read_follow_ups
-from chronosd.config.command_line import command
+from chronosd.config.command_line import command, shell_line
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.inspector.doctor.finding import Expected, Finding, redis_cli, wrong_types
 from chronosd.inspector.levels import without_implied
+from chronosd.inspector.waiting import start_serving
 from chronosd.task import SET_STATES, State
 from chronosd.wording import counted, did_you_mean
 
@@ -120,14 +121,14 @@ def _no_group(queue: QueueKeys, length: int, expected: Expected) -> Finding:
     at = bisect(configured, queue.name)
     nearby = configured[max(at - _COMPARED, 0) : at + _COMPARED]
     similar = "" if queue.name in nearby else did_you_mean(queue.name, nearby)
-    served = f"start a daemon that has {queue.name} under `queues`"
+    served = start_serving(queue.name)
     if queue.name in nearby:
         pool = expected.pools.get(queue.name)
         served = f"start the daemon: {command('run', pool=pool)}"
         served += f"; if it is already running: {command('reload', wait=True)}" if expected.daemons else ""
     mistyped = (
-        f"fix the queue name in the program that enqueues these tasks. To run them anyway, add {queue.name}"
-        f" under `queues`; to delete them: {command('queue purge', queue.name)}"
+        f"fix the queue name in the program that enqueues these tasks. To run them anyway, add"
+        f" {shell_line([queue.name])} under `queues`; to delete them: {command('queue purge', queue.name)}"
     )
     return Finding(
         "no-group",
@@ -307,8 +308,8 @@ def _unserved(stats: QueueStats, consumers: tuple[Consumer, ...], pool: str | No
         f"{_ready(stats)}, and no worker serves the queue{since}",
         _start_pool(pool)
         if pool
-        else f"start a daemon that has {stats.queue} under `queues`; if a daemon is running"
-        f" ({command('status')}), add the queue to its configuration, then: {command('reload', wait=True)}",
+        else f"{start_serving(stats.queue)}; if a daemon is running ({command('status')}), add the queue to"
+        f" its configuration, then: {command('reload', wait=True)}",
         count=stats.pending,
     )
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from urllib.parse import urlencode
 
-from chronosd.config.command_line import split_commands
 from chronosd.inspector.doctor.diagnosis import combined
 from chronosd.inspector.doctor.finding import Problem, listed, problems
 from chronosd.inspector.doctor.tasks import RECENT_S, Failures, dead_letter_findings
@@ -175,13 +174,13 @@ def _of_finding(one: Finding, *, is_of_daemon: bool) -> Item:
     item = Item(
         one.queue or _subject(one, is_of_daemon=is_of_daemon),
         _sentence(one.problem),
-        _sentence(one.remedy),
+        one.remedy,
         "red" if one.is_error else "amber",
         f"queues/{encode(one.queue)}" if one.queue else "",
         key=f"{one.code} {one.queue} {one.task_id}",
         stack=one.stack,
         buttons=buttons_for(one.queue, one.task_id, one.key),
-        is_verbatim=bool(one.task_id or one.kinds) or one.code in _QUOTING_ERRORS,
+        is_verbatim=bool(one.task_id or one.kinds or one.key) or one.code in _QUOTING_ERRORS,
     )
     if one.task_id:
         problem = f"Task {shortened(one.task_id, 60)}: {one.problem}"
@@ -213,4 +212,4 @@ def _dead_letters_of(queue: str) -> str:
 
 
 def _sentence(text: str) -> str:
-    return text[:1].upper() + text[1:] if split_commands(text)[0] else text
+    return text[:1].upper() + text[1:]

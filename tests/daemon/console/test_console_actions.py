@@ -416,6 +416,7 @@ def test_a_handler_that_cannot_be_interrupted_is_cancelled_by_force(
     press(page, "Cancel by force")
     assert "its worker is killed" in page.locator("main").inner_text()
     press(page, "Cancel this task")
+    says(page, "cancelled by force")
     has(inspector, "stuck", active=0, archived=1)
 
 

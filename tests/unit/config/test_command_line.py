@@ -15,8 +15,9 @@ from chronosd.cli.output import note
 from chronosd.config import command_line
 from chronosd.config.command_line import command, replace_unquoted, split_commands
 from chronosd.inspector.doctor.daemon import status_findings
+from chronosd.inspector.waiting import start_serving
 from chronosd.ipc.control_client import DaemonStatus
-from chronosd.web.filters import code_parts
+from chronosd.web.filters import code_parts, command_parts
 
 SOURCE = Path(package.__file__).parent
 WITHOUT_TARGET = {"help", "init", "demo", "bench", "completion", "outbox"}
@@ -89,7 +90,9 @@ def test_errors_and_notes_cannot_move_the_cursor(capsys):
     assert capsys.readouterr().err == "no task \\x1b[2J\nsecond line\nqueue \\x9b\\r\n"
 
 
-@pytest.mark.parametrize("task_id", ["42", "a.", "a,", "a:", "a; b", "it's (x)", "`x`", "-x", "a\n'; b"])
+@pytest.mark.parametrize(
+    "task_id", ["42", "a.", "a,", "a:", "a; b", "it's (x)", "`x`", "-x", "a\n'; b", "...x"]
+)
 @pytest.mark.parametrize("after", ["", "; then wait", ", or wait", ". Then wait", ") or wait"])
 def test_a_command_is_found_whole_in_a_sentence(task_id: str, after: str) -> None:
     cancel = command("task cancel", "mail", task_id, force=True)
@@ -99,3 +102,32 @@ def test_a_command_is_found_whole_in_a_sentence(task_id: str, after: str) -> Non
 @pytest.mark.parametrize("text", ["upgrade chronosd there", "key 'chronosd stop' is paused"])
 def test_prose_is_not_taken_for_a_command(text: str) -> None:
     assert split_commands(text) == [text]
+
+
+@pytest.mark.parametrize(
+    "queue", ["mail", "journalctl", "redis-cli", "(journalctl", "`redis-cli", "a`b'", "'"]
+)
+def test_the_name_of_a_queue_in_a_remedy_is_neither_a_command_nor_markup(queue: str) -> None:
+    (prose,) = command_parts(start_serving(queue))
+    assert code_parts(prose) == [f"Start a daemon that has {shlex.quote(queue)} under ", "queues", ""]
+
+
+def test_every_remedy_sets_its_commands_off_from_the_prose() -> None:
+    """Otherwise the console would offer to copy a command with words of the sentence, or miss it."""
+    inspector = SOURCE / "inspector"
+    files = [*inspector.glob("doctor/*.py"), inspector / "waiting.py", inspector / "workflows.py"]
+    nodes = [node for file in files for node in ast.walk(ast.parse(file.read_text()))]
+    sentences = [
+        "".join(map(_with_example, node.values)) for node in nodes if isinstance(node, ast.JoinedStr)
+    ]
+    remedies = [sentence for sentence in sentences if "chronosd status" in sentence]
+    assert len(remedies) > 30
+    for remedy in remedies:
+        commands = " && ".join(split_commands(remedy)[1::2]).split(" && ")
+        assert commands.count("chronosd status") == remedy.count("chronosd status"), remedy
+
+
+def _with_example(part: ast.expr) -> str:
+    if isinstance(part, ast.Constant):
+        return str(part.value)
+    return "chronosd status" if ast.unparse(part).startswith(("{command(", "{redis_cli(")) else "x"
