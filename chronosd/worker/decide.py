@@ -59,7 +59,7 @@ def decide(
                 try:
                     follow = follow_ups(Namespace(namespace), message, result)
                 except (MessageError, EnqueueError) as error:
-                    return _archive(entry, message, f"what follows it cannot be enqueued: {error}")
+                    return _archive(entry, message, f"cannot enqueue the next tasks of its workflow: {error}")
             if message.retention <= 0 and not follow:
                 return Completed(entry, message.id, message.unique_key), End.SUCCEEDED, ""
             workflow = without_chain(message) if message.workflow else message.workflow

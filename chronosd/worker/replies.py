@@ -112,7 +112,7 @@ def _archive(worker: Worker, batch: Batch, retained: RetainReply) -> None:
         run = worker.runs.get((batch.queue, entry))
         if run is not None and run.message.id in archived:
             worker.recount([(batch.queue, entry)], End.ARCHIVED)
-            why = f"what follows it could not be enqueued: {archived[run.message.id]}"
+            why = f"cannot enqueue the next tasks of its workflow: {archived[run.message.id]}"
             _log.error("task archived", **facts_of(run), error=why)
 
 

@@ -194,7 +194,7 @@ def test_a_chain_from_elsewhere_whose_group_would_carry_too_much_stops_before_it
     move, *_ = decide(b"1-0", message, Succeeded(), 1, 1)
     assert isinstance(move, Archived)
     assert move.message is not None
-    assert "what follows it cannot be enqueued: a group's callback" in move.message.last_err
+    assert "cannot enqueue the next tasks of its workflow: a group's callback" in move.message.last_err
 
 
 def test_a_result_that_would_be_copied_to_too_many_members_stops_its_chain() -> None:
@@ -283,7 +283,7 @@ def test_what_follows_makes_no_sense_so_the_task_is_archived_and_the_worker_live
     move, *_ = decide(b"1-1", message(**workflow), Succeeded(b"1"), 1, 1)
     assert isinstance(move, Archived)
     assert move.message is not None
-    assert move.message.last_err.startswith("what follows it cannot be enqueued: ")
+    assert move.message.last_err.startswith("cannot enqueue the next tasks of its workflow: ")
     assert move.message.workflow == workflow, "nothing is lost of it"
     assert end_group(NAMESPACE, message(**workflow), "x") == []
 

@@ -170,7 +170,7 @@ def test_a_success_whose_follower_cannot_be_enqueued_is_discarded_as_that_and_no
     refused = message(no_archive=True, workflow={"group_id": "g", "group_queue": "q"})
     move, counted_as, why = decide(ENTRY, refused, Succeeded(), 5.0, 900.0)
     assert (move, counted_as) == (Completed(ENTRY, "t"), End.DISCARDED)
-    assert why.startswith("what follows it cannot be enqueued")
+    assert why.startswith("cannot enqueue the next tasks of its workflow")
 
 
 def test_only_a_cancelled_task_counts_as_cancelled() -> None:
