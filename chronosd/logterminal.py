@@ -1,7 +1,7 @@
 """The log on a terminal: one short sentence per event.
 
-Only the routine events that this module names are left out. Any other event, and every line of the
-application, is printed with all its fields. Control characters are escaped: any producer can name a kind.
+Only the routine and redundant events that this module names are left out. Any other event, and every line of
+the application, is printed with all its fields. Control characters are escaped: a producer can name any kind.
 
 The watcher of ``run --reload`` marks its children with `EDIT_VARIABLE`. They also log successes and the
 tracebacks of failed imports, and name the edited file when they have reloaded.
@@ -39,6 +39,8 @@ _ROUTINE = frozenset(
         "worker ready",
     }
 )
+_REDUNDANT = "worker could not load"
+"""It always follows ``worker died``, which has the same cause."""
 _IN_PROCESS = "running tasks in this process, without a daemon"
 _NO_CRASH = (None, 9, 15)
 """Signals of a worker that exited by itself, or that the supervisor ended."""
@@ -67,7 +69,7 @@ def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
         task_id = task_id if color else ""
     else:
         with suppress(KeyError, TypeError, AttributeError):  # unexpected fields are printed as they are
-            if not color and _is_routine(text, fields):
+            if text == _REDUNDANT or (not color and _is_routine(text, fields)):
                 return ""
             unused = dict(fields)
             if text.startswith("task ") and fields.get("kind") and fields.get("task_id"):
@@ -77,7 +79,8 @@ def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
                 text = _SENTENCES[text](unused)
             fields = unused
     first, _, below = text.partition("\n")
-    blocks = [below, *(_listed(fields.pop(name, None) or "") for name in _BLOCKS)]
+    long_error = fields.pop("error") if "\n" in str(fields.get("error")) else ""
+    blocks = [below, str(long_error), *(_listed(fields.pop(name, None) or "") for name in _BLOCKS)]
     details = " ".join(f"{name}={_listed(value, ',')}" for name, value in fields.items() if value is not None)
     label = f"{level}: " if level in _COLORS else ""
     parts = [
@@ -111,11 +114,10 @@ def _is_routine(event: str, fields: Fields) -> bool:
             return "just started" in fields["reason"]
         case "configuration checked":
             return not fields["changes"]
-        case "draining":
-            return bool(_edit()) and not fields["running"]
         case "stopped":  # the watcher reports a failure
             return EDIT_VARIABLE in os.environ and bool(_edit() or fields["exit_code"])
-    return event in _ROUTINE or (event in ("redis reached", _IN_PROCESS) and bool(_edit()))  # a restart
+    is_part_of_restart = event in ("draining", "redis reached", _IN_PROCESS) and bool(_edit())
+    return event in _ROUTINE or is_part_of_restart
 
 
 # -- sentences: each removes the fields that it has used, and the rest is printed after it ---------------
@@ -160,11 +162,14 @@ def _not_reloaded(fields: Fields) -> str:
 
 
 def _draining(fields: Fields) -> str:
-    reason, running, timeout = fields.pop("reason"), fields.pop("running"), span(fields.pop("timeout_s"))
-    if not running:
-        return "stopping: no task is left" if reason == "burst" else "stopping"
-    tasks = counted(sum(running.values()), "running task")
-    return f"waiting up to {timeout} for {tasks} in {', '.join(running)}; press Ctrl-C to stop at once"
+    del fields["timeout_s"]
+    return "stopping: no task is left" if fields.pop("reason") == "burst" else "stopping"
+
+
+def _waiting(fields: Fields) -> str:
+    timeout, tasks = span(fields.pop("timeout_s")), counted(fields.pop("count"), "running task")
+    kinds = f" ({names})" if (names := ", ".join(fields.pop("kinds"))) else ""
+    return f"waiting up to {timeout} for {tasks}{kinds}; press Ctrl-C to stop at once"
 
 
 def _listening(fields: Fields) -> str:
@@ -188,17 +193,16 @@ def _checked(fields: Fields) -> str:
 def _exited(verb: str, fields: Fields) -> str:
     del fields["exit_code"], fields["signal"], fields["uptime_s"], fields["tasks"]
     worker = f"worker {fields.pop('worker')} (pid {fields.pop('pid')}, {fields.pop('max_rss_mb'):.0f} MiB)"
-    return f"{worker} {verb}: {fields.pop('cause')}"
+    cause = fields.pop("cause")
+    if error := fields.pop("error", None):
+        return f"{edited()}{worker} could not load\n{error}"
+    return f"{worker} {verb}: {cause}"
 
 
 def _settled(fields: Fields) -> str:
     del fields["consumer"], fields["took_ms"]
     counts = [f"{fields.pop(name)} {name}" for name in list(fields) if isinstance(fields[name], int)]
     return f"tasks of the exited worker: {', '.join(counts)}"
-
-
-def _not_loaded(fields: Fields) -> str:
-    return f"{edited()}worker {fields.pop('worker')} could not load\n{fields.pop('error')}"
 
 
 _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
@@ -210,6 +214,7 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
     "django warning": lambda fields: str(fields.pop("warning")),
     "configuration checked": _checked,
     "draining": _draining,
+    "waiting for tasks": _waiting,
     "stopped": lambda fields: (
         f"stopped with exit code {code}" if (code := fields.pop("exit_code")) else "stopped"
     ),
@@ -221,7 +226,6 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
     "worker restart delayed": lambda fields: (
         f"restart of worker {fields.pop('worker')} delayed by {span(fields.pop('retry_in_s'))}"
     ),
-    "worker could not load": _not_loaded,
 }
 
 

@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from importlib.util import cache_from_source
 from pathlib import Path
@@ -22,8 +23,7 @@ import watchfiles
 from chronosd import log, logterminal
 from chronosd.broker.embedded.tied_process import TiedProcess
 from chronosd.cli.check_imports import import_all
-from chronosd.cli.failure import CONFIG, say
-from chronosd.cli.output import note
+from chronosd.cli.failure import CONFIG, OK, say
 from chronosd.config.load import load, load_code
 from chronosd.config.passwords import mask
 from chronosd.config.schema import LogConfig
@@ -31,6 +31,8 @@ from chronosd.errors import ChronosError, ConfigError
 from chronosd.supervisor import signals
 
 _TICK_MS = 100
+_HANGUP_S = 2.0
+"""How soon after the loss of the terminal a SIGHUP means that it was closed. A later one reloads."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
 
 
@@ -69,19 +71,22 @@ class _Report:
             settings = load(config_file).log
         self.is_brief = log.is_brief(settings.level, settings.format) and settings.level == "info"
         self._is_terminal = os.isatty(2)
+        self._lost_at: float | None = None
         if self._is_terminal:
             record = tempfile.NamedTemporaryFile(prefix="chronosd-edit-")  # noqa: SIM115 (cleanup closes it)
             os.environ[logterminal.EDIT_VARIABLE] = cleanup.enter_context(record).name
 
-    @property
-    def has_lost_terminal(self) -> bool:
-        return self._is_terminal and not os.isatty(2)
+    def has_just_lost_terminal(self) -> bool:
+        """Called at every tick, so that it knows when the terminal was lost."""
+        if self._is_terminal and not os.isatty(2):
+            self._is_terminal, self._lost_at = False, time.monotonic()
+        return self._lost_at is not None and time.monotonic() < self._lost_at + _HANGUP_S
 
     def note_edit(self, file: str) -> None:
         if self.is_brief:
             Path(os.environ[logterminal.EDIT_VARIABLE]).write_bytes(os.fsencode(file))
         else:
-            note(f"{file} changed: reloading")
+            say([f"{file} changed: reloading"], OK)
 
     def say(self, level: str, text: str, problems: Sequence[str] = ()) -> None:
         if self.is_brief:
@@ -129,9 +134,10 @@ class _Daemon:
                 self._process.terminate()
 
     def forward_signals(self) -> None:
-        for signum, count in signals.take():
-            if signum == signal.SIGHUP and self._report.has_lost_terminal:
-                signum = signal.SIGTERM  # its window was closed
+        caught, is_hangup = signals.take(), self._report.has_just_lost_terminal()
+        for signum, count in caught:
+            if signum == signal.SIGHUP and is_hangup:
+                signum = signal.SIGTERM
             self._is_stopping |= signum in _STOP_SIGNALS
             if signum == signal.SIGHUP and self._in_process:
                 self.reload()

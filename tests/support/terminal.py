@@ -7,6 +7,7 @@ import os
 import pty
 import re
 import select
+import signal
 import struct
 import subprocess
 import sys
@@ -83,6 +84,13 @@ class Terminal:
     def send_signal(self, signum: int) -> None:
         """The pty is not the command's controlling terminal, so typing Ctrl-C sends no signal."""
         self._process.send_signal(signum)
+
+    def hang_up(self) -> int:
+        """Closes the terminal's window, and returns the exit code once the command has ended."""
+        with open(os.devnull) as nothing:
+            os.dup2(nothing.fileno(), self._fd, inheritable=False)
+        self.send_signal(signal.SIGHUP)
+        return self._process.wait(at_most(60))
 
     @property
     def echoes(self) -> bool:

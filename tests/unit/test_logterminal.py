@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import select
 import subprocess
 import sys
 from contextlib import suppress
@@ -12,6 +13,7 @@ import pytest
 
 import chronosd
 from chronosd import logterminal
+from chronosd.logsink import Sink
 
 TASK = {"task_id": "42", "kind": "mail", "queue": "default", "attempt": 2, "took_ms": 12.0}
 
@@ -45,6 +47,11 @@ def test_an_event_with_unexpected_fields_is_printed_as_it_is():
     assert text("error", "worker died", worker=0, exit_code=1) == "error: worker died worker=0 exit_code=1"
 
 
+def test_an_error_of_several_lines_is_printed_below_its_event():
+    line = text("error", "template could not load", pid=7, error="no module\n  Traceback")
+    assert line == "error: template could not load pid=7\n  no module\n    Traceback"
+
+
 @pytest.mark.parametrize(("signal", "is_shown"), [(9, False), (11, True)])
 def test_a_replaced_worker_is_mentioned_if_it_crashes(signal, is_shown):
     facts = {"worker": 0, "pid": 7, "cause": "why", "uptime_s": 1.0, "max_rss_mb": 50.0, "tasks": {}}
@@ -57,7 +64,9 @@ def test_every_event_that_it_names_is_logged_somewhere():
     files = [file for file in Path(chronosd.__file__).parent.rglob("*.py") if file.name != "logterminal.py"]
     source = "".join(file.read_text() for file in files)
     assert [
-        event for event in (*logterminal._SENTENCES, *logterminal._ROUTINE) if f'"{event}"' not in source
+        event
+        for event in (*logterminal._SENTENCES, *logterminal._ROUTINE, logterminal._REDUNDANT)
+        if f'"{event}"' not in source
     ] == []
 
 
@@ -96,3 +105,35 @@ def test_under_the_watcher_a_text_longer_than_the_terminals_buffer_arrives_whole
     code = r"logging.error('\n'.join(f'line {n}' for n in range(4000)))"
     output = on_a_terminal("info", "auto", code, **{logterminal.EDIT_VARIABLE: os.devnull})
     assert re.findall(r"line (\d+)", output) == [str(n) for n in range(4000)]
+
+
+def test_a_slow_terminal_gets_one_second_of_waiting_per_interval(monkeypatch):
+    """The supervisor must not wait a little for each of many lines: its leases would expire."""
+    ours, theirs = pty.openpty()
+    waits_ms = []
+
+    class Poller:
+        def __init__(self):
+            self._poller = select.poll()
+            self.register = self._poller.register
+
+        def poll(self, timeout_ms):
+            waits_ms.append(timeout_ms)
+            return self._poller.poll(timeout_ms)
+
+    monkeypatch.setattr("chronosd.logsink._poll", Poller)
+    sink = Sink(theirs, wait_every_s=3600)
+    try:
+        while sink.write(b"x" * 1000):  # until the terminal is full
+            pass
+        assert max(waits_ms) > 0
+        waits_ms.clear()
+        while not sink.write(b"there is room again"):
+            if select.select([ours], [], [], 0.1)[0]:
+                os.read(ours, 65_536)
+        sink.write(b"a further line")
+        assert set(waits_ms) == {0}
+    finally:
+        sink.close()
+        os.close(ours)
+        os.close(theirs)

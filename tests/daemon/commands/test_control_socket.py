@@ -279,6 +279,9 @@ def test_a_restart_starts_a_worker_that_waits_after_crashes(daemon: MakeDaemon) 
     one.write_handlers("import missing_module")
     os.kill(one.worker_pids()[0], signal.SIGKILL)
     wait_until(lambda: "worker restart delayed" in one.log_path.read_text(), what="a delayed restart")
+    wait_until(
+        lambda: any("missing_module" in died.get("error", "") for died in one.log_records("worker died"))
+    )
     done = command(one, "restart", "--wait")
     assert done.returncode == 78
     assert "No module named 'missing_module'" in done.stderr

@@ -84,11 +84,34 @@ def test_the_first_task_prints_one_line_for_each_thing_that_happens(tmp_path):
             assert lines_until(screen, "started") == ["slow has started"]
         screen.send_signal(signal.SIGINT)
         assert lines_until(screen, "Ctrl-C") == [
-            "T waiting up to 25s for 1 running task in default; press Ctrl-C to stop at once"
+            "T stopping",
+            "T waiting up to 25s for 1 running task (slow); press Ctrl-C to stop at once",
         ]
         screen.send_signal(signal.SIGINT)
         assert screen.wait() == 1
         assert lines(screen)[-1] == "T tasks of the exited worker: 1 requeued"
+
+
+def test_a_failed_start_prints_its_cause_once_and_promises_no_restart(daemon):
+    keys = {"handlers": ["handlers"], "workers": 2, "log": {"format": "auto"}}
+    one = daemon(handlers="import no_such_module", config=keys)
+    with Terminal("run", "-c", str(one.config_path), env=one.environment, cwd=one.directory) as screen:
+        assert screen.wait(60) == 78
+    failure, *others = [line for line in lines(screen) if re.match("T (error|warning): (?!supervisor)", line)]
+    assert re.fullmatch(r"T error: worker \d \(.*\) could not load", failure)
+    assert others == []
+    assert screen.text.count("No module named 'no_such_module'") == 1
+
+
+def test_under_the_watcher_sighup_reloads_unless_the_terminal_was_closed(daemon):
+    one = daemon(workers=1, log={"format": "auto"})
+    with Terminal(
+        "run", "--reload", "-c", str(one.config_path), env=one.environment, cwd=one.directory
+    ) as screen:
+        lines_until(screen, "ready in")
+        screen.send_signal(signal.SIGHUP)
+        lines_until(screen, "reloaded in")
+        assert screen.hang_up() == 0
 
 
 @pytest.mark.parametrize(

@@ -207,6 +207,19 @@ def test_a_file_runs_with_one_worker_that_is_never_recycled(
     assert (warning.levelname, warning.chronosd["keys"]) == ("WARNING", ["recycle", "workers"])
 
 
+def test_a_file_can_have_successes_logged_at_info(
+    guest: MakeWorker, tmp_path: Path, redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "chronosd")
+    file = tmp_path / "chronos.yaml"
+    file.write_text(f"queues: [default]\nlog: {{successes: true}}\nhandlers: [{__name__}]\n")
+    with Worker.from_config(file, redis=redis_url, namespace=namespace) as worker:
+        note.enqueue("a")
+        worker.wait_idle()
+    assert caplog.text.count("task succeeded") == 1
+    assert "keys ignored" not in caplog.text
+
+
 # -- clients --------------------------------------------------------------------------------------------
 
 
