@@ -201,7 +201,7 @@ def test_a_row_that_cannot_be_enqueued_holds_up_no_other(
     assert database.rows() == [refused.id, conflicting.id, "x"]
     assert [error and error.partition(":")[0] for error in database.rows("error")] == [
         None,
-        "task id 'nightly' is in use in queue 'q'",
+        "task id 'nightly' is in use in queue 'q' by an unfinished task",
         "options",
     ]
 
