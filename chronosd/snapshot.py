@@ -21,9 +21,11 @@ def _read(folder: str) -> dict[str, bytes]:
     for name in os.listdir(folder):
         path = f"{folder}{os.sep}{name}"
         if name.endswith((".py", ".lua")):
-            if name[0] != ".":  # an editor's lock file may be a dangling link
+            try:
                 with open(path, "rb", buffering=0) as file:
                     found[path] = file.readall()
+            except FileNotFoundError:
+                pass  # a dangling link, such as an editor's lock file
         elif name.isidentifier() and name != "__pycache__" and os.path.isdir(path):
             found |= _read(path)
     return found

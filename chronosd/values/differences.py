@@ -21,7 +21,7 @@ from chronosd.values.payload_checks import COLLECTIONS, child_path, field_values
 from chronosd.values.serializers import field_hints, has_serializer, is_excluded
 
 _SHOWN_VALUE = re.compile(r"True|False|'?(-?[0-9.]{0,5}|[Tt]rue|[Ff]alse)'?")
-_SECRET_NAME = re.compile(r"pass|pwd|secret|token|key|pin|code|otp|cv[cv]|auth", re.IGNORECASE)
+_SECRET_NAME = re.compile(r"pass|pw|secret|token|key|pin|code|otp|cv[cv]|auth", re.IGNORECASE)
 
 
 class Severity(IntEnum):
@@ -86,7 +86,9 @@ def mismatch(expected: str, value: Any, path: str) -> str:
     if value is None:
         return f"expected {expected}, got None"
     is_short = type(value) in (bool, int, float) or (type(value) is str and len(value) < 8)
-    is_shown = is_short and _SHOWN_VALUE.fullmatch(repr(value)) and not _SECRET_NAME.search(path)
+    is_shown = (
+        is_short and _SHOWN_VALUE.fullmatch(repr(value)) and not _SECRET_NAME.search(f"{path} {expected}")
+    )
     return f"expected {expected}, got {type(value).__name__}{f' {value!r}' if is_shown else ''}"
 
 

@@ -15,7 +15,8 @@ import logging
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Annotated, Any, get_args, get_origin
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from chronosd.errors import InvalidTask
 from chronosd.values.differences import Difference, Severity, differences, is_equal, mismatch
@@ -212,9 +213,22 @@ def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) 
     if problems and all(
         _WRONG_TYPE.fullmatch(one["type"]) and (is_scalar or not one["loc"]) for one in problems
     ):
-        bare = get_args(declared)[0] if get_origin(declared) is Annotated else declared
-        return f": {mismatch(type_name(bare).replace('typing.', ''), value, name)}"
+        return f": {mismatch(_short_name(declared), value, name)}"
     return _rejection(error)
+
+
+def _short_name(hint: Any) -> str:
+    """A type without module names and constraints: ``list[Point] | None``."""
+    origin, names = get_origin(hint), [_short_name(argument) for argument in get_args(hint)]
+    if origin is Annotated:
+        return names[0]
+    if origin in (Union, UnionType):
+        return " | ".join(names)
+    if isinstance(origin, type) and names:
+        return f"{origin.__name__}[{', '.join(names)}]"
+    if hint is ...:
+        return "..."
+    return "None" if hint is NoneType else type_name(hint).removeprefix("typing.")
 
 
 def _rejection(error: Exception, declared: Any = None) -> str:

@@ -43,13 +43,9 @@ class _DeadlineSocket:
     def __init__(self, sock: socket.socket, left_s: Callable[[], float]) -> None:
         self._socket = sock
         self._left_s = left_s
-        self._timeout_s: float | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._socket, name)
-
-    def settimeout(self, timeout_s: float | None) -> None:
-        self._timeout_s = timeout_s  # set only while redis-py looks whether there is something to read
 
     def sendall(self, data: bytes) -> None:
         try:
@@ -66,7 +62,7 @@ class _DeadlineSocket:
         return self._limited().recv_into(*args)
 
     def _limited(self) -> socket.socket:
-        self._socket.settimeout(self._left_s() if self._timeout_s is None else self._timeout_s)
+        self._socket.settimeout(self._left_s())
         return self._socket
 
 

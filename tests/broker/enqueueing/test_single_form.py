@@ -108,3 +108,24 @@ def test_a_function_of_plain_types_is_enqueued_without_pydantic(fresh_bench, fre
     assert fresh_bench.redis.xlen("chronos:{default}:stream") == 1
     assert {"pydantic", "pydantic_core", "yaml"}.isdisjoint(loaded)
     assert len([name for name in loaded if name.startswith("chronosd")]) <= 90
+
+
+LATE_PRODUCER = """
+import threading
+from chronosd import handler
+
+@handler("late")
+def late() -> None: ...
+
+def enqueue():
+    threading.main_thread().join()
+    late.enqueue()
+
+threading.Thread(target=enqueue).start()
+"""
+
+
+def test_the_first_call_may_come_after_the_main_thread_has_ended(fresh_bench, fresh_server, tmp_path):
+    env = os.environ | {"CHRONOSD_REDIS_URL": fresh_server.url, "CHRONOSD_CONFIG": ""}
+    subprocess.run([sys.executable, "-c", LATE_PRODUCER], env=env, cwd=tmp_path, check=True)
+    assert fresh_bench.redis.xlen("chronos:{default}:stream") == 1

@@ -83,3 +83,8 @@ def test_calls_work_while_the_package_is_uninstalled(package, redis_url, namespa
 def test_the_package_can_be_imported_from_an_archive(package, tmp_path, redis_url, namespace):
     archive = shutil.make_archive(tmp_path / "archive", "zip", package.parent)
     assert "No module named" in run(Path(archive), redis_url, namespace, lambda: None)
+
+
+def test_a_dangling_link_in_the_package_is_ignored(package):
+    (package / "removed.py").symlink_to("nowhere")
+    subprocess.run([sys.executable, "-c", "import chronosd.task"], cwd=package.parent, check=True)
