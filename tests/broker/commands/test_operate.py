@@ -314,7 +314,7 @@ def test_a_purge_deletes_what_has_yet_to_run_and_nothing_else(bench: Bench, insp
     assert unique(bench, "twin") == "pending"
     assert bench.done(runs) == []
     assert inspector.purge("q", ["archived", State.COMPLETED]).moved == 1
-    with pytest.raises(ValueError, match="running tasks cannot be purged"):
+    with pytest.raises(ValueError, match="active tasks cannot be purged"):
         inspector.purge("q", ["active"])
 
 

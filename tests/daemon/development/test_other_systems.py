@@ -87,7 +87,7 @@ def elsewhere(request, daemon, proxy):
         (NOT_LINUX, "bench", 1, "the benchmark requires Linux"),
         (NOT_LINUX, "demo --console", 2, "--console needs the Linux daemon"),
         (NOT_UNIX, "demo", 1, "the demo requires Linux"),
-        (NOT_UNIX, "run --reload", 2, "restart after an edit"),
+        (NOT_UNIX, "run --reload", 2, "restart after each edit"),
     ],
 )
 def test_what_a_system_cannot_do_is_rejected_in_one_line(daemon, system, command, code, reason):

@@ -108,7 +108,7 @@ def test_a_schedule_that_sends_a_kind_to_another_queue_than_its_kind_declares_is
     done = one.ask("reload", wait=True)
     assert done["ok"]
     (warning,) = done["warnings"]
-    assert warning.endswith("schedules.daily.queue: is default, but kind mail declares mail")
+    assert warning.endswith("schedules.daily.queue: is default, but kind mail declares the queue mail")
 
 
 def test_a_half_written_file_that_is_valid_is_told_loudly(daemon: MakeDaemon, client: Client) -> None:
