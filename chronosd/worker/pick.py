@@ -86,6 +86,8 @@ class Picker:
         self._order = sorted(range(len(weights)), key=lambda q: -weights[q])
         self._probe_s = 0.0 if strict else PROBE_S * len(weights)
         self._only_probed = False
+        self.is_polling = False
+        """No blocking read covers all queues, so empty queues must take turns at being asked."""
         self._asleep: set[int] = set()
         self._skipped: set[int] = set()
         """The sleeping queues that have been asked since they fell asleep."""
@@ -148,9 +150,10 @@ class Picker:
         if stocked:
             if self._strict:  # lighter queues wait until the heavier one is drained
                 due = [q for q in due if self._weights[q] >= self._weights[stocked[0]]]
+            free = free - 1 if free > 1 else int(not self._only_probed)
+        if stocked or self.is_polling:
             # the one that has waited longest first: with few slots all of them get their turn
             due.sort(key=self._asked_at.__getitem__)
-            free = free - 1 if free > 1 else int(not self._only_probed)
         due = due[:free]
         for queue in due:
             self._asked_at[queue] = now
@@ -247,8 +250,8 @@ class Picker:
             self._credit[queue] = 0
 
     def note_sleep(self, asleep: set[int], number: int, now: float) -> bool:
-        """Notes the supervisor's numbered list of sleeping queues. Returns whether any has woken."""
-        if number != self._order_number + 1:  # any queue may have been awake in a list that was lost
+        """Notes the supervisor's numbered list of sleeping queues. Returns whether any may have woken."""
+        if has_missed := number != self._order_number + 1:  # any queue may have been awake in a lost list
             self.distrust_sleep()
         woken = self._asleep - asleep
         for queue in woken:
@@ -257,7 +260,7 @@ class Picker:
         self._skipped &= asleep
         if self._skipped and number % _KEEP_ALIVE == 0:
             self._skipped.pop()
-        return bool(woken)
+        return has_missed or bool(woken)
 
     def distrust_sleep(self) -> None:
         """Has every sleeping queue asked once more."""

@@ -172,6 +172,20 @@ def test_many_queues_of_a_cluster_sleep_and_wake_across_a_failover(daemon, fresh
         run_delayed(running, client, "after", first)
 
 
+def test_queues_that_stay_awake_do_not_starve_the_others_on_a_cluster(daemon, fresh_cluster, namespace):
+    """A poll asks no more queues than the worker has free slots, and a queue whose work is due within
+    `forward_interval` stays awake."""
+    *earlier, last = queues = [f"q{i}" for i in range(40)]
+    with Client(fresh_cluster.url, namespace=namespace, timeout=60) as client:
+        for name in earlier:
+            client.enqueue("count", {}, queue=name, delay="30m")
+        keys = {"workers": 1, "concurrency": 1, "forward_interval": "1h"}
+        running = daemon(redis_url=fresh_cluster.url, queues=dict.fromkeys(queues, 1), config=keys).start()
+        wait_asleep(running, [last])
+        client.enqueue("count", {}, task_id="last", queue=last)
+        wait_ended(running, "last")
+
+
 @pytest.mark.parametrize("obstacle", ["acl", "proxy"])
 def test_without_notifications_the_daemon_polls_and_says_why(daemon, fresh_server, namespace, obstacle):
     with NotificationFilter(fresh_server.url, is_dropping=obstacle == "proxy") as proxy:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from chronosd.worker.blocking import POLL_S
 from chronosd.worker.pick import ORDER_S, Picker
 
 
@@ -46,3 +47,16 @@ def test_all_queues_are_asked_once_after_a_lost_order(picker):
     picker.note_sleep({0, 1}, 3, 0.1)
     assert asked(picker, 0.2) == {0, 1, 2}
     assert asked(picker, 0.3) == {2}
+
+
+def test_a_lost_order_ends_the_wait_of_an_idle_worker(picker):
+    assert picker.note_sleep({0, 1}, 3, 0.1)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_polls_reach_every_queue_with_one_free_slot(strict):
+    picker = Picker([2] * 20 + [1] * 20, strict=strict)
+    for queue in range(40):
+        picker.report(queue, 1, 0)
+    picker.is_polling = True
+    assert [picker.share(1, poll * POLL_S) for poll in range(80)] == [[(queue, 1)] for queue in range(40)] * 2
