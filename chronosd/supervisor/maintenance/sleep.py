@@ -201,10 +201,8 @@ class Sleep:
         settled = [name for name, woke_at in self._woke_at.items() if now - woke_at > _CHECK_S / 2]
         for name in self._doubted.union(settled):
             primary = runner.node_of(self._queues[name].stream)
-            if primary is not None and primary not in self._nodes:
-                self._nodes[primary] = _Node(primary)
             if primary is not None:
-                self._nodes[primary].unasked[name] = None
+                self._nodes.setdefault(primary, _Node(primary)).unasked[name] = None
             if name in self._asleep and self._asleep[name].node.runner is not primary:
                 self._wake([name])
         self._doubted.clear()
