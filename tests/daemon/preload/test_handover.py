@@ -27,6 +27,7 @@ def wait_for_successor(one):
 def test_a_process_for_each_task_leaves_nothing_behind(preloaded, queue):
     app = preloaded(workers=2, recycle={"max_tasks": 1}, log={"format": "json"}, recover_min_idle="1h")
     one = app.daemon.start()
+    wait_until(lambda: one.ask("status")["tracking"]["asleep"], timeout_s=60, what="the last connection")
     processes = [psutil.Process(pid) for pid in (one.pid, app.template())]
     descriptors = sum(process.num_fds() for process in processes)
     app.client.enqueue_many([("sync", {})] * 60)
