@@ -32,6 +32,8 @@ MOST_ARGUMENTS = 3900
 
 NOT_CONFIRMED = "the write was not confirmed"
 
+_NUMBERS = (int, float)
+
 ConfirmOption = Mapping[str, int | bool] | None
 """The argument ``confirm`` of a client."""
 
@@ -126,7 +128,16 @@ def fitted(args: Sequence[Any]) -> Sequence[Any]:
     """
     if len(args) < MOST_ARGUMENTS:
         return args
-    return [*args[: MOST_ARGUMENTS - 1], hiredis.pack_command(tuple(args[MOST_ARGUMENTS - 1 :]))]
+    return [*args[: MOST_ARGUMENTS - 1], pack(args[MOST_ARGUMENTS - 1 :])]
+
+
+def pack(words: Iterable[Any]) -> bytes:
+    """Encodes words as a request.
+
+    Numbers become text here: hiredis crashes if a signal handler raises, as on Ctrl-C, while it formats one.
+    """
+    texts = [repr(word) if type(word) in _NUMBERS else word for word in words]
+    return hiredis.pack_command(tuple(texts))
 
 
 def plain(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: bool = True) -> Command[T]:

@@ -16,9 +16,7 @@ from concurrent.futures import Future
 from time import monotonic
 from typing import Any, NamedTuple
 
-import hiredis
-
-from chronosd.broker.commands import by_name, text
+from chronosd.broker.commands import by_name, pack, text
 from chronosd.broker.connection.addresses import Address, in_thread
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.broker.connection.target import Service, Target
@@ -89,7 +87,7 @@ class _Sentinel:
             if connection.is_closed():
                 connection.close()
                 connection.connect()
-            connection.send(hiredis.pack_command(words))
+            connection.send(pack(words))
             reply = connection.receive()
         except BaseException as error:
             connection.close()

@@ -13,6 +13,7 @@ from typing import Any
 
 import hiredis
 
+from chronosd.broker.commands import pack
 from chronosd.broker.connection.addresses import Address, look_up
 from chronosd.broker.connection.credentials import Login
 from chronosd.broker.connection.replies import ReplyError, check_greeting, raise_if_full
@@ -82,7 +83,7 @@ class SyncConnection:
         self._log_in(self._target.credentials.get(self.deadline.left_s()))
         if self._client_name:
             commands = greeting(self._target, self._client_name)
-            self.send(b"".join([hiredis.pack_command(words) for words in commands]))
+            self.send(b"".join([pack(words) for words in commands]))
             for words in commands:
                 check_greeting(words, self.receive())
 

@@ -10,12 +10,9 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
-from operator import attrgetter
 from typing import Any, TypeVar
 
-import hiredis
-
-from chronosd.broker.commands import Attempt, Command, Confirm, Procedure, checked
+from chronosd.broker.commands import Attempt, Command, Confirm, Procedure, checked, pack
 from chronosd.broker.connection.addresses import Address, Place, remember
 from chronosd.broker.connection.pool import MAX_CONNECTIONS, IdleConnections, Turns
 from chronosd.broker.connection.replies import merge, results_of, unknown_scripts
@@ -25,8 +22,6 @@ from chronosd.broker.connection.target import Password, Target, no_answer, parse
 from chronosd.errors import BrokerError, BrokerUnavailable
 
 T = TypeVar("T")
-
-_words_of = attrgetter("words")
 
 
 class SyncRunner:
@@ -165,7 +160,7 @@ class SyncRunner:
                 connection.deadline.at = time.monotonic() + self.timeout_s
                 self._check_primary(connection)
                 connection.connect()
-                connection.send(hiredis.pack_command(command.words))
+                connection.send(pack(command.words))
                 waiting.append(command)
                 if len(waiting) > 1:
                     yield from results_of([waiting.popleft()], [self._receive(connection)])
@@ -312,7 +307,7 @@ class SyncRunner:
         try:
             connection.connect()
             is_connected = True
-            connection.send(b"".join(map(hiredis.pack_command, map(_words_of, commands))))
+            connection.send(b"".join([pack(command.words) for command in commands]))
         except OSError as error:
             self.discard(connection)
             raise no_answer(error, self.target, maybe_enqueued=is_connected) from error
@@ -330,7 +325,7 @@ class SyncRunner:
                 replies.append(reply := self._receive(connection) if self._tracker else connection.receive())
                 has_errors |= isinstance(reply, Exception)
             if has_errors and (again := unknown_scripts(commands, replies)):
-                connection.send(b"".join([hiredis.pack_command(words) for words in again]))
+                connection.send(b"".join([pack(words) for words in again]))
                 merge(commands, replies, [self._receive(connection) for _ in again])
         except OSError as error:
             self.discard(connection)

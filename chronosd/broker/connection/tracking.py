@@ -18,7 +18,7 @@ from typing import Any
 import hiredis
 
 from chronosd.broker import server
-from chronosd.broker.commands import Command, checked, plain, text
+from chronosd.broker.commands import Command, checked, pack, plain, text
 from chronosd.broker.connection.replies import results_of
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.errors import BrokerRefused
@@ -85,7 +85,7 @@ class TrackingConnection:
         if not self._expected:
             self._asked_at = self._clock()
         self._expected.append((command, handle or (lambda reply: checked([reply]))))
-        self._unsent += hiredis.pack_command(command.words)
+        self._unsent += pack(command.words)
 
     def prove(self) -> None:
         """Provokes a notification. `check` raises NoTracking if it does not arrive."""

@@ -21,9 +21,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-import hiredis
-
-from chronosd.broker.commands import Command, plain
+from chronosd.broker.commands import Command, pack, plain
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.finish import Completed
 from chronosd.cli.bench.lab import LIMIT_S, NAMESPACE, QUEUE, Lab, Load, cpu_s, payload, worker_pids
@@ -170,7 +168,7 @@ def encode(lab: Lab, entries: Sequence[tuple[bytes, str]]) -> Iterator[bytes]:
             commands.append(consume.fetch(lab.queue, _CONSUMER, CYCLE))
         if commands:
             commands.append(plain("ECHO", _MARK))
-            yield b"".join([hiredis.pack_command(command.words) for command in commands])
+            yield b"".join([pack(command.words) for command in commands])
 
 
 def drive(line: socket.socket, cycles: Sequence[bytes], depth: int) -> None:

@@ -84,11 +84,6 @@ def test_a_task_with_an_option_has_no_single_form(ns, option):
     assert enqueue_single(ns.queue("q"), NewTask("a", b"", **option)) is None
 
 
-def test_the_single_form_passes_no_number_to_hiredis(ns):
-    """hiredis crashes if a signal handler raises while it formats one."""
-    assert set(map(type, enqueue_single(ns.queue("q"), NewTask("a", b"")).words)) == {str, bytes}
-
-
 def test_a_cluster_has_no_single_form():
     assert enqueue_single(Namespace("a", is_cluster=True).queue("q"), NewTask("a", b"")) is None
 

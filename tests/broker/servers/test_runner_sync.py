@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -253,6 +255,32 @@ def test_a_thread_that_is_interrupted_in_a_call_leaves_no_reply_for_the_next_one
     with pytest.raises(Interrupted):
         bench.run(plain("ECHO", "mine", parse=reply_then_interrupt))
     assert bench.run(plain("ECHO", "next")) == b"next"
+
+
+INTERRUPTED = """
+import signal, sys
+from chronosd.broker.commands import call, plain
+from chronosd.broker.connection.sync_runner import SyncRunner
+
+runner, numbers = SyncRunner(sys.argv[1], timeout_s=60), [*range(50_000), 0.5]
+command = plain("EXISTS", *numbers)
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+assert runner.run(command) == 0
+for _ in range(20):
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.002)
+        while True:
+            %s
+    except KeyboardInterrupt:
+        pass
+"""
+
+
+@pytest.mark.parametrize("statement", ["runner.run(command)", "call('enqueue', (), numbers)"])
+def test_ctrl_c_while_numbers_are_packed_does_not_crash_the_process(bench_url: str, statement: str) -> None:
+    program = [sys.executable, "-c", INTERRUPTED % statement, bench_url]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_child_after_fork_never_uses_or_ends_its_parents_connections(bench: Bench) -> None:
