@@ -147,7 +147,8 @@ def wrong_type(key: str, kind: str, right: str) -> Finding:
     return Finding(
         "wrong-type",
         f"{key} is a {kind}, but must be a {right}",
-        f"find the program that writes this key, then rename the key: {redis_cli('RENAME', key, key + '.foreign')}",
+        "find the program that writes this key, then rename the key: "
+        + redis_cli("RENAME", key, f"{key}.foreign"),
     )
 
 

@@ -14,7 +14,8 @@ def test_the_warning_says_what_the_scheduler_does():
     rule = parse("30 2 * * *", "Europe/Berlin")
     assert daylight_warning(rule, NOW) == (
         "daylight saving time in Europe/Berlin skips 02:30 on 2025-03-30 (no task is enqueued for it)"
-        " and repeats 02:30 on 2025-10-26 (two tasks are enqueued for it); choose an hour other than 2, or use UTC"
+        " and repeats 02:30 on 2025-10-26 (two tasks are enqueued for it);"
+        " choose an hour other than 2, or use UTC"
     )
     days = [f"{datetime.fromtimestamp(at, rule.zone):%F}" for at in upcoming(rule, None, NOW, 365)]
     assert (days.count("2025-03-30"), days.count("2025-10-26")) == (0, 2)
