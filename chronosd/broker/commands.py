@@ -137,7 +137,8 @@ def pack(words: Iterable[Any]) -> bytes:
     Numbers become text here: hiredis crashes if a signal handler raises, as on Ctrl-C, while it formats one.
     """
     texts = [repr(word) if type(word) in _NUMBERS else word for word in words]
-    return hiredis.pack_command(tuple(texts))
+    request: bytes = hiredis.pack_command(tuple(texts))  # type: ignore[arg-type]  # its stub allows one word
+    return request
 
 
 def plain(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: bool = True) -> Command[T]:
