@@ -264,12 +264,19 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 
 runner, numbers = SyncRunner(sys.argv[1], timeout_s=60), [*range(50_000), 0.5]
 command = plain("EXISTS", *numbers)
-signal.signal(signal.SIGALRM, signal.default_int_handler)
 assert runner.run(command) == 0
-for _ in range(20):
+interrupts = 0
+
+def interrupt(*_):
+    global interrupts
+    interrupts += 1
+    raise KeyboardInterrupt
+
+signal.signal(signal.SIGALRM, interrupt)
+for earlier in range(20):
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.002)
-        while True:
+        while interrupts == earlier:  # Python discards an interrupt that arrives in a finalizer
             %s
     except KeyboardInterrupt:
         pass
