@@ -26,14 +26,15 @@ def lines(screen):
     """The complete lines, with ``T`` for the time of day, ``D`` for durations and ``ID`` for task ids."""
     text = re.sub(r"(?m)^\d\d:\d\d:\d\d ", "T ", screen.text)
     text = re.sub(r" in [\d.]+m?s\b", " in D", text)
-    return re.sub(r"id=[0-9a-f-]{36}", "id=ID", text).split("\n")[:-1]
+    found = re.sub(r"id=[0-9a-f-]{36}", "id=ID", text).split("\n")[:-1]
+    return [line for line in found if "supervisor stood still" not in line]  # on a busy machine
 
 
 def lines_until(screen, last):
     """The further lines, once one of them contains ``last``."""
     screen.wait_for(lambda _: any(last in line for line in lines(screen)), timeout_s=60)
     found, screen.raw = lines(screen), screen.raw.rpartition("\n")[2]
-    return [line for line in found if "supervisor stood still" not in line]  # on a busy machine
+    return found
 
 
 def save(file, text):
@@ -97,7 +98,8 @@ def test_a_failed_start_prints_its_cause_once_and_promises_no_restart(daemon):
     one = daemon(handlers="import no_such_module", config=keys)
     with Terminal("run", "-c", str(one.config_path), env=one.environment, cwd=one.directory) as screen:
         assert screen.wait(60) == 78
-    failure, *others = [line for line in lines(screen) if re.match("T (error|warning): (?!supervisor)", line)]
+    # warnings about the server's settings may come first, later or never
+    failure, *others = [line for line in lines(screen) if re.match(r"T (error:|warning:.*\bworker\b)", line)]
     assert re.fullmatch(r"T error: worker \d \(.*\) could not load", failure)
     assert others == []
     assert screen.text.count("No module named 'no_such_module'") == 1
