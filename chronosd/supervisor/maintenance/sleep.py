@@ -122,6 +122,8 @@ class Sleep:
         self._tell_at = math.inf
         self._server_ahead_s = math.inf
         self._logged_refusal = ""
+        self.blocked_at = -math.inf
+        """When the last attempt to connect ended. Nothing else here waits for a server."""
         self.apply(config)
 
     def attach(self, selector: Selector, runner: Callable[[], SyncRunner | None]) -> None:
@@ -210,6 +212,9 @@ class Sleep:
         for node in self._nodes.values():
             if not node.connection and node.unasked and now >= node.connect_at and node.runner.is_connected:
                 self._connect(node)
+                self.blocked_at = self._clock()
+                # Maintenance gets its turns before the attempt on the next primary.
+                self._check_at = align_to_tick(self.blocked_at + _CHECK_S, self.blocked_at)
                 break
         for node in self._nodes.values():
             if (connection := node.connection) is None:

@@ -10,6 +10,9 @@ import pytest
 
 from chronosd import Chain, Client, Worker, handler, log
 from chronosd.broker.commands import BATCH, script
+from chronosd.broker.connection.sync_runner import SyncRunner
+from chronosd.supervisor.core import Core
+from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.maintenance.sleep import Sleep
 from tests.conftest import connect
 from tests.support.bench import Bench
@@ -204,3 +207,28 @@ def test_without_notifications_the_daemon_polls_and_says_why(daemon, fresh_serve
         assert doctor.stdout.count("polls idle queues") == 1
         assert ("+client|tracking" in doctor.stdout) == (obstacle == "acl")
         running.stop()
+
+
+def test_connecting_for_notifications_is_the_only_blocking_call_of_its_turn(
+    redis_url, namespace, monkeypatch
+):
+    """Two in a row would keep signals and systemd's watchdog waiting for twice the limit of a call."""
+    monkeypatch.setattr(log, "_is_configured", False)  # by an earlier test in this process
+    calls: list[str] = []
+
+    def record(owner: type, name: str, delay_s: float = 0.0) -> None:
+        method = getattr(owner, name)
+
+        def recorded(*args):
+            calls.append(name)
+            time.sleep(delay_s)
+            return method(*args)
+
+        monkeypatch.setattr(owner, name, recorded)
+
+    record(Core, "wait")
+    record(Maintenance, "advance")
+    record(SyncRunner, "open_connection", delay_s=1.0)  # maintenance is due afterwards
+    with Worker([ring], redis=redis_url, namespace=namespace):
+        wait_until(lambda: "open_connection" in calls[:-1], timeout_s=60)
+    assert calls[calls.index("open_connection") + 1] == "wait"
