@@ -146,6 +146,7 @@ def test_scripts_are_refused_while_their_slot_moves(
         cluster.move_slot(queue.name, source)
 
 
+@pytest.mark.silent_node
 def test_a_silent_node_fails_its_own_commands_and_delays_no_others(
     run: Run, cluster: Cluster, namespace: str
 ) -> None:
@@ -222,6 +223,7 @@ def test_what_consoles_show_is_on_several_nodes(runner: SyncRunner, cluster: Clu
 
 
 @pytest.mark.parametrize("is_alone", [True, False])
+@pytest.mark.silent_node
 def test_the_time_comes_from_another_node_if_that_of_slot_0_is_silent(
     run: Run, cluster: Cluster, namespace: str, is_alone: bool
 ) -> None:
