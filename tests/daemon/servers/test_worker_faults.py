@@ -237,18 +237,21 @@ def test_a_line_that_is_down_for_a_while_is_not_hammered(worker: MakeWorker, pro
 
 
 def test_hundreds_of_quick_disconnects_end_nothing(worker: MakeWorker) -> None:
+    """The worker may recover after each burst: failures in a row double its pause, up to 2 s."""
     one = worker(HANDLERS).start()
-    killed = 0
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline and killed < 100:
-        for connection in one.connections():
-            killed += int(one.redis.client_kill_filter(_id=connection["id"]))
-        one.enqueue("tick")
-    assert killed >= 100
-    probe = one.enqueue("tick")
+    ids: list[str] = []
+
+    def disconnect() -> int:
+        ids.extend(one.enqueue_many("tick", 5))
+        return sum(one.redis.client_kill_filter(_id=connection["id"]) for connection in one.connections())
+
+    for _ in range(50):
+        for _ in range(4):
+            wait_until(disconnect, what="a connection to kill")
+        ids.append(one.enqueue("tick"))
+        wait_until(lambda: one.ledger.starts()[ids[-1]], what="a task after the burst")
     one.wait_settled()
-    assert one.ledger.starts()[probe] == 1
-    assert set(one.ledger.starts().values()) == {1}
+    assert one.ledger.starts() == dict.fromkeys(ids, 1)
     assert one.drain() == 0
 
 
