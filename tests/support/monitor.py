@@ -9,7 +9,7 @@ from types import TracebackType
 
 from tests.support.waiting import wait_until
 
-_LINE = re.compile(r"^\+[\d.]+ \[[^\]]*\] (.*)$", re.MULTILINE)
+_LINE = re.compile(r"^\+[\d.]+ \[[^\]]*\] (.*)\r\n", re.MULTILINE)
 
 
 class Monitor:
@@ -44,6 +44,11 @@ class Monitor:
         except BlockingIOError:
             pass
         return "that-is-all" in self._said
+
+    def so_far(self) -> list[list[str]]:
+        """Inside the block: the commands that have arrived until now."""
+        self._is_all_here()
+        return self.commands
 
     @property
     def commands(self) -> list[list[str]]:

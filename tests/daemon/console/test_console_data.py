@@ -31,15 +31,21 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
         fields = [field for hour in hours for field in redis.hgetall(hour).items()]
         return sum(int(count) for name, count in fields if f" {what} default" in name.decode())
 
+    def ours(commands: list[list[str]]) -> list[list[str]]:
+        return [words for words in commands if any(namespace in word for word in words)]
+
+    def announcements() -> int:
+        return sum(words[1:2] == [script("announce").sha] for words in ours(seen.so_far()))
+
     one = daemon(workers=2).start()
     with Monitor(redis_url.removeprefix("unix://")) as seen:
         client.enqueue_many([("noop", {})] * 100)
         wait_until(lambda: queue.unfinished() == 0, what="the tasks ended")
         assert one.run_command("reload", "--wait", "-c", str(one.config_path)).returncode == 0
-    announced = [words for words in seen.commands if words[1:2] == [script("announce").sha]]
-    ours = [words for words in seen.commands if any(namespace in word for word in words)]
-    assert announced
-    assert not [words for words in ours if any(part in " ".join(words) for part in ("history", ":daemon:"))]
+        # Data for consoles would follow an announcement, so only the next one shows that none was written.
+        wait_until(lambda: announcements() >= 2, timeout_s=30, what="two announcements")
+    sent = [" ".join(words) for words in ours(seen.commands)]
+    assert not [command for command in sent if "history" in command or ":daemon:" in command]
 
     with Inspector(redis_url, namespace=namespace) as inspector:
         wait_until(lambda: inspector.daemons()[0].uptime_s > 0, what="an uptime without a console")

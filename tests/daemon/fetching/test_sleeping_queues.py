@@ -55,7 +55,7 @@ def test_sleeping_queues_are_not_polled(daemon, fresh_server, namespace):
     def is_quiet() -> bool:
         """Whether a whole round of the queue setup passes without a script that polls a queue."""
         with Monitor(unquote(urlsplit(fresh_server.url).path)) as seen:
-            wait_until(lambda: seen._is_all_here() or [w[0] for w in seen.commands].count("SADD") >= 2)
+            wait_until(lambda: [words[0] for words in seen.so_far()].count("SADD") >= 2)
         return not any(words[0] == "EVALSHA" and words[1] in polls for words in seen.commands)
 
     names = ("forward", "fetch", "count_startable", "count_trimmable", "create_group", "list_cancelled")
