@@ -11,7 +11,18 @@ from datetime import date, timedelta
 
 import pytest
 
-from chronosd import AsyncClient, BrokerError, Chain, Client, DuplicateTask, Group, InvalidTask, Kind, handler
+from chronosd import (
+    AsyncClient,
+    BrokerError,
+    Chain,
+    Client,
+    DuplicateTask,
+    Group,
+    InvalidTask,
+    Kind,
+    Worker,
+    handler,
+)
 from chronosd.broker.admin.kinds import (
     KEPT_S,
     RENEWED_S,
@@ -26,6 +37,8 @@ from chronosd.client.outbox import draft_of_row
 from chronosd.contrib.outbox import Outbox
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient
+from tests.support.application import own_application  # noqa: F401 - a fixture
+from tests.support.waiting import wait_until
 
 PAYMENT = {"amount": 5, "account": "acme"}
 TENANT = uuid.uuid4()
@@ -323,6 +336,21 @@ def test_the_renewal_of_an_old_worker_does_not_undo_a_deployment(runner, redis, 
     ((name, entry),) = redis.hgetall(ns.kinds).items()
     redis.hset(ns.kinds, name, b"%d %s" % (redis.time()[0] - RENEWED_S, entry.partition(b" ")[2]))
     assert publish("old", is_renewal=True) == "old", "the new workers have stopped"
+
+
+@pytest.mark.usefixtures("own_application")
+def test_a_new_worker_replaces_what_its_predecessor_has_just_published(redis_url, runner, ns):
+    def published_options():
+        return [kind.options for kind in runner.run(published_kinds(ns)).values()]
+
+    for retries in (1, 2):
+        declarations.clear()
+
+        @handler("pay", max_retry=retries)
+        def pay() -> None: ...
+
+        with Worker([pay], redis=redis_url, namespace=ns.prefix):
+            wait_until(lambda retries=retries: published_options() == [{"max_retry": retries}])
 
 
 def test_publishing_deletes_old_entries_and_damaged_ones_are_skipped(runner, redis, ns):

@@ -10,6 +10,7 @@ from chronosd.config.schema import QueueConfig
 from chronosd.supervisor.maintenance import indexes
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.indexes import ABANDONED_S, HEAD_START_S, Indexes
+from chronosd.supervisor.maintenance.sleep import never
 from tests.support.indexed import Indexed
 
 ONE, TWO = ({"per_key": {"max_in_flight": most}} for most in (1, 2))
@@ -22,13 +23,14 @@ class Hosts:
     def __init__(self, q):
         self.q, self.now, self.offers, self.paused, self.warnings = q, 0.0, [], set(), []
 
-    def start(self, is_serving=lambda: True, **settings):
+    def start(self, is_serving=lambda: True, sleeps=never, **settings):
         host = Indexes(
             self.q.bench.namespace,
             self.offers.append,
             lambda: self.paused,
             lambda: self.now,
             is_serving=is_serving,
+            sleeps=sleeps,
         )
         self.reload(host, **settings)
         return host
@@ -98,6 +100,11 @@ def test_a_draining_daemon_keeps_its_limits_alive_but_replaces_no_others(hosts):
     assert set(hosts.run(2 * ABANDONED_S, draining, plain)) == {1}
     hosts.start(**TWO)
     assert set(hosts.run(2 * ABANDONED_S, draining)) == {2}
+
+
+def test_the_limits_of_a_sleeping_queue_are_renewed_so_that_no_other_host_deletes_them(hosts):
+    sleeping, plain = hosts.start(sleeps=lambda name, since: True, **ONE), hosts.start()
+    assert set(hosts.run(3 * ABANDONED_S, sleeping, plain)) == {1}
 
 
 def test_an_outage_does_not_make_limits_look_abandoned(hosts):

@@ -155,7 +155,7 @@ def test_missed_occurrences_follow_misfire(
 
 
 def test_the_tail_of_a_backlog_is_not_missed(client: Client, stage: Stage) -> None:
-    names = [f"s{i:03}" for i in range(PAGE + 5)]
+    names = [f"s{i:03}" for i in range(2 * PAGE + 5)]  # the second page must not restart the clock
     for name in names:
         client.schedule(name, "k", every="1h")
     stage.make_due(*names)
