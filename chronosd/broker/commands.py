@@ -11,6 +11,7 @@ import hashlib
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import cache
 from typing import Any, Generic, TypeVar
 
@@ -92,6 +93,18 @@ def _as_is(reply: Any) -> Any:
     return reply
 
 
+class Need(Enum):
+    """How much a client's call depends on a command: how long it waits for a stalled node of a cluster."""
+
+    REQUIRED = auto()
+    """The call fails without the reply, and waits until its deadline."""
+    PARTIAL = auto()
+    """The call's result is incomplete without it. It waits unless the node has already been stalled for a
+    whole timeout, so that a listing of many round trips waits only once."""
+    OPTIONAL = auto()
+    """The call has another way to its result, and does not wait."""
+
+
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
 class Command(Generic[T]):
     """One request: its words as Redis takes them, and how its reply becomes a ``T``.
@@ -106,6 +119,11 @@ class Command(Generic[T]):
     repeatable: bool = True
     caller: str = ""
     """The caller that it uses, see :mod:`~chronosd.broker.tasks.once`."""
+    need: Need = Need.REQUIRED
+
+    def with_need(self, need: Need) -> Command[T]:
+        """The same request for a caller that can continue without its reply."""
+        return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need)
 
 
 def call(

@@ -58,7 +58,12 @@ class Batcher:
         self._failure = ""
         """Why a delivery is being repeated, for calls that time out meanwhile."""
         self._new_runner = partial(
-            async_runner, given.url, given.password, timeout_s=given.timeout_s, client_name="chronosd-client"
+            async_runner,
+            given.url,
+            given.password,
+            timeout_s=given.timeout_s,
+            client_name="chronosd-client",
+            is_patient=True,
         )
         self._runner = self._new_runner()
         self._writers: list[AsyncRunner] = []

@@ -14,7 +14,7 @@ from math import isfinite
 from time import monotonic, time
 from typing import Any, Final
 
-from chronosd.broker.commands import BATCH, BATCH_BYTES
+from chronosd.broker.commands import BATCH, BATCH_BYTES, Need
 from chronosd.broker.tasks.enqueue import Holder
 from chronosd.broker.tasks.outbox import shorten_receipts
 from chronosd.client import outbox_drivers
@@ -250,7 +250,7 @@ class Relay:
     def _shorten_receipts(self, drafts: Iterable[Draft]) -> None:
         commands = [command for draft in drafts for command in shorten_receipts(draft.queue, [draft.receipt])]
         with suppress(BrokerError):  # they expire later
-            self._sender.runner.run_many(commands)
+            self._sender.runner.run_many([command.with_need(Need.OPTIONAL) for command in commands])
 
 
 def _clear_unknown_options(database: Database) -> Calls[None]:

@@ -7,12 +7,10 @@ What is left of the start is the two seconds for which a new primary takes no co
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple, Self
-from unittest.mock import patch
 
 import redis as redis_py
 from redis.backoff import NoBackoff
@@ -151,13 +149,6 @@ class Cluster:
             if first <= slot <= last:
                 return next(node for node in self.nodes if node.port == port)
         raise AssertionError(f"slot {slot} has no node")
-
-
-@contextmanager
-def patient_runners() -> Iterator[None]:
-    """New runners of this process wait long for a node: on a busy machine, a healthy one can seem down."""
-    with patch.multiple("chronosd.broker.connection.cluster", SILENT_S=15.0, FIRST_S=15.0):
-        yield
 
 
 def _slot(key: str) -> int:

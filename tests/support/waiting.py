@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -39,3 +40,15 @@ def at_most(bound: float) -> float:
     beside = 2 * int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "0"))
     load = max(os.getloadavg()[0], beside) / (os.cpu_count() or 1)
     return bound * min(max(load, 1.0), _MOST)
+
+
+LONG_S = 180.0
+PROMPT_S = 15.0
+
+
+@contextmanager
+def promptly() -> Iterator[None]:
+    """Asserts that the block ends within `PROMPT_S`."""
+    began = time.monotonic()
+    yield
+    assert time.monotonic() - began < PROMPT_S

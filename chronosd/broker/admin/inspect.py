@@ -25,6 +25,7 @@ from chronosd.broker.commands import (
     BATCH,
     BATCH_BYTES,
     Command,
+    Need,
     Steps,
     ask,
     ask_each,
@@ -120,9 +121,10 @@ def stats_of(queues: Sequence[QueueKeys]) -> Steps[list[QueueStats]]:
     On a cluster, queues whose node does not answer are left out if others are there. Raises BrokerError.
     """
     commands: list[Command[Any]] = []
+    need = Need.PARTIAL if len(queues) > 1 else Need.REQUIRED
     for queue in queues:
-        commands.append(call("stats", (queue.stream, *queue.sets, queue.flow), [GROUP]))
-        commands.append(plain("SISMEMBER", queue.namespace.paused, queue.name))
+        commands.append(call("stats", (queue.stream, *queue.sets, queue.flow), [GROUP]).with_need(need))
+        commands.append(plain("SISMEMBER", queue.namespace.paused, queue.name).with_need(Need.OPTIONAL))
     replies = yield from ask_each(commands)
     rows = list(zip(queues, replies[::2], replies[1::2], strict=True))
     answered = [row for row in rows if not isinstance(row[1], BrokerUnavailable)]
@@ -214,7 +216,10 @@ def queue_having(namespace: Namespace, task_id: str, name: str | None = None) ->
     if name is not None:
         return namespace.queue(name)
     queues = [namespace.queue(name) for name in (yield from queue_names(namespace))]
-    exist = yield from ask_each([plain("EXISTS", queue.task(task_id), parse=bool) for queue in queues])
+    probes = [plain("EXISTS", queue.task(task_id), parse=bool) for queue in queues]
+    exist = yield from ask_each([probe.with_need(Need.OPTIONAL) for probe in probes])
+    if True not in exist and any(isinstance(reply, BrokerUnavailable) for reply in exist):
+        exist = yield from ask_each(probes)  # the task may be on a stalled node
     found = [queue for queue, is_there in zip(queues, exist, strict=True) if is_there is True]
     if not (found and namespace.is_cluster):  # a node that is down must not hide the tasks of the others
         checked(exist)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from chronosd.broker.commands import Command, Steps, ask_each, checked
+from chronosd.broker.commands import Command, Need, Steps, ask_each, checked
 from chronosd.broker.keys import Namespace
 from chronosd.errors import BrokerUnavailable
 
@@ -14,16 +14,42 @@ T = TypeVar("T")
 
 def if_reachable(namespace: Namespace, steps: Steps[T]) -> Steps[T | None]:
     """The result of the steps; None if they need a node of a cluster that is down. Raises BrokerError."""
-    try:
+    if not namespace.is_cluster:
         return (yield from steps)
+    try:
+        commands = next(steps)
+        while True:
+            commands = steps.send((yield _partial(commands)))
+    except StopIteration as end:
+        result: T = end.value
+        return result
     except BrokerUnavailable:
-        if not namespace.is_cluster:
-            raise
         return None
 
 
 def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Steps[list[T | None]]:
     """The results; None for a command whose node of a cluster is down. Raises BrokerError."""
-    results = yield from ask_each(commands)
+    results = yield from ask_each(_partial(commands))
     tolerated = BrokerUnavailable if namespace.is_cluster else ()
     return checked([None if isinstance(result, tolerated) else result for result in results])
+
+
+def with_omissions(steps: Steps[T]) -> Steps[tuple[T, set[str]]]:
+    """The result of the steps, and the errors of the nodes whose data it lacks. Raises BrokerError."""
+    errors: set[str] = set()
+    try:
+        commands = next(steps)
+        while True:
+            results = yield commands
+            for command, result in zip(commands, results, strict=True):
+                if command.need is Need.PARTIAL and isinstance(result, BrokerUnavailable):
+                    errors.add(str(result))
+            commands = steps.send(results)
+    except StopIteration as end:
+        return end.value, errors
+
+
+def _partial(commands: Sequence[Command[Any]]) -> list[Command[Any]]:
+    return [
+        command.with_need(Need.PARTIAL) if command.need is Need.REQUIRED else command for command in commands
+    ]

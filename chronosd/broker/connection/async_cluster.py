@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
+from time import monotonic
+from typing import Any, TypeVar
 
 from chronosd.broker.commands import Command, Confirm, plain
 from chronosd.broker.connection.async_connection import AsyncConnection
 from chronosd.broker.connection.async_runner import AsyncRunner
-from chronosd.broker.connection.cluster import Answers, Asked, Nodes, is_blocking, slot_of
+from chronosd.broker.connection.cluster import Answers, Asked, Nodes, Routing, is_blocking, slot_of
 from chronosd.broker.connection.target import Password, Target, no_answer
 from chronosd.errors import BrokerError
+
+T = TypeVar("T")
 
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
@@ -31,6 +34,8 @@ class AsyncClusterRunner(AsyncRunner):
         super().__init__(url, password, **options)
         self._nodes = nodes or Nodes(self.target.url, self.timeout_s)
         self._runners: dict[str, AsyncRunner] = {}
+        self._awaited: set[_Call] = set()
+        """The open requests of patient calls."""
 
     async def run_many(
         self,
@@ -40,18 +45,15 @@ class AsyncClusterRunner(AsyncRunner):
         resend: bool = True,
         confirm: Confirm | None = None,
     ) -> list[Any]:
-        """All commands, in one round trip. Nothing is sent again but what was refused by the wrong node."""
+        """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
         if not commands:
             return []
-        until = asyncio.get_running_loop().time() + (self.timeout_s if timeout_s is None else timeout_s)
-        steps = self._nodes.run(commands, confirm, timeout_s or self.timeout_s)
-        try:
-            asked = next(steps)
-            while True:
-                asked = steps.send(await self._exchange(asked, until))
-        except StopIteration as end:
-            results: list[Any] = end.value
-            return results
+        until = monotonic() + (self.timeout_s if timeout_s is None else timeout_s)
+        waits = self.is_patient and resend
+        if self.is_patient and self._nodes.is_stale:
+            await self._drive_nodes(self._nodes.read_slots(until), until)
+        steps = self._nodes.run(commands, confirm, timeout_s or self.timeout_s, until if waits else 0.0)
+        return await self._drive_nodes(steps, until, waits)
 
     async def aclose(self) -> None:
         """Closes the connections; the runner can be used again."""
@@ -76,19 +78,40 @@ class AsyncClusterRunner(AsyncRunner):
             self._runners[node] = self._alike(self.target.node(node))
         return self._runners[node]
 
-    async def _exchange(self, asked: Asked, until: float) -> Answers:
+    async def _drive_nodes(self, steps: Routing[T], until: float, waits: bool = False) -> T:
+        """``until`` is monotonic; the methods below take instants of the event loop's clock."""
+        loop = asyncio.get_running_loop()
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, dict):
+                    deadline = self._nodes.round_trip_deadline(until) if waits else until
+                    step = steps.send(await self._exchange(step, loop.time() + deadline - monotonic(), waits))
+                else:
+                    await asyncio.sleep(step)
+                    step = next(steps)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+    async def _exchange(self, asked: Asked, until: float, waits: bool) -> Answers:
         answers: Answers = {}
         under_way: dict[str, _Call] = {}
-        for node, commands in asked.items():
-            try:
-                under_way[node] = await self._send_to(self._runner(node), commands, until)
-            except BrokerError as error:
-                answers[node] = error
-        for node, call in under_way.items():
-            try:
-                answers[node] = await self._receive_from(self._runner(node), asked[node], call, until)
-            except BrokerError as error:
-                answers[node] = error
+        try:
+            for node, commands in asked.items():
+                try:
+                    under_way[node] = call = await self._send_to(self._runner(node), commands, until)
+                    if waits:
+                        self._awaited.add(call)
+                except BrokerError as error:
+                    answers[node] = error
+            for node, call in under_way.items():
+                try:
+                    answers[node] = await self._receive_from(node, asked[node], call, until)
+                except BrokerError as error:
+                    answers[node] = error
+        finally:
+            self._awaited.difference_update(under_way.values())
         return answers
 
     async def _send_to(self, runner: AsyncRunner, commands: Sequence[Command[Any]], until: float) -> _Call:
@@ -103,31 +126,45 @@ class AsyncClusterRunner(AsyncRunner):
         return connection, connection.ask(commands, until)
 
     async def _receive_from(
-        self, runner: AsyncRunner, commands: Sequence[Command[Any]], call: _Call, until: float
+        self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float
     ) -> list[Any]:
         """The results. A node that takes long, and not to wait for work, has to answer others meanwhile."""
         connection, asked = call
         try:
             while not asked.done() and not is_blocking(commands):
                 await asyncio.wait((asked,), timeout=self._nodes.patience_s)
-                if not asked.done() and not await self._answers(runner, until):
-                    connection.fail(TimeoutError("timed out"))
+                if not asked.done() and not await self._keeps_waiting(node, commands, call, until):
+                    self._abandon(call)
             return await connection.results(commands, asked, until)
         except OSError as error:
-            raise no_answer(error, runner.target, maybe_enqueued=True) from error
+            raise no_answer(error, self._runner(node).target, maybe_enqueued=True) from error
+
+    def _abandon(self, call: _Call) -> None:
+        """Fails a request, and with it the connection, unless a patient call awaits a reply on it."""
+        connection, asked = call
+        self._awaited.discard(call)
+        if any(connection is other for other, _ in self._awaited):
+            connection.abandon(asked, TimeoutError("timed out"))
+        else:
+            connection.fail(TimeoutError("timed out"))
 
     async def _hold_login(self, until: float) -> None:
         credentials = self.target.credentials
         credentials.hold(await credentials.aget(until - asyncio.get_running_loop().time()))
 
-    async def _answers(self, runner: AsyncRunner, until: float) -> bool:
-        """Whether a node answers soon, over a connection of its own."""
-        other = self._alike(runner.target)
+    async def _keeps_waiting(
+        self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float
+    ) -> bool:
+        """Whether a node answers soon over another connection, or a patient call waits all the same."""
+        other = self._alike(self._runner(node).target)
         try:
             await self._hold_login(until)
             await other.run(plain("PING"), timeout_s=self._nodes.patience_s)
             return True
-        except BrokerError:
-            return False
+        except BrokerError as error:
+            if call not in self._awaited:
+                return False
+            decision = self._nodes.keeps_waiting(node, commands, error)
+            return await self._drive_nodes(decision, monotonic() + self._nodes.patience_s)
         finally:
             await other.aclose()

@@ -35,10 +35,12 @@ class AsyncRunner:
         timeout_s: float = 5.0,
         client_name: str = "chronosd",
         resend: bool = True,
+        is_patient: bool = False,
     ) -> None:
         self.target: Target = parse(url, password) if isinstance(url, str) else url
         self._tracker = None if self.target.service is None else PrimaryTracker(self.target.service)
         self.timeout_s = timeout_s
+        self.is_patient = is_patient
         self._client_name = client_name
         self._resend = resend
         self._connection: AsyncConnection | None = None

@@ -3,22 +3,31 @@
 A slot that moves to another node does so key by key. A script would find some of its keys gone, and take
 tasks for deleted. So every script is given one more key, which never exists: because a key is missing, the
 server refuses the script for as long as the slot is on its way.
+
+A node that does not answer PING in time has stalled. The daemon then fails its commands, and serves the other
+nodes. A client is patient instead: it waits until its deadline, as it would for a single server. A request
+that it has sent stays open meanwhile, because the node will execute it when it continues, and a second copy
+would get a wrong answer, such as "no such task" for a cancellation.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Generator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from chronosd.broker.commands import Command, Confirm, plain, text
+from chronosd.broker.commands import Command, Confirm, Need, plain, text
 from chronosd.broker.connection.target import node_url, node_urls
 from chronosd.config.redis_url import servers_of
 from chronosd.errors import BrokerError, BrokerUnavailable, Trouble
+
+T = TypeVar("T")
 
 SILENT_S = 0.25
 """After so long without a reply, and the time of a few round trips, a node is asked whether it is there."""
@@ -28,6 +37,12 @@ FIRST_S = 1.0
 
 REST_S = 0.5
 """For so long a node that does not answer is not asked again: commands for other nodes would wait too."""
+
+_PAUSE_S = 0.05
+"""Between the attempts of a call that waits for a stalled node."""
+
+_SAME_STALL_S = 5.0
+"""Failures of a node that are further apart are separate stalls: it may have recovered in between."""
 
 MOVING = "these keys are being moved to another node of the cluster"
 
@@ -82,6 +97,8 @@ class _Silence(NamedTuple):
     """It is not asked before this instant."""
     error: str
     """The error of the call that noticed it."""
+    stalled_at: float | None = None
+    """When it first timed out; None for other errors, such as a refused connection."""
 
 
 _ANSWERS = _Silence(0.0, "")
@@ -101,6 +118,9 @@ Asked = dict[str, list[Command[Any]]]
 Answers = dict[str, list[Any] | BrokerError]
 """The results by node, or why there are none. A node that was not asked is left out."""
 
+Routing = Generator[Asked | float, Answers, T]
+"""A call on a cluster: yields what to ask, or the seconds to pause."""
+
 
 class Nodes:
     """What a runner knows of the nodes.
@@ -112,30 +132,37 @@ class Nodes:
 
     def __init__(self, url: str, timeout_s: float) -> None:
         self._url = url
+        self._timeout_s = timeout_s
         self._known = dict.fromkeys(node_urls(url))
         self._silent: dict[str, _Silence] = {}
         self._source = ""
         """The node that has given the map."""
         self._doubts: Counter[str] = Counter()
         """Highest for the node that, or whose map, last led to CLUSTERDOWN: it may be cut off."""
-        self._is_stale = True
+        self.is_stale = True
+        """The map is read before the next round trip."""
         self.slots = SlotMap()
         self.patience_s = min(FIRST_S, timeout_s / (len(self._known) + 1))
         """How long to wait for a reply before the node is asked whether it is there."""
 
     def run(
-        self, commands: Sequence[Command[Any]], confirm: Confirm | None = None, timeout_s: float = 0.0
-    ) -> Generator[Asked, Answers, list[Any]]:
+        self,
+        commands: Sequence[Command[Any]],
+        confirm: Confirm | None = None,
+        timeout_s: float = 0.0,
+        wait_until: float = 0.0,
+    ) -> Routing[list[Any]]:
         """Finds out what to ask of which node; returns for each command its result or its BrokerError.
 
         What a node refuses because the slot has moved is sent to the other node. So is a command
-        that any node can answer, if its node does not.
+        that any node can answer, if its node does not. Stalled nodes are asked again until the monotonic
+        time ``wait_until``.
 
         Raises BrokerError if no node answers.
         """
-        results = yield from self._ask(commands, confirm, timeout_s)
+        results = yield from self._ask(commands, confirm, timeout_s, wait_until)
         if moved := self._review(results):
-            again = yield from self._ask([commands[i] for i in moved], confirm, timeout_s)
+            again = yield from self._ask([commands[i] for i in moved], confirm, timeout_s, wait_until)
             self._review(again)
             for i, result in zip(moved, again, strict=True):
                 results[i] = result
@@ -144,7 +171,7 @@ class Nodes:
             failed = [i for i in keyless if isinstance(results[i], BrokerUnavailable)]
             if not failed or self._is_resting(self._any_primary()):
                 break
-            again = yield from self._ask([commands[i] for i in failed], None, timeout_s)
+            again = yield from self._ask([commands[i] for i in failed], None, timeout_s, wait_until)
             self._review(again)
             for i, result in zip(failed, again, strict=True):
                 results[i] = result
@@ -159,12 +186,24 @@ class Nodes:
         """The first that answers, so that times come from one clock; else the one that failed first."""
         return min(self.slots.owners, key=lambda node: self._silent.get(node, _ANSWERS).until)
 
-    def read_slots(self) -> Generator[Asked, Answers, None]:
-        """Asks one node after the other for the map, if the one that is known may be old."""
-        if not self._is_stale:
-            return
+    def read_slots(self, wait_until: float = 0.0) -> Routing[None]:
+        """Reads the map, if the one that is known may be old.
+
+        If no node answers but some have only stalled, tries again until the monotonic time ``wait_until``.
+        """
+        while self.is_stale:
+            try:
+                yield from self._ask_for_slots(wait_until or math.inf)
+                return
+            except BrokerUnavailable:
+                if not any(map(self.has_stalled, self._known)) or monotonic() + _PAUSE_S >= wait_until:
+                    raise
+            yield _PAUSE_S
+
+    def _ask_for_slots(self, until: float) -> Routing[None]:
+        """Asks one node after the other; after the monotonic time ``until``, no further one."""
         error: BrokerError = BrokerUnavailable("no node of the cluster has any slots yet")
-        known = sorted(self._known, key=lambda node: self._doubts[node])
+        known = sorted(self._known, key=lambda node: (self._doubts[node], node in self._silent))
         for node in [node for node in known if not self._is_resting(node)] or known:
             asked_at = monotonic()
             answer = (yield {node: [plain("CLUSTER", "SLOTS")]})[node]
@@ -172,22 +211,59 @@ class Nodes:
             if isinstance(reply, BrokerError):
                 error = reply
                 self._lost(node, reply)
+                if monotonic() >= until:
+                    break
             elif reply:
                 self._learn(SlotMap.read(reply, self._url, node), monotonic() - asked_at)
+                self._silent.pop(node, None)
                 self._source = node
                 return
         raise error
 
+    def keeps_waiting(self, node: str, commands: Sequence[Command[Any]], error: BrokerError) -> Routing[bool]:
+        """Whether a patient call leaves its request to a stalled node open: not after a failover."""
+        self._lost(node, error)
+        if not self._is_awaited(node, commands):
+            return False
+        yield from self._look_for_failover()
+        return node in self.slots.owners
+
+    def _look_for_failover(self) -> Routing[None]:
+        """Asks one node for the map. If that fails, the known map stays, and the call keeps waiting."""
+        if self.is_stale:
+            with suppress(BrokerError):
+                yield from self._ask_for_slots(until=0.0)
+
+    def _is_awaited(self, node: str, commands: Sequence[Command[Any]]) -> bool:
+        """Whether a node has stalled, and a patient call needs its replies to these commands."""
+        stalled_at = self._silent.get(node, _ANSWERS).stalled_at
+        if stalled_at is None or commands[0].words[0] == "CLUSTER":  # the next node is asked for the map
+            return False
+        if self._any_primary() not in self._silent:
+            commands = [command for command in commands if command.words[0] not in _FOR_ANY_NODE]
+        needs = {command.need for command in commands}
+        return Need.REQUIRED in needs or (
+            Need.PARTIAL in needs and monotonic() < stalled_at + self._timeout_s
+        )
+
+    def has_stalled(self, node: str) -> bool:
+        """Whether a node timed out when it was last asked."""
+        return self._silent.get(node, _ANSWERS).stalled_at is not None
+
+    def round_trip_deadline(self, until: float) -> float:
+        """For a patient call. After one node has used up its time, the others must not seem stalled too."""
+        return max(until, monotonic() + min(self.patience_s, self._timeout_s))
+
     def _learn(self, slots: SlotMap, took_s: float) -> None:
         if not self.slots.owners:
             self.patience_s = SILENT_S + took_s  # which was several round trips
-        self.slots, self._is_stale = slots, False
+        self.slots, self.is_stale = slots, False
         # those of the URL later: they may have left the cluster
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))
 
     def _doubt(self, node: str) -> None:
         """The cluster may be healthy without this node: others are asked for the map."""
-        self._is_stale = True
+        self.is_stale = True
         self._doubts[node] = self._doubts[self._source] = max(self._doubts.values(), default=0) + 1
 
     def _is_resting(self, node: str) -> bool:
@@ -198,15 +274,35 @@ class Nodes:
 
         One that has only closed a connection is asked again at once, over a new one.
         """
-        self._is_stale = True
-        is_closed = isinstance(error, BrokerUnavailable) and error.maybe_enqueued
-        if not is_closed or isinstance(error.__cause__, TimeoutError):
-            self._silent[node] = _Silence(monotonic() + REST_S, str(error))
+        self.is_stale = True
+        now, earlier = monotonic(), self._silent.get(node, _ANSWERS)
+        if isinstance(error.__cause__, TimeoutError):
+            stalled_at = earlier.stalled_at if now < earlier.until + _SAME_STALL_S else None
+            self._silent[node] = _Silence(now + REST_S, str(error), stalled_at or now)
+        elif not (isinstance(error, BrokerUnavailable) and error.maybe_enqueued):
+            self._silent[node] = _Silence(now + REST_S, str(error))
 
     def _ask(
+        self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float, wait_until: float
+    ) -> Routing[list[Any]]:
+        """Asks the nodes, and until ``wait_until`` again for what stalled nodes have left unanswered."""
+        yield from self.read_slots(wait_until)
+        results, left = yield from self._ask_once(commands, confirm, timeout_s)
+        while left and monotonic() + _PAUSE_S < wait_until:
+            yield _PAUSE_S
+            yield from self._look_for_failover()
+            again, still_left = yield from self._ask_once([commands[i] for i in left], confirm, timeout_s)
+            for i, result in zip(left, again, strict=True):
+                if isinstance(result, BrokerUnavailable):
+                    result.maybe_enqueued |= results[i].maybe_enqueued
+                results[i] = result
+            left = [left[i] for i in still_left]
+        return results
+
+    def _ask_once(
         self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float
-    ) -> Generator[Asked, Answers, list[Any]]:
-        yield from self.read_slots()
+    ) -> Routing[tuple[list[Any], list[int]]]:
+        """The results of one round trip, and the places of the commands that a patient call sends again."""
         parts = self._split(commands)
         resting = {node: one.error for node, one in self._silent.copy().items() if one.until > monotonic()}
         answers = yield {
@@ -215,6 +311,7 @@ class Nodes:
             if node not in resting
         }
         results: list[Any] = [None] * len(commands)
+        left: list[int] = []
         for node, part in parts.items():
             answer = answers.get(node) or BrokerUnavailable(resting[node])
             if isinstance(answer, list):
@@ -222,6 +319,8 @@ class Nodes:
             if not isinstance(answer, list):
                 if node in answers and isinstance(answer, BrokerUnavailable):
                     self._lost(node, answer)
+                if _may_resend(part.commands, answer) and self._is_awaited(node, part.commands):
+                    left += part.places
                 answer = _failed(part.commands, answer)
             elif confirm is not None:
                 answer = confirm.results(part.commands, answer)
@@ -229,7 +328,7 @@ class Nodes:
                 results[place] = result
                 if isinstance(result, BrokerUnavailable) and str(result).startswith("CLUSTERDOWN"):
                     self._doubt(node)
-        return results
+        return results, sorted(left)
 
     def _review(self, results: list[Any]) -> list[int]:
         """The places of commands whose slot is at another node by now.
@@ -244,7 +343,7 @@ class Nodes:
             if code == "MOVED":
                 moved.append(i)
             if code == "MOVED" or result.trouble is Trouble.RECONNECT:
-                self._is_stale = True
+                self.is_stale = True
             if code in ("ASK", "MOVED", "TRYAGAIN"):
                 results[i] = BrokerUnavailable(MOVING, trouble=Trouble.RETRY)
             result.trouble = Trouble.RETRY
@@ -285,6 +384,12 @@ class Nodes:
 def is_blocking(commands: Sequence[Command[Any]]) -> bool:
     """Whether a node is asked to wait for work, so that its silence means nothing."""
     return bool(commands[0].words[0] in ("XREADGROUP", "XREAD"))
+
+
+def _may_resend(commands: Sequence[Command[Any]], error: BrokerError) -> bool:
+    if not isinstance(error, BrokerUnavailable):
+        return False
+    return not error.maybe_enqueued or all(command.repeatable for command in commands)
 
 
 def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]:

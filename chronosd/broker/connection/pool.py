@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Iterator
 from time import monotonic
 from typing import Final
 
@@ -75,6 +76,19 @@ class Turns:
                 following = next(iter(self._waiters))
                 self._holders.add(following)
                 self._waiters.pop(following).release()
+
+    @contextlib.contextmanager
+    def stepping_aside(self, until: float) -> Iterator[None]:
+        """Gives up the current thread's turn while it waits for a stalled node, for calls to other nodes."""
+        had_turn = threading.get_ident() in self._holders
+        if had_turn:
+            self.release()
+        try:
+            yield
+        finally:
+            if had_turn:
+                with contextlib.suppress(TimeoutError):  # the call notices that its time is up
+                    self.acquire(until - monotonic())
 
 
 class IdleConnections:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 from chronosd.broker.commands import Command, Confirm, plain
-from chronosd.broker.connection.cluster import Answers, Asked, Nodes, slot_of
+from chronosd.broker.connection.cluster import Answers, Asked, Nodes, Routing, slot_of
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import Password, no_answer
@@ -31,8 +32,12 @@ class SyncClusterRunner(SyncRunner):
     def _run_until(
         self, commands: Sequence[Command[Any]], until: float, resend: bool, confirm: Confirm | None
     ) -> list[Any]:
-        """All commands, in one round trip. Nothing is sent again but what was refused by the wrong node."""
-        return self._drive_nodes(self._nodes.run(commands, confirm, until - time.monotonic()), until)
+        """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
+        waits = self.is_patient and resend
+        if self.is_patient and self._nodes.is_stale:
+            self._drive_nodes(self._nodes.read_slots(until), until)
+        steps = self._nodes.run(commands, confirm, until - time.monotonic(), until if waits else 0.0)
+        return self._drive_nodes(steps, until, waits)
 
     def close(self) -> None:
         """Closes idle connections; the runner can be used again."""
@@ -41,7 +46,8 @@ class SyncClusterRunner(SyncRunner):
 
     def primaries(self) -> Sequence[SyncRunner]:
         """A runner for each node that has keys."""
-        self._drive_nodes(self._nodes.read_slots(), time.monotonic() + self.timeout_s)
+        until = time.monotonic() + self.timeout_s
+        self._drive_nodes(self._nodes.read_slots(until if self.is_patient else 0.0), until)
         return [self._runner(node) for node in self._nodes.slots.primaries]
 
     def node_of(self, key: str) -> SyncRunner | None:
@@ -59,16 +65,22 @@ class SyncClusterRunner(SyncRunner):
             )
         return self._runners[node]
 
-    def _drive_nodes(self, steps: Generator[Asked, Answers, T], until: float) -> T:
+    def _drive_nodes(self, steps: Routing[T], until: float, waits: bool = False) -> T:
         try:
-            asked = next(steps)
+            step = next(steps)
             while True:
-                asked = steps.send(self._exchange(asked, until))
+                if isinstance(step, dict):
+                    deadline = self._nodes.round_trip_deadline(until) if waits else until
+                    step = steps.send(self._exchange(step, deadline, waits))
+                else:
+                    with self._turns.stepping_aside(until):
+                        time.sleep(step)
+                    step = next(steps)
         except StopIteration as end:
             result: T = end.value
             return result
 
-    def _exchange(self, asked: Asked, until: float) -> Answers:
+    def _exchange(self, asked: Asked, until: float, waits: bool) -> Answers:
         answers: Answers = {}
         under_way: dict[str, SyncConnection] = {}
         for node, commands in asked.items():
@@ -79,25 +91,38 @@ class SyncClusterRunner(SyncRunner):
                 under_way[node] = runner.begin(commands, until)
             except BrokerError as error:
                 answers[node] = error
-        for node, connection in under_way.items():
-            try:
-                answers[node] = self._receive_from(self._runner(node), connection, asked[node])
-            except BrokerError as error:
-                answers[node] = error
+        while under_way:  # in turns, so that a stalled node does not use up the time for the other replies
+            for node, connection in list(under_way.items()):
+                try:
+                    if not self._has_replied(node, connection, asked[node], waits):
+                        continue
+                    answers[node] = self._runner(node).finish(connection, asked[node])
+                except BrokerError as error:
+                    answers[node] = error
+                del under_way[node]
         return answers
 
-    def _receive_from(
-        self, runner: SyncRunner, connection: SyncConnection, commands: Sequence[Command[Any]]
-    ) -> list[Any]:
-        """The results. A node that takes long has to answer others meanwhile."""
+    def _has_replied(
+        self, node: str, connection: SyncConnection, commands: Sequence[Command[Any]], waits: bool
+    ) -> bool:
+        """Waits briefly for a reply. Raises BrokerUnavailable if the node is not waited for any longer."""
+        runner, until = self._runner(node), connection.deadline.at
+        is_stalled = waits and self._nodes.has_stalled(node)
         try:
-            while not connection.has_reply(self._nodes.patience_s):
-                self._check(runner, connection.deadline.at)
+            with self._turns.stepping_aside(until) if is_stalled else nullcontext():
+                if connection.has_reply(self._nodes.patience_s):
+                    return True
+                try:
+                    self._check(runner, until)
+                except BrokerError as error:
+                    decision = self._nodes.keeps_waiting(node, commands, error)
+                    if not (waits and self._drive_nodes(decision, until, waits)):
+                        raise
+            return False
         except (OSError, BrokerError) as error:
             runner.discard(connection)
             cause = error if isinstance(error, OSError) else TimeoutError()
             raise no_answer(cause, runner.target, maybe_enqueued=True) from cause
-        return runner.finish(connection, commands)
 
     def _check(self, runner: SyncRunner, until: float) -> None:
         """Raises BrokerError if a node does not answer soon."""

@@ -38,6 +38,7 @@ class SyncRunner:
             is an error, because they may name another one by then.
         client_name: shown by CLIENT LIST.
         max_connections: how many threads may make a call at a time, unless the URL says so. Others wait.
+        is_patient: wait for a stalled node of a cluster; see :mod:`~chronosd.broker.connection.cluster`.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class SyncRunner:
         place: Place | None = None,
         client_name: str = "chronosd",
         max_connections: int = MAX_CONNECTIONS,
+        is_patient: bool = False,
     ) -> None:
         self.target: Target = parse(url, password) if isinstance(url, str) else url
         self._address = ""
@@ -59,6 +61,7 @@ class SyncRunner:
             self._address = place.address
         self._tracker = None if self.target.service is None else PrimaryTracker(self.target.service)
         self.timeout_s = timeout_s
+        self.is_patient = is_patient
         self._client_name = client_name
         self._idle = IdleConnections()
         self._turns = Turns(self.target.max_connections or max_connections)

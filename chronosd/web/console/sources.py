@@ -100,6 +100,7 @@ def _inspector_of(spec: ConsoleSpec) -> Inspector:
         timeout=_LIMIT_S,
         on_dead_letter=config.on_dead_letter,
     )
+    inspector.core.sender.runner.is_patient = False  # a page needs its time to show the other nodes' queues
     return inspector.as_user("", "console").with_queues(config.all_queues)
 
 

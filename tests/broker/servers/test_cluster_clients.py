@@ -68,7 +68,6 @@ def test_tasks_of_an_outbox_are_enqueued_into_queues_of_all_nodes_once(
     assert [one.pending for one in inspector.stats_of(queues)] == [2, 2, 2]
 
 
-@pytest.mark.silent_node
 def test_a_silent_node_does_not_hold_up_the_tasks_of_an_outbox_for_other_nodes(
     cluster: Cluster, namespace: str, inspector: Inspector, queues: list[str], tmp_path: Path
 ) -> None:
@@ -132,7 +131,6 @@ def test_a_queue_is_paused_and_resumed(inspector: Inspector, queues: list[str]) 
     assert [one.action for one in inspector.actions()] == ["queue resume", "queue pause"]
 
 
-@pytest.mark.silent_node
 def test_producers_of_other_queues_do_not_wait_for_a_silent_node(
     client: Client, cluster: Cluster, namespace: str, queues: list[str]
 ) -> None:
@@ -148,7 +146,6 @@ def test_producers_of_other_queues_do_not_wait_for_a_silent_node(
             assert time.monotonic() - begun < at_most(1.0)
 
 
-@pytest.mark.silent_node
 def test_coroutines_that_enqueue_to_other_queues_do_not_wait_for_a_silent_node(
     cluster: Cluster, namespace: str, queues: list[str]
 ) -> None:
@@ -189,10 +186,8 @@ def test_a_cluster_is_reached_over_tls(tmp_path: Path) -> None:
         assert [node.redis.dbsize() > 0 for node in cluster.primaries] == [True] * 3
 
 
-@pytest.mark.silent_node
 def test_queues_are_counted_although_one_node_is_silent(
     client: Client,
-    inspector: Inspector,
     cluster: Cluster,
     namespace: str,
     queues: list[str],
@@ -205,8 +200,11 @@ def test_queues_are_counted_although_one_node_is_silent(
     assert pid is not None
     with paused(pid):
         assert main(["queue", "ls", "--redis", cluster.url, "--namespace", namespace]) == 0
-        with pytest.raises(BrokerUnavailable):
-            inspector.queue_stats(silent)
+        with (
+            Inspector(cluster.url, namespace=namespace, timeout=1) as hasty,
+            pytest.raises(BrokerUnavailable),
+        ):
+            hasty.queue_stats(silent)
     listed = capsys.readouterr()
     rows = [line.split()[:2] for line in listed.out.splitlines()[1:]]
     assert rows == [[name, "1"] for name in queues if name != silent]

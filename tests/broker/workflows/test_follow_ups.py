@@ -33,7 +33,7 @@ def queues(cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def flow(cluster: Cluster, namespace: str) -> Iterator[Flow]:
-    runner = sync_runner(cluster.url, timeout_s=10)
+    runner = sync_runner(cluster.url, timeout_s=10, is_patient=True)
     one = Flow(cluster.url, None, runner, namespace)  # type: ignore[arg-type] # no client sees all nodes
     yield one
     one.client.close()

@@ -6,12 +6,11 @@ from uuid import uuid4
 import pytest
 
 from chronosd import Client, Inspector
-from tests.support.cluster import patient_runners
 from tests.support.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 
 
-@pytest.fixture(scope="module", params=["server", "shared_cluster"])
+@pytest.fixture(scope="module", params=["server", "cluster"])
 def site(request, tmp_path_factory):
     url, namespace = request.getfixturevalue(request.param).url, uuid4().hex
     config = {
@@ -22,7 +21,6 @@ def site(request, tmp_path_factory):
         "on_dead_letter": {"kind": "site:dead", "queue": "c"},
     }
     with (
-        patient_runners(),
         Daemon(tmp_path_factory.mktemp("site"), redis_url=url, namespace=namespace, config=config) as daemon,
         Client(url, namespace=namespace, timeout=60) as client,
     ):

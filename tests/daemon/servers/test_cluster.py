@@ -125,7 +125,6 @@ def test_a_slot_that_moves_under_load_loses_no_task(
     assert set(host.ledger.starts().values()) == {1}
 
 
-@pytest.mark.silent_node
 def test_a_silent_node_stalls_no_queue_of_the_others(
     host: Daemon, cluster: Cluster, client: Client, queues: list[str]
 ) -> None:
