@@ -49,7 +49,7 @@ class _CurrentSpan:
 def _failure(error: BaseException) -> BaseException | None:
     """The error to record for an exception of a handler or step; None if the exception is no failure."""
     if issubclass(type(error), asyncio.CancelledError | Interrupted):
-        reason = next(iter(error.args), None)  # the value of chronosd.worker.run.Cancelled
+        reason = next(iter(error.args), None)  # the value of chronosd.worker.execution.run.Cancelled
         if reason in ("drain", "lost", "request"):
             return None
         # a library in between may have dropped the reason

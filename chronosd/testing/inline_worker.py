@@ -29,8 +29,8 @@ from chronosd.handlers.outcome import Outcome
 from chronosd.task import Task
 from chronosd.testing.attempt import OnError, attempt, in_thread
 from chronosd.wording import did_you_mean
-from chronosd.worker import flask_context
-from chronosd.worker.isolation import context_factory
+from chronosd.worker.execution import flask_context
+from chronosd.worker.execution.isolation import context_factory
 
 _registries: dict[tuple[Path, str], Registry] = {}
 """By path and text of the file. ``setup`` runs once in a process, however many tests make a client."""

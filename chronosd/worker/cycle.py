@@ -10,7 +10,7 @@ from chronosd.broker.commands import Command, in_parts
 from chronosd.broker.tasks import consume, sweep
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
-from chronosd.worker.run import Run
+from chronosd.worker.execution.run import Run
 from chronosd.worker.state import YIELD_S, Batch, Key, Worker
 
 FEW = 8

@@ -23,7 +23,7 @@ from chronosd.handlers.outcome import (
     Succeeded,
 )
 from chronosd.ipc.metrics import End
-from chronosd.worker.execute import CANCELLED
+from chronosd.worker.execution.execute import CANCELLED
 
 UNKNOWN_LIMIT_S = 24 * 3600.0
 """A task that no worker can run is archived after this time; a rolling deploy is over by then."""

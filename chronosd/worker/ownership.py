@@ -15,8 +15,8 @@ from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import BrokerError, Trouble
 from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import End
+from chronosd.worker.execution.run import Run, facts_of
 from chronosd.worker.finish import drop, lose
-from chronosd.worker.run import Run, facts_of
 from chronosd.worker.start import has_unverified, requeue_buffered
 from chronosd.worker.state import Worker
 

@@ -14,11 +14,11 @@ from chronosd.ipc.metrics import End
 from chronosd.ipc.tally import end_of
 from chronosd.worker.confirmed_steps import confirm_step, stop_lost
 from chronosd.worker.cycle import Ask, Cycle
-from chronosd.worker.execute import GAP_S
+from chronosd.worker.execution.execute import GAP_S
+from chronosd.worker.execution.run import facts_of
 from chronosd.worker.finish import count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
-from chronosd.worker.run import facts_of
 from chronosd.worker.state import Batch, Worker
 from chronosd.worker.steps import RunSteps, Storing
 

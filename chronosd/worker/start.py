@@ -8,8 +8,8 @@ from collections.abc import Collection
 from chronosd import log
 from chronosd.broker.tasks.finish import Retried, expired, failure_before_expiry
 from chronosd.ipc.metrics import End
-from chronosd.worker.expiry import has_expired, report_expired_failure
-from chronosd.worker.run import Run, facts_of
+from chronosd.worker.execution.expiry import has_expired, report_expired_failure
+from chronosd.worker.execution.run import Run, facts_of
 from chronosd.worker.state import Worker
 
 _log = log.get_logger("chronosd.worker")

@@ -33,10 +33,10 @@ from chronosd.ipc.metrics import End
 from chronosd.ipc.tally import Tally
 from chronosd.worker.balance import Balancer
 from chronosd.worker.declared import declared_options
-from chronosd.worker.execute import Executor
+from chronosd.worker.execution.execute import Executor
+from chronosd.worker.execution.run import Run
 from chronosd.worker.failures import Failures
 from chronosd.worker.pick import Pace, Picker
-from chronosd.worker.run import Run
 from chronosd.worker.steps import StepWriter, Storing
 from chronosd.worker.watch import Watcher
 

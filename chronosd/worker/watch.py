@@ -15,7 +15,7 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
-from chronosd.worker.execute import GAP_S, hide
+from chronosd.worker.execution.execute import GAP_S, hide
 
 WATCH_S = 1.0
 

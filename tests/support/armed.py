@@ -40,7 +40,7 @@ from chronosd.broker.tasks import consume
 from chronosd.cli.main import main
 from chronosd.ipc.board import SLOT_CELLS, Board
 from chronosd.supervisor import main as supervisor
-from chronosd.worker import main as worker
+from chronosd.worker.process import main as worker
 
 VARIABLE = "CHRONOSD_TEST_CHAOS"
 PHASES = ("before", "half", "sent", "late", "received")

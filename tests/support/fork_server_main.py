@@ -30,8 +30,8 @@ PRELOADED = (
     "chronosd.config.load",
     "chronosd.supervisor.main",
     "chronosd.web",
-    "chronosd.worker.main",
-    "chronosd.worker.preload",
+    "chronosd.worker.process.main",
+    "chronosd.worker.process.preload",
 )
 """What the supervisor and the most frequent commands import."""
 

@@ -37,7 +37,7 @@ from chronosd.ipc.link import Link, WorkerSpec, board_capacity
 from chronosd.ipc.metrics import End
 from chronosd.ipc.tally import cells_needed, ends
 from chronosd.task import State
-from chronosd.worker import main
+from chronosd.worker.process import main
 from tests.support.daemon import ROOT
 from tests.support.ledger import VARIABLE, Ledger
 from tests.support.processes import gone
@@ -63,7 +63,7 @@ _DEFINED = re.compile(r"^(?:async )?def (\w+)", re.MULTILINE)
 
 
 class WorkerProcess:
-    """A forked ``chronosd.worker.main.run`` over queues of the test's own.
+    """A forked ``chronosd.worker.process.main.run`` over queues of the test's own.
 
     Args:
         directory: for the configuration, the handlers, the board, the log and the ledger.

@@ -33,7 +33,7 @@ from chronosd.handlers import spans
 from chronosd.handlers.load import Handler, load
 from chronosd.handlers.steps import Steps
 from chronosd.task import running_task
-from chronosd.worker.run import Cancelled
+from chronosd.worker.execution.run import Cancelled
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
@@ -112,7 +112,8 @@ def test_without_an_sdk_a_handler_has_no_layer_more(tmp_path: Path) -> None:
 def test_opentelemetry_is_not_imported_by_itself() -> None:
     """Without a Client, which imports redis-py: its version 8 imports OpenTelemetry if it is installed."""
     code = (
-        "import sys, chronosd.worker.main, chronosd.client.draft as d; d.Drafter('n', 1000).draft('k');"
+        "import sys, chronosd.worker.process.main, chronosd.client.draft as d;"
+        "d.Drafter('n', 1000).draft('k');"
         " sys.exit(any('opentelemetry' in name for name in sys.modules))"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -24,8 +24,8 @@ from chronosd.errors import Interrupted, TaskLost
 from chronosd.handlers.kind import Declaration, Kind, declarations, declared
 from chronosd.handlers.outcome import from_exception
 from chronosd.task import Task
-from chronosd.worker.error_reports import is_final, is_logged
-from chronosd.worker.run import Cancelled
+from chronosd.worker.execution.error_reports import is_final, is_logged
+from chronosd.worker.execution.run import Cancelled
 
 
 def declare_tasks(modules: Sequence[str]) -> None:

@@ -12,10 +12,10 @@ from chronosd.broker.message import decode
 from chronosd.handlers.load import make_handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
-from chronosd.worker.execute import Executor
+from chronosd.worker.execution.execute import Executor
+from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import finish, take_back
 from chronosd.worker.ownership import verify_leases
-from chronosd.worker.run import Run
 from chronosd.worker.start import has_unverified, start
 from tests.support.bench import Bench
 from tests.support.state import make_worker

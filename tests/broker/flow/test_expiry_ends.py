@@ -17,7 +17,7 @@ from chronosd.broker.tasks.steps import Stored, store_steps
 from chronosd.handlers.outcome import Failed, Postponed, Rejected, Sleeping
 from chronosd.task import State
 from chronosd.worker.decide import decide, postpone_unknown
-from chronosd.worker.execute import CANCELLED
+from chronosd.worker.execution.execute import CANCELLED
 from tests.support.bench import Bench
 
 HOUR_S = 3600

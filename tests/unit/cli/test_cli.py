@@ -242,7 +242,7 @@ def test_enqueue_imports_nothing_of_the_daemon() -> None:
     call = f"from chronosd.cli.main import main; main(['enqueue', 'k', '--redis', '{NOBODY}'])"
     started = modules_after(call)
     assert "chronosd.client" in started
-    heavy = {"uvloop", "rich", "psutil", "yaml", "chronosd.supervisor.main", "chronosd.worker.main"}
+    heavy = {"uvloop", "rich", "psutil", "yaml", "chronosd.supervisor.main", "chronosd.worker.process.main"}
     # redis-py imports OpenTelemetry's SDK if it is installed, and with it psutil
     assert heavy.isdisjoint(started - modules_after("import redis"))
 

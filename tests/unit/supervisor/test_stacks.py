@@ -20,23 +20,23 @@ from chronosd.supervisor.processes.stacks import (
     is_of_thread,
     stack_for_task,
 )
-from chronosd.worker import stacks as suspended
-from chronosd.worker.stepping import stepped
+from chronosd.worker.execution import stacks as suspended
+from chronosd.worker.execution.stepping import stepped
 
 DUMP = """\
 Thread 0x00007f01 (most recent call first):
-  File "/site/chronosd/worker/threads.py", line 221 in handler_thread_1
+  File "/site/chronosd/worker/execution/threads.py", line 221 in handler_thread_1
   File "/usr/lib/python3.11/threading.py", line 982 in run
 
 Thread 0x00007f02 (most recent call first):
   File "/app/handlers.py", line 9 in hang
-  File "/site/chronosd/worker/execute.py", line 372 in _run_sync
-  File "/site/chronosd/worker/threads.py", line 221 in handler_thread_2
+  File "/site/chronosd/worker/execution/execute.py", line 372 in _run_sync
+  File "/site/chronosd/worker/execution/threads.py", line 221 in handler_thread_2
   File "/usr/lib/python3.11/threading.py", line 1002 in _bootstrap
 
 Current thread 0x00007f04 (most recent call first):
-  File "/site/chronosd/worker/main.py", line 87 in run
-  File "/site/chronosd/worker/main.py", line 60 in run
+  File "/site/chronosd/worker/process/main.py", line 87 in run
+  File "/site/chronosd/worker/process/main.py", line 60 in run
   File "/site/chronosd/supervisor/processes/fork.py", line 171 in _be_child
 Thread 0x00007f05 (most recent call first):
   File "/app/handlers.py", line 12 in slow

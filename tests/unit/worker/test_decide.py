@@ -24,7 +24,7 @@ from chronosd.handlers.outcome import (
 )
 from chronosd.ipc.metrics import End
 from chronosd.worker.decide import UNKNOWN_DELAY_S, UNKNOWN_LIMIT_S, decide, postpone_unknown
-from chronosd.worker.execute import CANCELLED
+from chronosd.worker.execution.execute import CANCELLED
 
 ENTRY = b"1-1"
 

@@ -19,8 +19,8 @@ from chronosd.handlers.load import Handler, make_handler
 from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected, Succeeded
 from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.task import Task
-from chronosd.worker.execute import Executor
-from chronosd.worker.run import Cancelled, Run
+from chronosd.worker.execution.execute import Executor
+from chronosd.worker.execution.run import Cancelled, Run
 from tests.support.waiting import at_most, wait_until
 
 SLOTS = 16

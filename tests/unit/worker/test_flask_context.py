@@ -11,7 +11,7 @@ from pydantic import AfterValidator
 from chronosd import Task
 from chronosd.handlers.outcome import Failed, Rejected, Succeeded
 from chronosd.ipc.board import Board
-from chronosd.worker.run import Cancelled
+from chronosd.worker.execution.run import Cancelled
 from tests.support.waiting import at_most
 from tests.unit.worker.test_execute import SLOTS, Rig
 

@@ -23,8 +23,8 @@ from chronosd.ipc.board import Board, SlotState
 from chronosd.ipc.metrics import OTHER, PROCESSED, End
 from chronosd.ipc.tally import cells_needed
 from chronosd.supervisor.maintenance.counters import Totals, unconfirmed_on
+from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import finish, lose
-from chronosd.worker.run import Run
 from chronosd.worker.state import Batch
 from tests.support.dying import dies_in
 from tests.support.state import make_worker

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chronosd.ipc.board import Cell
-from chronosd.worker import stepping
+from chronosd.worker.execution import stepping
 
 
 @dataclass

@@ -19,8 +19,8 @@ from chronosd.handlers.load import make_handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import Cycle, compose
+from chronosd.worker.execution.run import Run
 from chronosd.worker.replies import apply
-from chronosd.worker.run import Run
 from chronosd.worker.state import Batch, Worker
 from chronosd.worker.steps import MOST_RESULTS, RunSteps
 from tests.support.state import make_worker

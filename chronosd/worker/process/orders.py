@@ -7,11 +7,11 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from chronosd.worker.blocking import end_reads
-from chronosd.worker.execute import hide
+from chronosd.worker.execution.execute import hide
+from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, lose
 from chronosd.worker.intake import admit, requeue_reading, stop_reading
 from chronosd.worker.ownership import lose_known
-from chronosd.worker.run import Run
 from chronosd.worker.start import requeue_buffered
 from chronosd.worker.state import Key, Worker
 

@@ -50,17 +50,17 @@ from chronosd.handlers.outcome import (
 from chronosd.handlers.steps import Steps
 from chronosd.ipc.board import MOST_THREADS, Board, Cell
 from chronosd.task import Task, running_task
-from chronosd.worker import cancellation, flask_context, forks
-from chronosd.worker.default_pool import DefaultPool
-from chronosd.worker.error_reports import is_final, report_failure
-from chronosd.worker.expiry import ExpiryLog, has_expired
-from chronosd.worker.isolation import context_factory, sentry_scope
-from chronosd.worker.run import Cancelled, Run, facts_of
-from chronosd.worker.stepping import stepped
-from chronosd.worker.threads import Threads
+from chronosd.worker.execution import cancellation, flask_context, forks
+from chronosd.worker.execution.default_pool import DefaultPool
+from chronosd.worker.execution.error_reports import is_final, report_failure
+from chronosd.worker.execution.expiry import ExpiryLog, has_expired
+from chronosd.worker.execution.isolation import context_factory, sentry_scope
+from chronosd.worker.execution.run import Cancelled, Run, facts_of
+from chronosd.worker.execution.stepping import stepped
+from chronosd.worker.execution.threads import Threads
 
 if TYPE_CHECKING:
-    from chronosd.worker.main_thread import MainThread
+    from chronosd.worker.execution.main_thread import MainThread
 
 GAP_S = 1.0
 """After a longer pause of the event loop, or a later reply, leases are verified before anything starts."""

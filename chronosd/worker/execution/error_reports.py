@@ -15,8 +15,8 @@ from typing import Any
 from chronosd import log
 from chronosd.config.schema import Config
 from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected
-from chronosd.worker.isolation import sentry
-from chronosd.worker.run import Run, facts_of
+from chronosd.worker.execution.isolation import sentry
+from chronosd.worker.execution.run import Run, facts_of
 
 is_logged: ContextVar[bool] = ContextVar("chronosd_failure_is_logged", default=False)
 """Set by a framework that logs the failure of the current task itself, as Django does."""

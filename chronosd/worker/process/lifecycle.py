@@ -26,16 +26,18 @@ from chronosd.handlers.outcome import describe
 from chronosd.ipc.board import Cell, WorkerState
 from chronosd.ipc.link import LinkEnd, WorkerSpec
 from chronosd.wording import printable
-from chronosd.worker import loop, orders, stacks
+from chronosd.worker import loop
 from chronosd.worker.declared import declared_options
-from chronosd.worker.execute import Executor, hide
-from chronosd.worker.isolation import context_factory
-from chronosd.worker.publication import keep_published
-from chronosd.worker.run import Cancelled
+from chronosd.worker.execution import stacks
+from chronosd.worker.execution.execute import Executor, hide
+from chronosd.worker.execution.isolation import context_factory
+from chronosd.worker.execution.run import Cancelled
+from chronosd.worker.process import orders
+from chronosd.worker.process.publication import keep_published
 from chronosd.worker.state import Worker
 
 if TYPE_CHECKING:
-    from chronosd.worker.relay import OutboxThread
+    from chronosd.worker.process.relay import OutboxThread
 
 EXIT_LOAD = 4
 EXIT_CONFIG = 78
@@ -223,7 +225,7 @@ class Lifecycle(ABC):
         executor.sync_client = self._client
         executor.async_client = AsyncClient.sharing(executor.sync_client)
         if self._spec.index == 0 and (config.outbox.connect or config.django):
-            from chronosd.worker.relay import OutboxThread, databases  # most daemons have no outbox
+            from chronosd.worker.process.relay import OutboxThread, databases  # most daemons have no outbox
 
             client = new_client(config, self._spec.redis_url)  # its calls must not hold up handlers
             found = databases(config, self._registry.connect)

@@ -18,8 +18,8 @@ from chronosd import log
 from chronosd.broker.message import Message
 from chronosd.ipc.board import Board, Cell
 from chronosd.ipc.metrics import End
-from chronosd.worker.error_reports import report_failure
-from chronosd.worker.run import Run
+from chronosd.worker.execution.error_reports import report_failure
+from chronosd.worker.execution.run import Run
 
 LOG_INTERVAL_S = 1.0
 

@@ -26,8 +26,9 @@ from chronosd.handlers import inherited
 from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.load import HandlerImportError, Registry
 from chronosd.ipc.link import Link, WorkerSpec
-from chronosd.worker import exit_hooks, forks, main
-from chronosd.worker.lifecycle import report_load_error
+from chronosd.worker.execution import forks
+from chronosd.worker.process import exit_hooks, main
+from chronosd.worker.process.lifecycle import report_load_error
 
 _log = log.get_logger("chronosd.template")
 
@@ -90,7 +91,7 @@ def _warm_up(config: Config, redis_url: str) -> None:
     with suppress(OSError):  # workers report it
         async_runner(redis_url).target.ssl_context()
     if config.outbox.connect or config.django:
-        importlib.import_module("chronosd.worker.relay")
+        importlib.import_module("chronosd.worker.process.relay")
 
 
 def _restart(listener: Any) -> None:

@@ -10,8 +10,8 @@ import asyncio
 
 from chronosd import log
 from chronosd.handlers.outcome import Outcome, Succeeded
-from chronosd.worker.run import Cancelled, Run, facts_of
-from chronosd.worker.stacks import stacks
+from chronosd.worker.execution.run import Cancelled, Run, facts_of
+from chronosd.worker.execution.stacks import stacks
 
 _CLEANUP_S = 3.0
 """How long a handler may clean up before it is reported."""

@@ -28,9 +28,9 @@ from chronosd.errors import Interrupted
 from chronosd.handlers.outcome import Outcome, describe
 from chronosd.ipc.main_thread import INTERRUPT, LOOP_THREAD
 from chronosd.task import Task
-from chronosd.worker import cancellation, forks
-from chronosd.worker.run import Cancelled, Run
-from chronosd.worker.threads import Job
+from chronosd.worker.execution import cancellation, forks
+from chronosd.worker.execution.run import Cancelled, Run
+from chronosd.worker.execution.threads import Job
 
 _RESEND_S = 0.01
 

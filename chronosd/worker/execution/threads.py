@@ -13,7 +13,7 @@ from types import FunctionType
 from chronosd import log
 from chronosd.handlers import green_threads
 from chronosd.handlers.outcome import Outcome
-from chronosd.worker.run import Run
+from chronosd.worker.execution.run import Run
 
 Job = Callable[[int], tuple[Run, Outcome | None]]
 """Takes the number of the thread that calls it."""

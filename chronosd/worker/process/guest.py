@@ -23,13 +23,13 @@ from chronosd.handlers.load import Registry
 from chronosd.handlers.outcome import Outcome, describe
 from chronosd.ipc.board import Cell
 from chronosd.ipc.link import MemoryLink, WorkerSpec
-from chronosd.worker import error_reports
-from chronosd.worker.execute import Executor, hidden_tasks, hide
+from chronosd.worker.execution import error_reports
+from chronosd.worker.execution.execute import Executor, hidden_tasks, hide
+from chronosd.worker.execution.run import Cancelled, Run, facts_of
+from chronosd.worker.execution.threads import Threads
 from chronosd.worker.finish import finish, take_back
-from chronosd.worker.lifecycle import Lifecycle
-from chronosd.worker.run import Cancelled, Run, facts_of
+from chronosd.worker.process.lifecycle import Lifecycle
 from chronosd.worker.state import Worker
-from chronosd.worker.threads import Threads
 
 _LOOK_S = 0.01
 

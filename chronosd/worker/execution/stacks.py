@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
-from chronosd.worker.run import Run
-from chronosd.worker.stepping import stepped
+from chronosd.worker.execution.run import Run
+from chronosd.worker.execution.stepping import stepped
 
 _MOST_PARTS = 150
 _MOST_FRAMES = 50

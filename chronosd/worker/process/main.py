@@ -24,11 +24,12 @@ from chronosd.handlers.outcome import describe
 from chronosd.ipc.board import Cell, WorkerState
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
-from chronosd.worker import error_reports, exit_hooks, forks
-from chronosd.worker.execute import Executor, hide
+from chronosd.worker.execution import error_reports, forks
+from chronosd.worker.execution.execute import Executor, hide
+from chronosd.worker.execution.main_thread import MainThread
 from chronosd.worker.finish import finish, take_back
-from chronosd.worker.lifecycle import LAST_WORDS_S, Lifecycle, new_client, report_load_error
-from chronosd.worker.main_thread import MainThread
+from chronosd.worker.process import exit_hooks
+from chronosd.worker.process.lifecycle import LAST_WORDS_S, Lifecycle, new_client, report_load_error
 from chronosd.worker.state import Worker
 
 FLUSH_S = 2.0

@@ -1,0 +1,20 @@
+"""Runs one attempt of a task. It knows nothing of fetching or of the worker's loop.
+
+::
+
+    run             an attempt, from its fetch to its outcome
+    execute         calls the handler in the event loop or in one of the ``threads``
+    main_thread     runs and interrupts sync handlers in a named pool with ``concurrency: 1``
+    cancellation    stops a handler
+    expiry          ends a task that has expired before its start
+    stepping        records which async handler holds the event loop
+    stacks          shows where handlers are waiting
+
+These modules give the application an ordinary Python process::
+
+    isolation       a separate context for each attempt
+    error_reports   reports failures to ``logging`` and Sentry
+    flask_context   a separate Flask application context for each attempt
+    default_pool    the threads of ``asyncio.to_thread``
+    forks           resets the processes that the application forks
+"""

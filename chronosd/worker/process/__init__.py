@@ -1,0 +1,13 @@
+"""The life of a worker around its loop: start, orders, background jobs and exit.
+
+::
+
+    main          the process, from the fork to the exit
+    guest         a worker in the application's process, in place of ``main``
+    preload       prepares a template process, and resets the workers that it forks
+    lifecycle     the lifespan, the gate and the drain
+    orders        the supervisor's orders to a worker
+    relay         enqueues the tasks in the application's outbox
+    publication   publishes the worker's kinds for producers
+    exit_hooks    ends the process as the interpreter would
+"""
