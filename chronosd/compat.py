@@ -1,7 +1,8 @@
 """Names that a release has offered and that have a successor today. Both forms work; the manual uses today's.
 
 Each function takes today's form and adds or derives the old one. Three plain aliases are defined in their
-classes instead: ``Cancellation.RESTLESS``, ``Chain.steps`` and ``Group.end``.
+classes instead: ``Cancellation.RESTLESS``, ``Chain.steps`` and ``Group.end``. The module
+``client/inspector`` is an alias too.
 """
 
 from __future__ import annotations
@@ -36,14 +37,6 @@ def client_attribute(name: str) -> Any:
     if name not in _CLIENT_NAMES:
         raise AttributeError(f"module 'chronosd.client' has no attribute {name!r}")
     return getattr(import_module(_CLIENT_NAMES[name]), name)
-
-
-def inspector_attribute(name: str) -> Any:
-    """Serves ``from chronosd.client.inspector import Page``. Raises AttributeError for an unknown name."""
-    home = import_module("chronosd.inspector")
-    if name != "__all__" and name not in home.__all__:
-        raise AttributeError(f"module 'chronosd.client.inspector' has no attribute {name!r}")
-    return getattr(home, name)
 
 
 def status_with_old_keys(status: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,5 +1,11 @@
 """Earlier releases had the public names of :mod:`chronosd.inspector` here. They can still be imported."""
 
-from chronosd.compat import inspector_attribute
+from importlib import import_module
+from typing import Any
 
-__getattr__ = inspector_attribute
+
+def __getattr__(name: str) -> Any:
+    home = import_module("chronosd.inspector")
+    if name != "__all__" and name not in home.__all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(home, name)

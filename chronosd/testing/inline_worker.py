@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import importlib
-import importlib.util
 import os
 import sys
 import threading
@@ -90,8 +88,6 @@ class InlineWorker:
 def _load_once(config: Config) -> Registry:
     key = (config.path, config.text)
     if key not in _registries:
-        if config.django is not None and importlib.util.find_spec("django"):
-            importlib.import_module("chronosd.contrib.django")  # plugs itself in: see chronosd.framework
         _registries[key] = load(config)
     return _registries[key]
 
