@@ -14,11 +14,11 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from tests.conftest import connect
 from tests.support.daemon import Daemon
 from tests.support.server_binaries import server_binary
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.servers
 
-OLD = "Redis 5.0.6 is too old; install Redis 6.2 or later, or any Valkey"
+OLD = "Redis 6.0.16 is too old; install Redis 6.2 or later, or any Valkey"
 NO_LUA = "the server has no Lua support; load its lua module, or install a Valkey build with Lua"
 
 
@@ -32,9 +32,9 @@ def refusal(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def url(refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """A server that cannot be used."""
-    monkeypatch.setattr(binary, "_OLDEST", (5, 0))  # embedded:// would refuse to start it
+    monkeypatch.setattr(binary, "_OLDEST", (6, 0))  # embedded:// would refuse to start it
     name, options = (
-        ("redis-5.0", ()) if refusal == OLD else ("valkey-9.1", ("--enable-module-command", "yes"))
+        ("redis-6.0", ()) if refusal == OLD else ("valkey-9.1", ("--enable-module-command", "yes"))
     )
     with EmbeddedServer(tmp_path / "state", binary=server_binary(name), extra_args=options) as server:
         if refusal == NO_LUA:
@@ -44,11 +44,11 @@ def url(refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
 
 
 def test_clients_refuse_it(url: str, refusal: str) -> None:
-    with Client(url) as client, pytest.raises(BrokerRefused, match=refusal):
+    with Client(url, timeout=LONG_S) as client, pytest.raises(BrokerRefused, match=refusal):
         client.enqueue("k", {})
 
     async def enqueue() -> None:
-        async with AsyncClient(url) as client:
+        async with AsyncClient(url, timeout=LONG_S) as client:
             await client.enqueue("k", {})
 
     with pytest.raises(BrokerRefused, match=refusal):
