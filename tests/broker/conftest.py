@@ -10,6 +10,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.conftest import connect
 from tests.support.bench import Bench, Bencher
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def other(bencher: Bencher) -> Bench:
 @pytest.fixture
 def fresh_bench(fresh_server: EmbeddedServer, namespace: str) -> Iterator[Bench]:
     """A queue on a server of the test's own, to be flushed, filled or broken."""
-    runner = SyncRunner(fresh_server.url, timeout_s=10)
+    runner = SyncRunner(fresh_server.url, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis:
         yield Bench(redis, runner, namespace)
     runner.close()

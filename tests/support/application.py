@@ -8,6 +8,7 @@ import textwrap
 import pytest
 
 from chronosd.handlers.kind import declarations
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def run_python(directory, *words):
     env = {key: value for key, value in os.environ.items() if not key.startswith(("CHRONOSD_", "DJANGO_"))}
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     return subprocess.run(
-        [sys.executable, "-B", *words], cwd=directory, env=env, timeout=120, **output
+        [sys.executable, "-B", *words], cwd=directory, env=env, timeout=LONG_S, **output
     ).stdout
 
 

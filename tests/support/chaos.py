@@ -25,6 +25,7 @@ from chronosd.broker.keys import Namespace
 from chronosd.client.client import Client
 from chronosd.errors import BrokerError
 from tests.support.daemon import Daemon
+from tests.support.waiting import LONG_S
 
 QUEUES = {"urgent": 5, "default": 3, "low": 1}
 MAX_CRASHES = 3
@@ -99,7 +100,7 @@ class Load(threading.Thread):
     def finish(self) -> None:
         """Stops, and raises what went wrong, if anything did."""
         self._over.set()
-        self.join(10)
+        self.join(LONG_S)
         assert not self.is_alive()
         if self.error is not None:
             raise self.error

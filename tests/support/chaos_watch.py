@@ -14,6 +14,7 @@ import redis as redis_py
 from chronosd.broker.keys import Namespace
 from chronosd.ipc.board import SLOT_CELLS, Board
 from tests.support.chaos import QUEUES
+from tests.support.waiting import LONG_S
 
 
 class Often(threading.Thread):
@@ -36,7 +37,7 @@ class Often(threading.Thread):
     def finish(self) -> None:
         """Stops, and raises what went wrong, if anything did."""
         self._over.set()
-        self.join(20)
+        self.join(LONG_S)
         assert not self.is_alive()
         if self._error is not None:
             raise self._error

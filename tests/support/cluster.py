@@ -100,7 +100,7 @@ class Cluster:
         """Starts every node and waits until the cluster takes commands."""
         for node in self.nodes:
             node.server.start()
-        wait_until(lambda: all(map(_is_up, self.nodes)), timeout_s=20, what="the start of the cluster")
+        wait_until(lambda: all(map(_is_up, self.nodes)), what="the start of the cluster")
         return self
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ from tests.support.kinds import KINDS
 from tests.support.ledger import VARIABLE, Ledger
 from tests.support.processes import children_of, gone, wait_gone
 from tests.support.shapes import reshape
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 ROOT = fork_server.ROOT
 _INHERITED = (
@@ -126,7 +126,7 @@ class Daemon:
         """Writes ``handlers.py`` beside the configuration."""
         (self.directory / "handlers.py").write_text(textwrap.dedent(source))
 
-    def start(self, *, wait: bool = True, timeout_s: float = 20.0) -> Self:
+    def start(self, *, wait: bool = True, timeout_s: float = LONG_S) -> Self:
         """Starts the daemon, by default until it has said READY. It may be started again after its end."""
         assert self._process is None or self._process.returncode is not None, "still running"
         self._close_notify()
@@ -148,13 +148,13 @@ class Daemon:
             self.wait_notified("READY=1", timeout_s=timeout_s)
         return self
 
-    def wait_notified(self, line: str, *, timeout_s: float = 20.0) -> str:
+    def wait_notified(self, line: str, *, timeout_s: float = LONG_S) -> str:
         """Waits for a datagram with *line* in it (``READY=1``, ``STOPPING=1`` ...) and returns that datagram.
 
         Fails with the end of the log if the daemon ends before, or in time does not say it.
         """
         assert self._notify is not None
-        deadline = time.monotonic() + at_most(timeout_s)
+        deadline = time.monotonic() + timeout_s
         seen = 0
         while True:
             alive = self._process is not None and self._process.poll() is None
@@ -186,15 +186,15 @@ class Daemon:
         assert self.returncode is None, f"daemon ended with {self.returncode}:\n{self.log_tail()}"
         os.kill(self.pid, signum)
 
-    def wait(self, timeout_s: float = 40.0) -> int:
+    def wait(self, timeout_s: float = LONG_S) -> int:
         """Waits for the end of the daemon and returns its exit status."""
         assert self._process is not None
         try:
-            return self._process.wait(at_most(timeout_s))
+            return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"daemon still runs after {timeout_s:g} s:\n{self.log_tail()}") from None
 
-    def stop(self, signum: int = signal.SIGTERM, timeout_s: float = 40.0) -> int:
+    def stop(self, signum: int = signal.SIGTERM, timeout_s: float = LONG_S) -> int:
         """Sends *signum*, waits for the end, and returns the exit status."""
         self.send(signum)
         return self.wait(timeout_s)
@@ -203,7 +203,7 @@ class Daemon:
         """SIGKILL to the supervisor; returns when it and the workers it had are gone."""
         workers = self.worker_pids()
         self.send(signal.SIGKILL)
-        self.wait(10)
+        self.wait(LONG_S)
         wait_gone(workers)
 
     def children(self, title: str = "") -> list[psutil.Process]:
@@ -223,7 +223,9 @@ class Daemon:
         """The process ids of the living workers, oldest first."""
         return [child.pid for child in sorted(self.children("worker"), key=lambda child: child.create_time())]
 
-    def wait_workers(self, count: int, *, without: Sequence[int] = (), timeout_s: float = 10.0) -> list[int]:
+    def wait_workers(
+        self, count: int, *, without: Sequence[int] = (), timeout_s: float = LONG_S
+    ) -> list[int]:
         """Waits until exactly *count* workers live, none of them in *without*; returns their process ids."""
 
         def settled() -> list[int]:
@@ -256,13 +258,11 @@ class Daemon:
         """The log lines that name a maintenance loop with an error."""
         return [record for record in self.log_records() if "loop" in record and "error" in record]
 
-    def run_command(self, *words: str, timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
+    def run_command(self, *words: str, timeout_s: float = LONG_S) -> subprocess.CompletedProcess[str]:
         """Runs ``chronosd <words>`` in the daemon's directory and environment, to its end."""
-        return fork_server.run(
-            "chronosd", *words, cwd=self.directory, env=self._env, timeout_s=at_most(timeout_s)
-        )
+        return fork_server.run("chronosd", *words, cwd=self.directory, env=self._env, timeout_s=timeout_s)
 
-    def ask(self, command: str, *, timeout_s: float = 60.0, **options: Any) -> dict[str, Any]:
+    def ask(self, command: str, *, timeout_s: float = LONG_S, **options: Any) -> dict[str, Any]:
         """One request over the control socket, without a process for it; the answer, whatever it is."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
             with socket_address(self.runtime_dir / CONTROL_SOCKET) as address:
@@ -282,7 +282,7 @@ class Daemon:
             os.kill(self.pid, signal.SIGCONT)
             descendants = [child.pid for child in psutil.Process(self.pid).children(recursive=True)]
             os.kill(self.pid, signal.SIGKILL)
-            self._process.wait(10)
+            self._process.wait(LONG_S)
             wait_until(lambda: all(map(gone, descendants)), what=f"{descendants} gone with their supervisor")
         self._close_notify()
         self.ledger.close()

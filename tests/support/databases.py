@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def connect(kind: str, folder: str) -> Any:
@@ -61,7 +61,7 @@ def database(kind: str) -> Iterator[Database]:
         if user is not None:
             shutil.chown(folder, user)
         with _server(_prepare(kind, folder, user), folder, user) as pid:
-            wait_until(lambda: _answers(kind, folder), timeout_s=60, what=f"{kind} to answer")
+            wait_until(lambda: _answers(kind, folder), what=f"{kind} to answer")
             yield Database(kind, folder, pid)
     finally:
         shutil.rmtree(folder)
@@ -119,7 +119,7 @@ def _server(command: Sequence[str], folder: str, user: str | None) -> Iterator[i
     finally:
         # both end their clients' transactions on it: PostgreSQL would wait for them after a TERM
         server.send_signal(signal.SIGINT if "postgres" in command[0] else signal.SIGTERM)
-        server.wait(60)
+        server.wait(LONG_S)
 
 
 def _answers(kind: str, folder: str) -> bool:

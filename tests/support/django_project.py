@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.daemon import Daemon
+from tests.support.waiting import LONG_S
 
 SETTINGS = """
 from pathlib import Path
@@ -56,7 +57,7 @@ def manage(one: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
         cwd=one.directory,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=LONG_S,
         check=False,
     )
 

@@ -20,6 +20,7 @@ from chronosd.client.workflows import Chain, Group
 from chronosd.handlers.outcome import Succeeded
 from chronosd.task import State
 from chronosd.worker.decide import Move, decide
+from tests.support.waiting import LONG_S
 
 T = TypeVar("T")
 
@@ -48,7 +49,7 @@ class Flow:
         self.redis: Any = redis
         self.runner = runner
         self.namespace = Namespace(namespace)
-        self.client = Client(url, namespace=namespace)
+        self.client = Client(url, namespace=namespace, timeout=LONG_S)
 
     def run(self, command: Command[T]) -> T:
         return self.runner.run(command)

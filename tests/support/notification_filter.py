@@ -9,6 +9,8 @@ import threading
 from typing import Self
 from urllib.parse import unquote, urlsplit
 
+from tests.support.waiting import LONG_S
+
 _NOTIFICATION = re.compile(rb">2\r\n\$10\r\ninvalidate\r\n\*1\r\n\$\d+\r\n[^\r]*\r\n")
 
 
@@ -32,12 +34,12 @@ class NotificationFilter:
 
     def __exit__(self, *error: object) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
-        self._acceptor.join(10)
+        self._acceptor.join(LONG_S)
         for end in self._open:
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
         for pump in self._pumps:
-            pump.join(10)
+            pump.join(LONG_S)
         for end in (self._listener, *self._open):
             end.close()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 OF_THE_SESSION: set[int] = set()
 """The ids of processes that may outlive a test."""
@@ -26,7 +26,7 @@ def gone(pid: int) -> bool:
         return True
 
 
-def wait_gone(pids: Iterable[int], *, timeout_s: float = 10.0) -> None:
+def wait_gone(pids: Iterable[int], *, timeout_s: float = LONG_S) -> None:
     """Waits until none of *pids* lives."""
     waited = list(pids)
     wait_until(lambda: all(map(gone, waited)), timeout_s=timeout_s, what=f"the end of {waited}")
@@ -87,7 +87,7 @@ def end_leftovers() -> list[str]:
 
 def _ends(pid: int) -> bool:
     """Whether a child ends by itself: with its parent, who has just gone, it is told to."""
-    until = time.monotonic() + at_most(2)
+    until = time.monotonic() + PROMPT_S
     while time.monotonic() < until:
         time.sleep(0.01)
         if os.waitpid(pid, os.WNOHANG)[0] == pid:

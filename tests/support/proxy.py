@@ -15,6 +15,8 @@ from urllib.parse import unquote, urlsplit
 
 import hiredis
 
+from tests.support.waiting import LONG_S
+
 Mode = Literal["pass", "mute", "delay", "drip", "half-open", "reset", "swallow", "refuse"]
 
 DELAY_S = 0.1
@@ -85,7 +87,7 @@ class Proxy:
         with self._changed:
             self._wanted = mode
             self._wake()
-            assert self._changed.wait_for(lambda: self._mode == mode, timeout=10), "the relay hangs"
+            assert self._changed.wait_for(lambda: self._mode == mode, timeout=LONG_S), "the relay hangs"
 
     def lose_reply(self, when: Callable[[], object]) -> None:
         """Cuts the connection at a reply, once: at the first for which ``when()`` is true, in mode ``pass``.
@@ -128,7 +130,7 @@ class Proxy:
         """Closes every connection and ends the thread."""
         self._closing = True
         self._wake()
-        self._thread.join(10)
+        self._thread.join(LONG_S)
         for descriptor in (self._wake_r, self._wake_w):
             os.close(descriptor)
         self._selector.close()
@@ -360,7 +362,7 @@ def _connect(url: str) -> socket.socket:
             end.close()
             raise
         return end
-    return socket.create_connection((parts.hostname or "127.0.0.1", parts.port or 0), timeout=5)
+    return socket.create_connection((parts.hostname or "127.0.0.1", parts.port or 0), timeout=LONG_S)
 
 
 def _read(end: socket.socket, into: bytearray) -> None:

@@ -8,7 +8,7 @@ import redis as redis_py
 
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.task import State
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SETS = (State.SCHEDULED, State.RETRY, State.ARCHIVED, State.COMPLETED)
 
@@ -74,6 +74,6 @@ class QueueView:
                 found.setdefault(task_id, []).append(state.name.lower())
         return found
 
-    def wait_finished(self, *, timeout_s: float = 30.0, what: str = "") -> None:
+    def wait_finished(self, *, timeout_s: float = LONG_S, what: str = "") -> None:
         """Waits until no task has anything left to do."""
         wait_until(lambda: self.unfinished() == 0, timeout_s=timeout_s, what=f"an empty queue {what}")

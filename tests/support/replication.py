@@ -34,7 +34,7 @@ def replicated(directory: Path) -> Iterator[tuple[EmbeddedServer, EmbeddedServer
 def wait_for_replica(primary_url: str) -> None:
     """Waits until a replica acknowledges what the primary sends."""
     with connect(primary_url) as redis:
-        wait_until(lambda: redis.wait(1, 100), timeout_s=30, what="replication")
+        wait_until(lambda: redis.wait(1, 100), what="replication")
 
 
 def cut_off_replicas(primary_url: str) -> None:

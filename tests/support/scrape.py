@@ -12,7 +12,7 @@ from http.client import HTTPException
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.daemon import Daemon
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 Series = tuple[str, frozenset[tuple[str, str]]]
 _GROWING = ("_total", "_bucket", "_count", "_sum")
@@ -24,9 +24,8 @@ def address(daemon: Daemon) -> str:
     return str(records[-1]["address"])
 
 
-def get(where: str, path: str, timeout_s: float = 10.0) -> tuple[int, str]:
+def get(where: str, path: str, timeout_s: float = LONG_S) -> tuple[int, str]:
     """Status and body; a connection that ends early (its web process was killed) is made again."""
-    timeout_s = at_most(timeout_s)
     until = time.monotonic() + timeout_s
     while True:
         try:
@@ -87,6 +86,6 @@ class Scraper:
     def stop(self) -> None:
         """Ends it; raises what it met."""
         self._over.set()
-        self._thread.join(30)
+        self._thread.join(LONG_S)
         if self.error is not None:
             raise self.error

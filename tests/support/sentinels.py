@@ -74,7 +74,7 @@ class Sentinels:
             except redis_py.ResponseError:  # the sentinel has not heard from the replica yet
                 return False
 
-        wait_until(is_accepted, timeout_s=30, what="the begin of the failover")
+        wait_until(is_accepted, what="the begin of the failover")
 
     def agree_on(self, port: int) -> bool:
         """Whether every sentinel names this server."""
@@ -91,7 +91,7 @@ class Sentinels:
         with _client(before) as old:
             old.execute_command("CLIENT PAUSE", 20_000, "WRITE")
             self.begin_failover()
-            wait_until(is_chosen, timeout_s=20, what="a replica that takes over")
+            wait_until(is_chosen, what="a replica that takes over")
             old.execute_command("CLIENT KILL", "TYPE", "normal")
 
     def start(self) -> Self:
@@ -102,7 +102,7 @@ class Sentinels:
         wait_for_replica(self.servers[primary].url)
         for port in self.ports:
             self._processes.append(self._sentinel(port, primary, replica))
-        wait_until(self._is_ready, timeout_s=20, what="sentinels that know each other")
+        wait_until(self._is_ready, what="sentinels that know each other")
         return self
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from tests.support.kinds import KINDS
 from tests.support.ledger import VARIABLE, Ledger
 from tests.support.shapes import reshape
 from tests.support.systemd import Machine
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 class Service:
@@ -72,7 +72,7 @@ class Service:
         self.machine.run("systemctl", "daemon-reload")
 
     def systemctl(
-        self, verb: str, *words: str, check: bool = True, timeout_s: float = 60.0
+        self, verb: str, *words: str, check: bool = True, timeout_s: float = LONG_S
     ) -> subprocess.CompletedProcess[str]:
         """``systemctl VERB [WORDS] UNIT``; with *check*, its failure is the test's."""
         done = self.machine.run("systemctl", verb, *words, self.unit, check=False, timeout_s=timeout_s)
@@ -89,7 +89,7 @@ class Service:
         found = dict(line.split("=", 1) for line in lines.splitlines())
         return tuple(found[name] for name in properties)
 
-    def wait_show(self, *, timeout_s: float = 20.0, **wanted: str) -> None:
+    def wait_show(self, *, timeout_s: float = LONG_S, **wanted: str) -> None:
         """Waits until these properties have these values."""
         names = tuple(wanted)
         try:

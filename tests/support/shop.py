@@ -25,7 +25,7 @@ from chronosd.client.relay import Relay
 from chronosd.contrib.outbox import Outbox
 from chronosd.errors import BrokerUnavailable
 from tests.support.databases import connect
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 KILL_EVERY_S = 0.25
 AFTER_S = 0.3
@@ -87,7 +87,7 @@ def main(kind: str, folder: str, url: str, namespace: str, seconds: str) -> None
         has_committed.value = False
         time.sleep(KILL_EVERY_S)
         # on a busy machine no writer would live until its first commit
-        wait_until(lambda: has_committed.value, timeout_s=30, what="an order")
+        wait_until(lambda: has_committed.value, what="an order")
         place = random.randrange(len(pids))
         end(pids[place])
         pids[place] = fork(roles[place])
@@ -95,7 +95,7 @@ def main(kind: str, folder: str, url: str, namespace: str, seconds: str) -> None
     for pid in pids:
         end(pid)
     sys.stdin.read()  # Redis stays up from now on
-    last = Relay(Client(url, namespace=namespace, timeout=30), partial(connect, kind, folder), after_s=-1)
+    last = Relay(Client(url, namespace=namespace, timeout=LONG_S), partial(connect, kind, folder), after_s=-1)
 
     def is_emptied() -> bool:
         last.run_once()

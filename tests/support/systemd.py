@@ -26,7 +26,7 @@ from typing import Self
 from tests.support import systemd_boot
 from tests.support.daemon import ROOT
 from tests.support.documents import blocks
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S
 
 SHIPPED = ROOT / "systemd"
 OPT = Path("/opt/chronosd")
@@ -78,7 +78,7 @@ class Machine:
     def root(self) -> Path:
         return Path(f"/proc/{self._init}/root")
 
-    def boot(self, timeout_s: float = 30.0) -> Self:
+    def boot(self, timeout_s: float = LONG_S) -> Self:
         """Starts it and waits until it is up.
 
         Raises:
@@ -118,7 +118,7 @@ class Machine:
     def _failure(self) -> NoSystemd:
         assert self._keeper is not None
         self._keeper.terminate()
-        _, said = self._keeper.communicate(timeout=10)
+        _, said = self._keeper.communicate(timeout=LONG_S)
         return NoSystemd(said.strip() or "the private systemd did not come up")
 
     def _install(self) -> None:
@@ -142,7 +142,7 @@ class Machine:
         self.run("sh", "-ec", "\n".join(["cd /opt/chronosd-source", *commands]))
 
     def run(
-        self, *words: str, check: bool = True, timeout_s: float = 60.0
+        self, *words: str, check: bool = True, timeout_s: float = LONG_S
     ) -> subprocess.CompletedProcess[str]:
         """Runs a command in there, as root; with *check*, its failure is the test's."""
         variables = [f"{name}={value}" for name, value in (systemd_boot.ENVIRON | self.environ).items()]
@@ -164,7 +164,7 @@ class Machine:
         """Ends it with all that runs in it."""
         if self._keeper is not None:
             self._keeper.terminate()
-            self._keeper.communicate(timeout=at_most(30))
+            self._keeper.communicate(timeout=LONG_S)
 
     def __enter__(self) -> Self:
         return self.boot()

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S
 
 _ESCAPES = re.compile(r"\x1b(?:\[[0-9;?]*[A-Za-z]|\][^\x07]*\x07|[=>])")
 
@@ -70,9 +70,9 @@ class Terminal:
         parts = self.raw.split("\x1b[H")
         return [_ESCAPES.sub("", part).replace("\r", "") for part in parts if part.strip()]
 
-    def wait_for(self, is_there: Callable[[Terminal], bool], timeout_s: float = 20.0) -> None:
+    def wait_for(self, is_there: Callable[[Terminal], bool], timeout_s: float = LONG_S) -> None:
         """Reads until it is there. Fails in time with what was printed."""
-        deadline = time.monotonic() + at_most(timeout_s)
+        deadline = time.monotonic() + timeout_s
         while not is_there(self):
             assert self.read(), f"it ended: {self.text[-2000:]}"
             assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {self.text[-2000:]}"
@@ -90,16 +90,16 @@ class Terminal:
         with open(os.devnull) as nothing:
             os.dup2(nothing.fileno(), self._fd, inheritable=False)
         self.send_signal(signal.SIGHUP)
-        return self._process.wait(at_most(60))
+        return self._process.wait(LONG_S)
 
     @property
     def echoes(self) -> bool:
         """Whether the terminal shows what is typed, as it does unless a command has changed its mode."""
         return bool(termios.tcgetattr(self._fd)[3] & termios.ECHO)
 
-    def wait(self, timeout_s: float = 20.0) -> int:
+    def wait(self, timeout_s: float = LONG_S) -> int:
         """Reads until the command has ended; returns its exit code (negative: the signal)."""
-        deadline = time.monotonic() + at_most(timeout_s)
+        deadline = time.monotonic() + timeout_s
         while self.read():
             assert time.monotonic() < deadline, f"it still runs: {self.text[-2000:]}"
         return self._process.wait(timeout_s)

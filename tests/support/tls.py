@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Self
 from urllib.parse import unquote, urlsplit
 
+from tests.support.waiting import LONG_S
+
 FILES = Path(__file__).parent.parent / "data" / "tls"
 CERTIFICATE, KEY = FILES / "server.pem", FILES / "server.key"
 """For localhost, signed by itself, valid for a century; only tests trust it."""
@@ -45,7 +47,7 @@ class TlsEnd:
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
-            thread.join(10)
+            thread.join(LONG_S)
         for one in self._open:
             one.close()
 

@@ -1,8 +1,7 @@
-"""Waiting for conditions, the only way in which tests wait, and bounds for what must not take long."""
+"""How long tests wait, and how they assert on time. No bound here depends on the machine or its load."""
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,14 +9,24 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_MOST = 6.0
+LONG_S = 180.0
+"""Every timeout that is not the subject of its test: it expires only if the test fails anyway."""
+
+PROMPT_S = 15.0
+"""The bound for something that must not wait. Make the wrong outcome take at least 25 s."""
+
+DEADLINE_S = 1.5
+"""The timeout of a call whose deadline is the subject of the test."""
+
+TOLERANCE = 5
+"""A time limit of a second or more may be exceeded by this factor, which still catches a tenfold error."""
 
 
-def wait_until(condition: Callable[[], T], *, timeout_s: float = 10.0, what: str = "") -> T:
-    """Polls *condition* until it is truthy; returns its value, or fails.
+def wait_until(condition: Callable[[], T], *, timeout_s: float = LONG_S, what: str = "") -> T:
+    """Polls *condition* until it is truthy; returns its value, or fails after *timeout_s*.
 
-    It fails after *timeout_s*, on an overloaded machine later. The interval grows from 5 to 25 ms: many
-    conditions read a whole log, and would keep a processor busy during a long wait.
+    The interval grows from 5 to 25 ms: many conditions read a whole log, and would keep a processor busy
+    during a long wait.
     """
     began = time.monotonic()
     while True:
@@ -25,25 +34,8 @@ def wait_until(condition: Callable[[], T], *, timeout_s: float = 10.0, what: str
         if value:
             return value
         waited_s = time.monotonic() - began
-        assert waited_s < timeout_s or waited_s < at_most(timeout_s), (
-            f"not within {waited_s:.1f} s: {what or condition}"
-        )
+        assert waited_s < timeout_s, f"not within {waited_s:.1f} s: {what or condition}"
         time.sleep(min(max(waited_s / 20, 0.005), 0.025))
-
-
-def at_most(bound: float) -> float:
-    """*bound*, made larger as far as this machine has more to do than its processors can.
-
-    The load of the last minute says nothing yet of the tests that have just begun beside this one: each
-    process of xdist counts as two busy ones, a test and what it has started.
-    """
-    beside = 2 * int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "0"))
-    load = max(os.getloadavg()[0], beside) / (os.cpu_count() or 1)
-    return bound * min(max(load, 1.0), _MOST)
-
-
-LONG_S = 180.0
-PROMPT_S = 15.0
 
 
 @contextmanager
@@ -51,4 +43,14 @@ def promptly() -> Iterator[None]:
     """Asserts that the block ends within `PROMPT_S`."""
     began = time.monotonic()
     yield
-    assert time.monotonic() - began < PROMPT_S
+    took_s = time.monotonic() - began
+    assert took_s < PROMPT_S, f"took {took_s:.1f} s"
+
+
+@contextmanager
+def ends_at_deadline(deadline_s: float = DEADLINE_S) -> Iterator[None]:
+    """Asserts that the block ends neither before the deadline nor long after it."""
+    began = time.monotonic()
+    yield
+    took_s = time.monotonic() - began
+    assert 0.8 * deadline_s < took_s < TOLERANCE * deadline_s, f"took {took_s:.1f} s, not {deadline_s} s"

@@ -41,7 +41,7 @@ from chronosd.worker.process import main
 from tests.support.daemon import ROOT
 from tests.support.ledger import VARIABLE, Ledger
 from tests.support.processes import gone
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 _PRELUDE = """\
 from __future__ import annotations
@@ -120,8 +120,8 @@ class WorkerProcess:
         path = directory / "chronos.yaml"
         path.write_text(yaml.safe_dump(settings, sort_keys=False))
         self.config = load(path)
-        self.runner = SyncRunner(server_url, timeout_s=10)
-        self.client = Client(server_url, namespace=namespace, max_payload="512MiB", timeout=10)
+        self.runner = SyncRunner(server_url, timeout_s=LONG_S)
+        self.client = Client(server_url, namespace=namespace, max_payload="512MiB", timeout=LONG_S)
         self.queues = {name: Namespace(namespace).queue(name) for name in self.config.queues}
         self.queue: QueueKeys = next(iter(self.queues.values()))
         self.board = Board.create(
@@ -182,9 +182,9 @@ class WorkerProcess:
         finally:
             os._exit(code)
 
-    def wait_message(self, name: str, *, timeout_s: float = 20.0) -> dict[str, Any]:
+    def wait_message(self, name: str, *, timeout_s: float = LONG_S) -> dict[str, Any]:
         """Waits until the worker has sent a message of that type; returns the first."""
-        deadline = time.monotonic() + at_most(timeout_s)
+        deadline = time.monotonic() + timeout_s
         while True:
             for message in self.messages:
                 if message["t"] == name:
@@ -206,13 +206,13 @@ class WorkerProcess:
                 self._status = os.waitstatus_to_exitcode(status)
         return self._status is not None
 
-    def wait(self, timeout_s: float = 20.0) -> int:
+    def wait(self, timeout_s: float = LONG_S) -> int:
         """Waits for its end; returns the exit status (negative: killed by that signal)."""
         wait_until(self._reap, timeout_s=timeout_s, what=f"the end of the worker:\n{self.log_tail()}")
         assert self._status is not None
         return self._status
 
-    def drain(self, timeout: float | None = None, *, wait_s: float = 20.0) -> int:
+    def drain(self, timeout: float | None = None, *, wait_s: float = LONG_S) -> int:
         """Tells it to drain and waits for its end; returns the exit status."""
         assert self.link.send({"t": "drain", "timeout": timeout})
         return self.wait(wait_s)
@@ -276,7 +276,7 @@ class WorkerProcess:
         """Whether no queue has an entry, delivered or not."""
         return all(self.redis.xlen(queue.stream) == 0 for queue in self.queues.values())
 
-    def wait_settled(self, timeout_s: float = 20.0) -> None:
+    def wait_settled(self, timeout_s: float = LONG_S) -> None:
         """Waits until nothing is ready and nothing pending in any queue, and the worker has been told so. It
         must live through it.
         """
@@ -335,7 +335,7 @@ class WorkerProcess:
         records = [json.loads(line) for line in text.splitlines() if line.startswith("{")]
         return [record for record in records if event is None or record["event"] == event]
 
-    def wait_log(self, event: str, *, timeout_s: float = 10.0) -> dict[str, Any]:
+    def wait_log(self, event: str, *, timeout_s: float = LONG_S) -> dict[str, Any]:
         """Waits for a log line; returns the first."""
         found = wait_until(
             lambda: self.log_records(event), timeout_s=timeout_s, what=f"{event!r}:\n{self.log_tail()}"

@@ -12,6 +12,7 @@ import pytest
 
 import chronosd
 from chronosd import linux
+from tests.support.waiting import LONG_S
 
 WITHOUT_A_CALL = """
 import ctypes, struct, sys
@@ -34,7 +35,7 @@ def run(directory, program, *words, **env):
     (directory / "chronos.yaml").write_text(config)
     command = [sys.executable, "-c", program, *words]
     return subprocess.run(
-        command, cwd=directory, env=os.environ | env, capture_output=True, text=True, timeout=200
+        command, cwd=directory, env=os.environ | env, capture_output=True, text=True, timeout=LONG_S
     )
 
 

@@ -24,7 +24,7 @@ import structlog
 from chronosd import log
 from chronosd.logsink import MAX_LINE, Sink
 from chronosd.task import Task, running_task
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S, PROMPT_S
 
 
 @pytest.fixture
@@ -306,7 +306,7 @@ def test_a_reader_that_has_stopped_blocks_nobody_and_is_told_what_it_missed(pipe
     sink = Sink(write_end)
     began = time.monotonic()
     while sink.write(b"x" * 1023):  # four fill the page
-        assert time.monotonic() - began < at_most(5)
+        assert time.monotonic() - began < PROMPT_S
     for _ in range(10):
         assert not sink.write(b"lost")
     assert sink.dropped == 11
@@ -419,11 +419,11 @@ def test_a_child_forked_while_another_thread_logs_can_log(tmp_path: Path) -> Non
     def hold() -> None:
         with sink._lock:
             held.set()
-            done.wait(10)
+            done.wait(LONG_S)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    held.wait(10)
+    held.wait(LONG_S)
     child = os.fork()
     if child == 0:
         sink.write(b"from the child")
@@ -443,7 +443,7 @@ def test_a_value_whose_text_never_comes_keeps_no_other_thread_from_logging(targe
     class Slow:
         def __str__(self) -> str:
             asked.set()
-            go_on.wait(60)
+            go_on.wait(LONG_S)
             return "slow"
 
     def say(msg: object) -> threading.Thread:
@@ -453,9 +453,9 @@ def test_a_value_whose_text_never_comes_keeps_no_other_thread_from_logging(targe
         return thread
 
     slow = say(Slow())
-    assert asked.wait(10)
+    assert asked.wait(LONG_S)
     quick = say("quick")
-    quick.join(10)
+    quick.join(LONG_S)
     written = [line["event"] for line in lines(target)]
     go_on.set()
     slow.join()

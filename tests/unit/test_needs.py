@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import ROOT
+from tests.support.waiting import LONG_S
 
 FILE = "tests/unit/web/test_monitoring_files.py"
 TWO_TESTS = (FILE, "-k", "every_expression")  # one of them needs promtool
@@ -20,7 +21,7 @@ def run_without_programs(directory: Path, *words: str) -> subprocess.CompletedPr
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--basetemp", str(directory / "tmp")]
     environ = os.environ | {"PATH": str(directory)}
     return subprocess.run(
-        [*command, *words], cwd=ROOT, env=environ, capture_output=True, text=True, timeout=100, check=False
+        [*command, *words], cwd=ROOT, env=environ, capture_output=True, text=True, timeout=LONG_S, check=False
     )
 
 

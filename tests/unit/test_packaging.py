@@ -12,6 +12,7 @@ from packaging.version import Version
 from tests.releases import RELEASES
 from tests.releases.surface import recorded
 from tests.support.daemon import ROOT
+from tests.support.waiting import LONG_S
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
@@ -35,7 +36,7 @@ def test_the_wheel_has_every_file_of_the_packages_and_none_of_an_earlier_build(t
     stale.touch()
 
     build = f"from {PYPROJECT['build-system']['build-backend']} import build_wheel; build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True, timeout=100)
+    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True, timeout=LONG_S)
 
     with zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))) as wheel:
         assert {name for name in wheel.namelist() if ".dist-info/" not in name} == sources

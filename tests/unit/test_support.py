@@ -16,13 +16,13 @@ from tests.support.daemon import ROOT
 from tests.support.ledger import Ledger
 from tests.support.processes import end_leftovers, gone, paused
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.fixture
 def peer(proxy: Proxy) -> Iterator[socket.socket]:
     """A raw connection that the relay has accepted: ``connect`` alone returns before that."""
-    with socket.create_connection(("127.0.0.1", proxy.port), timeout=10) as connection:
+    with socket.create_connection(("127.0.0.1", proxy.port), timeout=LONG_S) as connection:
         wait_until(lambda: proxy.accepted)
         yield connection
 
@@ -67,7 +67,7 @@ def test_a_resetting_relay_resets_old_and_new_connections(proxy: Proxy, peer: so
 
 def ping_once(port: int) -> bytes:
     """What a new connection answers; a RST shows in whichever of the calls comes after it."""
-    with socket.create_connection(("127.0.0.1", port), timeout=10) as connection:
+    with socket.create_connection(("127.0.0.1", port), timeout=LONG_S) as connection:
         connection.sendall(b"PING\r\n")
         return connection.recv(7)
 
@@ -100,7 +100,7 @@ def test_a_refusing_relay_can_come_back_on_its_port(proxy: Proxy, peer: socket.s
     proxy.mode = "refuse"
     assert peer.recv(1) == b""
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.1", proxy.port), timeout=10)
+        socket.create_connection(("127.0.0.1", proxy.port), timeout=LONG_S)
     proxy.mode = "pass"
     with redis_py.Redis.from_url(proxy.url) as client:
         assert client.ping()
@@ -125,7 +125,7 @@ for number in range(500):
     writers = [
         subprocess.Popen([sys.executable, "-c", code, str(ledger.path), name], cwd=ROOT) for name in "abc"
     ]
-    assert [writer.wait(30) for writer in writers] == [0, 0, 0]
+    assert [writer.wait(LONG_S) for writer in writers] == [0, 0, 0]
     assert len(ledger.starts()) == len(ledger.ends()) == 1500
     assert set(ledger.starts().values()) == {1}
 

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support import systemd_boot
 from tests.support.systemd import Machine, NoSystemd
+from tests.support.waiting import LONG_S
 
 
 def test_without_root_the_command_that_would_do_is_named(
@@ -33,7 +34,9 @@ def test_a_container_that_may_not_mount_says_what_was_refused(tmp_path: Path) ->
     # PR_CAPBSET_DROP, CAP_SYS_ADMIN
     drop = "import ctypes, os, sys; ctypes.CDLL(None).prctl(24, 21); os.execv(sys.executable, sys.argv[1:])"
     words = [sys.executable, systemd_boot.__file__, str(tmp_path), "[]", str(os.getpid())]
-    done = subprocess.run([sys.executable, "-c", drop, *words], capture_output=True, text=True, timeout=30)
+    done = subprocess.run(
+        [sys.executable, "-c", drop, *words], capture_output=True, text=True, timeout=LONG_S
+    )
     assert done.returncode == 1
     assert done.stdout == ""
     assert done.stderr == (

@@ -16,6 +16,7 @@ from chronosd.cli.main import main
 from chronosd.inspector.selection import Selection
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 OUTAGE = "OperationalError: connection to 10.0.0.{} failed: Connection refused"
 FAILED = (State.ARCHIVED, State.RETRY)
@@ -175,7 +176,7 @@ def test_only_failed_tasks_can_be_run_together(inspector):
 
 
 def test_deleting_warns_of_the_workflows_that_it_breaks(bench, bench_url, call):
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         alone = client.enqueue("k", {}, queue="q")
         assert "workflow" not in call("queue", "purge", "q", code=2).err
         client.enqueue_chain(Chain().then("k", {}, queue="q", delay="1h").then("k", {}, queue="q"))

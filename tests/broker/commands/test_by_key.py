@@ -14,6 +14,7 @@ from chronosd.cli.main import main
 from chronosd.inspector.operations import list_tasks
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 KEYS = ("acme", "Acme", "acme2", "7", None)
 
@@ -74,7 +75,7 @@ def test_an_empty_key_is_rejected_instead_of_selecting_tasks(
 def test_a_task_whose_id_another_key_has_taken_since_it_was_read_is_kept(
     bench: Bench, bench_url: str
 ) -> None:
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         client.enqueue("k", {}, queue=bench.queue.name, task_id="t", key="globex", delay="1h")
     tasks = [ToDelete("t", state=State.SCHEDULED)]
     assert bench.run(delete_tasks(bench.queue, tasks, key="acme")) == ["changed"]

@@ -8,6 +8,7 @@ import pytest
 
 from chronosd.cli.main import main
 from chronosd.inspector import Inspector
+from tests.support.waiting import LONG_S
 
 LINES = b"".join(b'{"n": %d}\n' % n for n in range(1200))
 
@@ -23,7 +24,7 @@ def enqueue(bench, bench_url, capsys, monkeypatch):
             ["enqueue", "k", "-", "-q", "q", "--redis", url, "--namespace", bench.namespace.prefix, *words]
         )
         out, err = capsys.readouterr()
-        with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+        with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
             stored = [inspector.show_task("q", task_id).args for task_id in bench.look().waiting]
         return SimpleNamespace(code=code, out=out, err=err, stored=stored, bytes_read=stdin.tell())
 

@@ -18,7 +18,7 @@ from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.cli.main import main
 from chronosd.task import State
 from tests.support.bench import Bench
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @dataclass
@@ -269,7 +269,7 @@ def test_a_purge_follows_a_counted_task_that_becomes_due_and_spares_a_new_one_wi
     bench, bench_url, call, monkeypatch
 ):
     def change():
-        with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+        with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
             asked_at = inspector.server_time()
             inspector.run_task("due", "q")
             inspector.delete_task("nightly", "q")

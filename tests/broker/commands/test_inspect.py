@@ -19,6 +19,7 @@ from chronosd.task import SET_STATES, State
 from tests.support.bench import Bench
 from tests.support.go import Go
 from tests.support.task_states import every_state, put_in
+from tests.support.waiting import LONG_S
 
 
 def stats(bench: Bench) -> QueueStats:
@@ -270,7 +271,7 @@ def test_a_task_that_a_go_server_runs_is_shown_as_active(bench: Bench) -> None:
 
 
 def test_a_task_is_found_in_whatever_queue_it_is(bench: Bench, bench_url: str, inspector: Inspector) -> None:
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         client.enqueue("k", queue="one", task_id="a")
         client.enqueue("k", queue="two", task_id="b")
         client.enqueue("k", queue="one", task_id="b")
@@ -310,8 +311,8 @@ def test_what_the_inspector_is_asked_wrongly_is_refused(inspector: Inspector, be
     with pytest.raises(InvalidTask):
         inspector.queue_stats("a{b}")
     with pytest.raises(ConfigError):
-        Inspector("http://x")
-    with Inspector("redis://127.0.0.1:1/0") as nobody, pytest.raises(BrokerUnavailable):
+        Inspector("http://x", timeout=LONG_S)
+    with Inspector("redis://127.0.0.1:1/0", timeout=LONG_S) as nobody, pytest.raises(BrokerUnavailable):
         nobody.queue_names()
 
 

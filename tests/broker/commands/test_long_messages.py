@@ -13,6 +13,7 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 TOO_LONG = b" " * (LONGEST + 1)
 
@@ -66,7 +67,7 @@ def test_what_a_dead_worker_held_is_recovered_beside_it(bench: Bench) -> None:
 
 def test_a_client_sends_nothing_that_no_worker_would_read(bench: Bench, bench_url: str) -> None:
     with (
-        Client(bench_url, namespace=bench.namespace.prefix, max_payload="512MiB") as client,
+        Client(bench_url, namespace=bench.namespace.prefix, max_payload="512MiB", timeout=LONG_S) as client,
         pytest.raises(PayloadTooLarge, match="max_payload is 49283072"),
     ):
         client.enqueue("k", "x" * (47 << 20))

@@ -13,6 +13,7 @@ from chronosd import Client
 from chronosd.cli.main import main
 from chronosd.errors import InvalidTask
 from chronosd.inspector.inspector import Inspector
+from tests.support.waiting import LONG_S
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -67,7 +68,7 @@ def test_a_name_that_cannot_be_a_queues_is_not_paused_and_can_be_resumed(
 def test_queues_of_the_file_and_of_redis_are_paused_listed_and_resumed(
     run: Run, redis_url: str, namespace: str
 ) -> None:
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("k", {}, queue="elsewhere")
     assert run("pause", "mail", "elsewhere", "mail") == (
         0,

@@ -7,6 +7,7 @@ import pytest
 from chronosd import Inspector
 from chronosd.broker.admin.actions import delete_task
 from chronosd.broker.admin.consumers import queue_details
+from tests.support.waiting import LONG_S
 
 
 def assert_pending(bench, count):
@@ -18,7 +19,7 @@ def assert_pending(bench, count):
 def test_a_purged_queue_counts_only_what_is_enqueued_afterwards(bench, bench_url):
     bench.done(bench.take("first"))
     bench.add("a", "b", "c")
-    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=10) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         inspector.purge("q")
     assert_pending(bench, 0)
     bench.add("d")

@@ -16,6 +16,7 @@ from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.main import main
 from chronosd.cli.options import find_server
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 COMMAND = re.compile(
     rf"chronosd ((?:{'|'.join(set(COMMANDS) - {'help'})})\b(?:'[^']*'|\"[^\"]*\"|[^;,`)\n'\"])*)"
@@ -67,8 +68,8 @@ def test_pasted_commands_find_the_same_server_queue_and_task(
     message = awkward.message(f"{task_id}2", last_err="KeyError: 'price'")
     awkward.run(finish.archive(awkward.queue, [Archived(run.entry, f"{task_id}2", message)]))
     with (
-        Client(bench_url, namespace=namespace) as client,
-        Inspector(bench_url, namespace=namespace) as inspector,
+        Client(bench_url, namespace=namespace, timeout=LONG_S) as client,
+        Inspector(bench_url, namespace=namespace, timeout=LONG_S) as inspector,
     ):
         client.enqueue("mail:send", queue=queue, task_id="waits")
         inspector.pause(queue)
@@ -150,7 +151,7 @@ def test_django_s_unlisted_priority_queues_are_not_shown(bench_url, namespace, t
 
 def test_a_daemon_without_a_console_has_an_uptime(bench, bench_url, namespace):
     bench.run(broker_server.announce(bench.namespace, "host-1", 30.0, ["q"], started_at=time.time() - 9000))
-    with Inspector(bench_url, namespace=namespace) as inspector:
+    with Inspector(bench_url, namespace=namespace, timeout=LONG_S) as inspector:
         (daemon,) = inspector.daemons()
     assert (daemon.name, daemon.state, daemon.uptime_s // 3600) == ("host-1", "", 2)
 
@@ -159,7 +160,9 @@ def test_a_daemon_without_a_console_has_an_uptime(bench, bench_url, namespace):
 def test_a_missing_client_unblock_alone_is_a_warning(bench_url, redis, namespace, denied, is_error):
     redis.execute_command("ACL", "SETUSER", namespace, "on", ">secret", "~*", "+@all", *denied)
     try:
-        with Inspector(bench_url.replace("://", f"://{namespace}:secret@"), namespace=namespace) as inspector:
+        with Inspector(
+            bench_url.replace("://", f"://{namespace}:secret@"), namespace=namespace, timeout=LONG_S
+        ) as inspector:
             (finding,) = [one for one in inspector.examine().findings if one.code == "no-permission"]
     finally:
         redis.execute_command("ACL", "DELUSER", namespace)

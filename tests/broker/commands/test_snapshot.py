@@ -6,14 +6,14 @@ import pytest
 
 from chronosd import Client
 from chronosd.inspector.inspector import Snapshot
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 DUE_AT = 4_000_000_000
 
 
 @pytest.fixture
 def schedule(bench_url, namespace):
-    with Client(bench_url, namespace=namespace, timeout=30) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         yield lambda kind, count, at=DUE_AT: client.enqueue_many(
             [(kind, {}, {"queue": "q", "at": at})] * count
         )

@@ -10,10 +10,11 @@ import pytest
 from chronosd import Client
 from tests.support.proxy import Proxy
 from tests.support.views import get, visitor
+from tests.support.waiting import LONG_S
 
 
 def test_pages_show_the_last_numbers_while_redis_is_away(proxy: Proxy, namespace: str) -> None:
-    with Client(proxy.url, namespace=namespace) as client:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client:
         for _ in range(17):
             client.enqueue("k", {}, queue="mail")
     browser = visitor(proxy.url, namespace)
@@ -44,7 +45,7 @@ def test_a_page_that_has_not_changed_is_not_sent_again(redis_url: str, namespace
         tag = (await get(browser, "/queues/mail")).headers["etag"]
         again = await get(browser, "/queues/mail", if_none_match=tag)
         assert (again.status, again.body) == (304, b"")
-        with Client(redis_url, namespace=namespace) as client:
+        with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
             client.enqueue("k", {}, queue="mail")
         assert (await get(browser, "/queues/mail", if_none_match=tag)).status == 200
 
@@ -55,7 +56,7 @@ def test_times_are_told_by_the_clock_of_the_server(
     redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a host clock two hours ahead, what is due in an hour seemed late, and charts stayed empty."""
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("k", {}, queue="mail", delay="59m")
     browser, clock = visitor(redis_url, namespace), time.time
     monkeypatch.setattr(time, "time", lambda: clock() + 7200)
@@ -65,7 +66,7 @@ def test_times_are_told_by_the_clock_of_the_server(
 
 def test_a_queue_shows_the_beginning_of_long_arguments_as_json(redis_url: str, namespace: str) -> None:
     """The page had all of them, as Python writes them: ten megabytes for one task."""
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("k", {"is_new": True, "text": "x" * 100_000}, queue="mail")
     page = asyncio.run(get(visitor(redis_url, namespace), "/queues/mail"))
     assert "{&#34;is_new&#34;:true," in page.text.replace(" ", "")

@@ -15,6 +15,7 @@ from chronosd.web.console.find import _search
 from tests.support.bench import Bench
 from tests.support.proxy import Proxy
 from tests.support.task_states import put_in
+from tests.support.waiting import LONG_S
 
 
 def search(inspector: Inspector, state: State, within_s: float = 60.0, **conditions: Any) -> FoundTasks:
@@ -98,7 +99,7 @@ def test_a_search_whose_time_is_over_looks_through_the_short_tasks_that_it_has_r
 def test_the_console_searches_more_than_one_state_if_redis_is_slow(bench: Bench, proxy: Proxy) -> None:
     put_in(bench, State.ACTIVE, "other")
     put_in(bench, State.ARCHIVED, "wanted")
-    with Inspector(proxy.url_of(db=7), namespace=bench.namespace.prefix, timeout=10) as inspector:
+    with Inspector(proxy.url_of(db=7), namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         search(inspector, State.ACTIVE)  # connects, and loads the scripts
         proxy.mode = "delay"
         found = _search(inspector, [("q", State.ACTIVE), ("q", State.ARCHIVED)], "wanted")

@@ -7,6 +7,7 @@ from freezegun import freeze_time
 from chronosd import AsyncClient, Client
 from tests.conftest import connect
 from tests.support.either_client import both_clients, call
+from tests.support.waiting import LONG_S
 
 
 def stored(url, namespace="chronos"):
@@ -15,7 +16,7 @@ def stored(url, namespace="chronos"):
 
 
 def test_calls_are_told_apart_while_the_clock_stands_still(redis_url, namespace):
-    with Client(redis_url, namespace=namespace) as client, freeze_time("2030-01-01"):
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client, freeze_time("2030-01-01"):
         ids = [client.enqueue("k").id for _ in range(5)]
     assert stored(redis_url, namespace) == ids
 

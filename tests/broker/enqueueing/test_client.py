@@ -35,7 +35,7 @@ from chronosd.task import State
 from tests.conftest import connect
 from tests.support.processes import paused
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import DEADLINE_S, LONG_S, PROMPT_S, ends_at_deadline, wait_until
 
 WIRE = Path(__file__).parents[2] / "data" / "wire"
 
@@ -216,7 +216,7 @@ def test_an_iterable_that_raises_raises_to_its_caller_and_the_client_goes_on(
 def test_large_payloads_are_sent_in_requests_of_bounded_size(
     redis_url: str, namespace: str, redis: Redis
 ) -> None:
-    with Client(redis_url, namespace=namespace, max_payload="64MiB", timeout=10) as client:
+    with Client(redis_url, namespace=namespace, max_payload="64MiB", timeout=LONG_S) as client:
         infos = client.enqueue_many([("k", "x" * (3 << 20))] * 6 + [("k", "y" * (40 << 20))])
     assert len(infos) == 7
     assert redis.xlen(f"{namespace}:{{default}}:stream") == 7
@@ -227,7 +227,7 @@ def test_two_threads_and_forty_share_one_client(client: Client, redis: Redis, na
     barrier = threading.Barrier(40)
 
     def work(thread: int) -> list[str]:
-        barrier.wait(10)
+        barrier.wait(LONG_S)
         return [client.enqueue("k", {"thread": thread, "n": n}).id for n in range(25)]
 
     with ThreadPoolExecutor(40) as pool:
@@ -239,7 +239,7 @@ def test_two_threads_and_forty_share_one_client(client: Client, redis: Redis, na
 FORK = """
 import os, sys
 from chronosd import Client
-client = Client(sys.argv[1], namespace=sys.argv[2])
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
 client.enqueue("k", {"who": "parent", "n": 0})
 children = []
 for child in range(4):
@@ -260,13 +260,13 @@ def test_a_client_that_was_used_before_a_fork_is_usable_in_parent_and_children(
     redis_url: str, namespace: str, redis: Redis
 ) -> None:
     # prefork servers make the client at import time; a shared socket would mix up two processes' replies
-    subprocess.run([sys.executable, "-c", FORK, redis_url, namespace], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", FORK, redis_url, namespace], check=True, timeout=LONG_S)
     assert redis.xlen(f"{namespace}:{{default}}:stream") == 1 + 4 * 200 + 200 + 1
     assert len(redis.keys(f"{namespace}:{{default}}:call:*")) == 5, "each has a caller of its own"  # type: ignore[arg-type]
 
 
 def test_the_queue_is_named_again_after_a_flushall(fresh_server: EmbeddedServer) -> None:
-    with Client(fresh_server.url) as client, connect(fresh_server.url) as redis:
+    with Client(fresh_server.url, timeout=LONG_S) as client, connect(fresh_server.url) as redis:
         client.enqueue("k", {})
         redis.flushall()
         redis.script_flush()
@@ -279,7 +279,7 @@ def test_the_queue_is_named_again_after_a_flushall(fresh_server: EmbeddedServer)
 def test_an_idle_connection_that_the_server_closed_is_replaced_unnoticed(
     fresh_server: EmbeddedServer,
 ) -> None:
-    with Client(fresh_server.url) as client:
+    with Client(fresh_server.url, timeout=LONG_S) as client:
         client.enqueue("k", {}, task_id="a")
         fresh_server.kill()
         fresh_server.start()
@@ -291,14 +291,14 @@ def test_an_idle_connection_that_the_server_closed_is_replaced_unnoticed(
 
 
 def test_a_dead_server_is_reported_at_once_and_without_doubt(fresh_server: EmbeddedServer) -> None:
-    with Client(fresh_server.url) as client:
+    with Client(fresh_server.url, timeout=LONG_S) as client:
         client.enqueue("k", {})
         fresh_server.kill()
         for call in (lambda: client.enqueue("k", {}), lambda: client.enqueue_many([("k", {})] * 600)):
             began = time.monotonic()
             with pytest.raises(BrokerUnavailable) as caught:
                 call()
-            assert time.monotonic() - began < at_most(1.5)
+            assert time.monotonic() - began < PROMPT_S
             assert not caught.value.maybe_enqueued
 
 
@@ -312,14 +312,12 @@ def test_a_dead_server_is_reported_at_once_and_without_doubt(fresh_server: Embed
 def test_a_silent_server_holds_a_caller_for_no_longer_than_the_timeout(
     proxy: Proxy, namespace: str, mode: Any, connected: bool, call: Callable[[Client], Any]
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=0.5) as client:
+    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
         if connected:
             client.enqueue("k", {})
         proxy.mode = mode
-        began = time.monotonic()
-        with pytest.raises(BrokerUnavailable, match="timed out") as caught:
+        with ends_at_deadline(), pytest.raises(BrokerUnavailable, match="timed out") as caught:
             call(client)
-        assert 0.4 < time.monotonic() - began < at_most(2)
         if connected:
             assert caught.value.maybe_enqueued
         proxy.mode = "pass"
@@ -341,7 +339,7 @@ def test_a_task_whose_reply_is_lost_is_in_doubt_and_stored(
 
 def test_a_reset_in_the_middle_is_resent_and_stored_once(proxy: Proxy, namespace: str, redis: Redis) -> None:
     """A reply was lost with its connection, and the resend met its own task as a conflict."""
-    with Client(proxy.url, namespace=namespace, timeout=5) as client:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("k", {}, task_id="a")
         for task_id, options in (("b", {"task_id": "b"}), ("", {})):
             proxy.mode = "swallow"
@@ -351,22 +349,22 @@ def test_a_reset_in_the_middle_is_resent_and_stored_once(proxy: Proxy, namespace
                 wait_until(lambda n=expected: redis.xlen(f"{namespace}:{{default}}:stream") == n)  # type: ignore[misc]
                 proxy.mode = "reset"
                 proxy.mode = "pass"
-                info = call.result(10)
+                info = call.result(LONG_S)
             assert info.state is State.PENDING
             assert task_id in ("", info.id)
             assert redis.xlen(f"{namespace}:{{default}}:stream") == expected
-    with pytest.raises(TaskIdConflict), Client(proxy.url, namespace=namespace) as client:
+    with pytest.raises(TaskIdConflict), Client(proxy.url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("k", {}, task_id="b")
 
 
 def test_many_tasks_survive_resets_and_are_stored_once(proxy: Proxy, namespace: str, redis: Redis) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=5) as client, ThreadPoolExecutor(1) as pool:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
         call = pool.submit(client.enqueue_many, [("k", {"n": n}) for n in range(20_000)])
         for threshold in (1000, 8000):
             wait_until(lambda n=threshold: redis.xlen(f"{namespace}:{{default}}:stream") >= n)  # type: ignore[misc]
             proxy.mode = "reset"
             proxy.mode = "pass"
-        infos = call.result(30)
+        infos = call.result(LONG_S)
     assert len(infos) == 20_000
     assert sorted(stream(redis, namespace)) == sorted(info.id for info in infos)
 
@@ -390,16 +388,16 @@ def test_when_the_server_dies_among_many_the_error_says_that_some_may_be_stored(
 
 def test_a_paused_server_answers_late_but_in_time(fresh_server: EmbeddedServer) -> None:
     assert fresh_server.pid is not None
-    with Client(fresh_server.url, timeout=10) as client, ThreadPoolExecutor(1) as pool:
+    with Client(fresh_server.url, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
         client.enqueue("k", {}, task_id="a")
         with paused(fresh_server.pid):
             call = pool.submit(client.enqueue, "k", {}, task_id="b")
             wait_until(call.running)
-        assert call.result(10).id == "b"
+        assert call.result(LONG_S).id == "b"
 
 
 def test_a_full_server_refuses_and_an_operator_has_to_act(fresh_server: EmbeddedServer) -> None:
-    with Client(fresh_server.url) as client, connect(fresh_server.url) as redis:
+    with Client(fresh_server.url, timeout=LONG_S) as client, connect(fresh_server.url) as redis:
         client.enqueue("k", {})
         redis.config_set("maxmemory", 1)
         with pytest.raises(BrokerRefused, match="OOM"):
@@ -427,7 +425,7 @@ def test_a_key_of_another_type_in_the_way_is_reported_and_leaves_nothing_behind(
 
 def test_a_wrong_password_is_refused_and_not_shown(fresh_server: EmbeddedServer) -> None:
     url = fresh_server.url.replace("unix://", "unix://user:hunter2@", 1)
-    with Client(url) as client:
+    with Client(url, timeout=LONG_S) as client:
         with pytest.raises((BrokerRefused, BrokerUnavailable)) as caught:
             client.enqueue("k", {})
         assert "hunter2" not in str(caught.value)
@@ -435,7 +433,7 @@ def test_a_wrong_password_is_refused_and_not_shown(fresh_server: EmbeddedServer)
 
 
 def test_a_busy_server_is_asked_again_until_it_has_time(fresh_server: EmbeddedServer) -> None:
-    with Client(fresh_server.url, timeout=20) as client, connect(fresh_server.url) as redis:
+    with Client(fresh_server.url, timeout=LONG_S) as client, connect(fresh_server.url) as redis:
         client.enqueue("k", {})
         redis.config_set("lua-time-limit", 1)
         with ThreadPoolExecutor(2) as pool, connect(fresh_server.url) as other:
@@ -446,8 +444,8 @@ def test_a_busy_server_is_asked_again_until_it_has_time(fresh_server: EmbeddedSe
             assert _is_busy(redis)
             assert not call.done()
             redis.script_kill()
-            assert call.result(20).id == "late"
-            script.result(10)
+            assert call.result(LONG_S).id == "late"
+            script.result(LONG_S)
 
 
 def _run_forever(redis: Redis) -> None:
@@ -467,22 +465,22 @@ def test_the_url_comes_from_the_environment(
     redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHRONOSD_REDIS_URL", redis_url)
-    with Client(namespace=namespace) as client:
+    with Client(namespace=namespace, timeout=LONG_S) as client:
         assert client.enqueue("k").state is State.PENDING
     monkeypatch.delenv("CHRONOSD_REDIS_URL")
     with pytest.raises(ConfigError, match="CHRONOSD_REDIS_URL"):
-        Client()
+        Client(timeout=LONG_S)
 
 
 @pytest.mark.parametrize("url", ["http://x", "redis://h/abc", "localhost", "unix://", 7, b"redis://x"])
 def test_a_url_of_an_unknown_form_is_refused_when_the_client_is_made(url: Any) -> None:
     with pytest.raises(ConfigError):
-        Client(url)
+        Client(url, timeout=LONG_S)
 
 
 def test_an_application_s_own_redis_client_is_refused_with_the_reason(redis: Redis) -> None:
     with pytest.raises(ConfigError, match="must be a string such as redis://"):
-        Client(redis)  # type: ignore[arg-type]
+        Client(redis, timeout=LONG_S)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("timeout", [0, -1, "soon", float("nan")])
@@ -493,7 +491,7 @@ def test_a_timeout_that_is_none_is_refused(timeout: Any) -> None:
 
 def test_a_namespace_that_go_would_refuse_is_refused() -> None:
     with pytest.raises(InvalidTask, match="namespace"):
-        Client("redis://localhost", namespace="a{b}")
+        Client("redis://localhost", namespace="a{b}", timeout=LONG_S)
 
 
 def test_a_client_of_the_file_uses_its_server_namespace_and_limits(
@@ -504,7 +502,7 @@ def test_a_client_of_the_file_uses_its_server_namespace_and_limits(
         f"namespace: {namespace}\nredis: {redis_url}\nmax_payload: 10B\nqueues: [default]\n"
         "handlers: {k: 'a:b'}\n"
     )
-    with Client.from_config(path) as client:
+    with Client.from_config(path, timeout=LONG_S) as client:
         info = client.enqueue("k", {})
         assert stored(redis, namespace, info.id)
         with pytest.raises(PayloadTooLarge):
@@ -520,7 +518,7 @@ def test_a_client_of_the_file_warns_once_of_each_queue_that_the_file_does_not_na
     path.write_text(
         f"namespace: {namespace}\nredis: {redis_url}\nqueues: {{mail: 1}}\nhandlers: {{k: 'a:b'}}\n"
     )
-    with Client.from_config(path) as client:
+    with Client.from_config(path, timeout=LONG_S) as client:
         client.enqueue("k", queue="mail")
         assert caplog.messages == []
         assert [client.enqueue("k").queue, client.enqueue("k").queue] == ["default", "default"]
@@ -538,7 +536,7 @@ def test_a_client_of_the_file_warns_once_of_each_kind_without_a_handler(
     path = tmp_path / "mail.yaml"
     text = f"namespace: {namespace}\nredis: {redis_url}\nqueues: [default]\n"
     path.write_text(text + "handlers: {'email:send': 'a:b'}\n")
-    with Client.from_config(path) as client:
+    with Client.from_config(path, timeout=LONG_S) as client:
         client.enqueue("email:send")
         client.enqueue("report", queue="another")  # whoever serves that queue has handlers of its own
         caplog.clear()
@@ -551,13 +549,13 @@ def test_a_client_of_the_file_warns_once_of_each_kind_without_a_handler(
 
     caplog.clear()
     path.write_text(text + "handlers: [app.tasks]\n")  # which kinds it has only an import could tell
-    with Client.from_config(path) as client:
+    with Client.from_config(path, timeout=LONG_S) as client:
         client.enqueue("report")
     assert caplog.messages == []
 
 
 def test_an_embedded_url_leads_to_its_server(tmp_path: Path) -> None:
-    with EmbeddedServer(tmp_path / "state"), Client(f"embedded://{tmp_path}/state") as client:
+    with EmbeddedServer(tmp_path / "state"), Client(f"embedded://{tmp_path}/state", timeout=LONG_S) as client:
         assert client.enqueue("k").state is State.PENDING
 
 
@@ -574,7 +572,7 @@ def test_no_descriptor_is_left_open_by_a_closed_client(redis_url: str, namespace
 
     before = descriptors()
     for _ in range(20):
-        with Client(redis_url, namespace=namespace) as client:
+        with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
             client.enqueue("k", {})
             client.enqueue_many([("k", {})] * 1200)
     assert descriptors() <= before

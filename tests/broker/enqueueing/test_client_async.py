@@ -24,6 +24,7 @@ from chronosd.handlers.kind import Kind
 from chronosd.task import State
 from tests.conftest import connect
 from tests.support.proxy import Proxy
+from tests.support.waiting import LONG_S
 
 RUNNERS = [pytest.param(asyncio.run, id="asyncio"), pytest.param(uvloop.run, id="uvloop")]
 Run = Callable[[Awaitable[Any]], Any]
@@ -44,7 +45,7 @@ def test_one_client_serves_one_event_loop_after_another(
     run: Run, redis_url: str, namespace: str, redis: Redis
 ) -> None:
     # made at import time, as applications do; a connection of a loop that has ended would hang or raise
-    client = AsyncClient(redis_url, namespace=namespace)
+    client = AsyncClient(redis_url, namespace=namespace, timeout=LONG_S)
 
     async def main(name: str) -> None:
         await client.enqueue("k", {}, task_id=name)
@@ -61,7 +62,7 @@ def test_nothing_is_left_open_when_a_loop_ends_although_nobody_closed_the_client
     code = """
 import asyncio, gc, os, sys, warnings
 from chronosd import AsyncClient
-client = AsyncClient(sys.argv[1], namespace=sys.argv[2])
+client = AsyncClient(sys.argv[1], namespace=sys.argv[2], timeout=60)
 async def main(): await client.enqueue("k", {})
 asyncio.run(main())
 gc.collect()
@@ -75,7 +76,7 @@ assert len(os.listdir("/proc/self/fd")) == before
         [sys.executable, "-W", "always::ResourceWarning", "-c", code, redis_url, namespace],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=LONG_S,
     )
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -83,7 +84,7 @@ assert len(os.listdir("/proc/self/fd")) == before
 def test_one_client_serves_loops_in_several_threads_at_once(
     redis_url: str, namespace: str, redis: Redis
 ) -> None:
-    client = AsyncClient(redis_url, namespace=namespace)
+    client = AsyncClient(redis_url, namespace=namespace, timeout=LONG_S)
 
     async def main(_: int) -> None:
         for _ in range(20):
@@ -99,7 +100,7 @@ def test_concurrent_calls_share_round_trips_and_each_gets_its_own_answer(
     run: Run, fresh_server: EmbeddedServer
 ) -> None:
     async def main(redis: Redis) -> None:
-        async with AsyncClient(fresh_server.url) as client:
+        async with AsyncClient(fresh_server.url, timeout=LONG_S) as client:
             await client.enqueue("k", {})
             before = evalshas(redis)
             options: list[Any] = [{"task_id": f"t{n}", "queue": f"q{n % 3}"} for n in range(2000)]
@@ -118,7 +119,7 @@ def test_a_conflict_among_shared_calls_is_raised_to_its_caller_only(
     run: Run, redis_url: str, namespace: str, redis: Redis
 ) -> None:
     async def main() -> list[Any]:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             ids = ["a", "b", "a", "c"]
             calls = [client.enqueue("k", {}, task_id=task_id) for task_id in ids]
             return await asyncio.gather(*calls, client.enqueue("", {}), return_exceptions=True)
@@ -138,7 +139,7 @@ def test_many_tasks_are_all_stored_and_answered_in_their_order(
     kind: Kind[dict[str, int]] = Kind("k", queue="low")
 
     async def main() -> None:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             infos = await client.enqueue_many(
                 ("k", {"n": n}) if n % 2 else (kind, {"n": n}, {"delay": n % 4}) for n in range(7000)
             )
@@ -203,7 +204,7 @@ def test_a_dead_server_is_reported_without_doubt_and_a_new_one_found(
     run: Run, fresh_server: EmbeddedServer
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(fresh_server.url) as client:
+        async with AsyncClient(fresh_server.url, timeout=LONG_S) as client:
             await client.enqueue("k", {})
             fresh_server.kill()
             await asyncio.sleep(0.05)  # the loop has to see the end of the connection
@@ -241,7 +242,7 @@ def test_tasks_are_stored_once_although_connections_are_reset(
     run: Run, proxy: Proxy, namespace: str, redis: Redis
 ) -> None:
     async def main() -> list[str]:
-        async with AsyncClient(proxy.url, namespace=namespace, timeout=10) as client:
+        async with AsyncClient(proxy.url, namespace=namespace, timeout=LONG_S) as client:
 
             async def disturb() -> None:
                 for _ in range(5):
@@ -278,7 +279,7 @@ def test_an_error_of_the_client_itself_in_enqueue_many_is_raised(
         raise RuntimeError("broken")
 
     async def main() -> None:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             with pytest.raises(RuntimeError, match="broken"):
                 await client.enqueue_many([("k", {})] * 3)
 
@@ -292,7 +293,7 @@ def test_a_refused_login_is_an_error_of_many_tasks_too(run: Run, redis_url: str,
     url = f"{redis_url}?username=unknown&password=secret"
 
     async def main() -> None:
-        async with AsyncClient(url, namespace=namespace) as client:
+        async with AsyncClient(url, namespace=namespace, timeout=LONG_S) as client:
             for call in (client.enqueue("k", {}), client.enqueue_many([("k", {})] * 3)):
                 with pytest.raises(BrokerRefused, match="WRONGPASS"):
                     await call
@@ -303,7 +304,7 @@ def test_a_refused_login_is_an_error_of_many_tasks_too(run: Run, redis_url: str,
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_cancelled_call_disturbs_no_other(run: Run, redis_url: str, namespace: str, redis: Redis) -> None:
     async def main() -> None:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             calls = [asyncio.create_task(client.enqueue("k", {}, task_id=f"t{n}")) for n in range(100)]
             await asyncio.sleep(0)
             for call in calls[::2]:
@@ -320,7 +321,7 @@ def test_a_cancelled_call_disturbs_no_other(run: Run, redis_url: str, namespace:
 @pytest.mark.parametrize("run", RUNNERS)
 def test_a_full_server_refuses_each_call(run: Run, fresh_server: EmbeddedServer) -> None:
     async def main(redis: Redis) -> None:
-        async with AsyncClient(fresh_server.url) as client:
+        async with AsyncClient(fresh_server.url, timeout=LONG_S) as client:
             await client.enqueue("k", {})
             redis.config_set("maxmemory", 1)
             results = await asyncio.gather(
@@ -338,7 +339,7 @@ def test_a_closed_client_connects_again_and_closing_waits_for_what_is_under_way(
     redis_url: str, namespace: str, redis: Redis
 ) -> None:
     async def main() -> None:
-        client = AsyncClient(redis_url, namespace=namespace)
+        client = AsyncClient(redis_url, namespace=namespace, timeout=LONG_S)
         await client.aclose()
         call = asyncio.create_task(client.enqueue("k", {}, task_id="a"))
         await asyncio.sleep(0)
@@ -361,7 +362,7 @@ def test_a_client_of_the_file_uses_its_server_and_namespace_and_warns_of_other_q
     )
 
     async def main() -> None:
-        async with AsyncClient.from_config(path) as client:
+        async with AsyncClient.from_config(path, timeout=LONG_S) as client:
             await client.enqueue("k", {}, task_id="a")
             await client.enqueue("k", {}, queue="other")
 

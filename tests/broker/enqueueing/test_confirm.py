@@ -16,7 +16,7 @@ from tests.conftest import connect
 from tests.support.either_client import both_clients, call
 from tests.support.processes import paused
 from tests.support.replication import cut_off_replicas, replicated
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 ONE = {"replicas": 1}
 QUEUE = Namespace("chronos").queue("default")
@@ -71,7 +71,7 @@ def test_a_change_of_a_schedule_is_confirmed_also_when_it_is_repeated(pair):
         async with AsyncClient(primary.url, timeout=3, confirm=ONE) as client:
             await client.schedule("s", "k", every="1h")
 
-    with paused(replica.pid), Client(primary.url, timeout=30) as client:
+    with paused(replica.pid), Client(primary.url, timeout=LONG_S) as client:
         client.schedule("s", "k", every="1h")
         with pytest.raises(BrokerUnavailable, match="0 of 1 replicas"):
             asyncio.run(store())
@@ -80,7 +80,7 @@ def test_a_change_of_a_schedule_is_confirmed_also_when_it_is_repeated(pair):
 def test_a_call_that_is_sent_again_over_a_new_connection_waits_for_its_first_write(pair):
     primary, replica = pair
     command = enqueue(QUEUE, [NewTask("a", b"{}")])
-    with closing(SyncRunner(primary.url, timeout_s=30)) as runner:
+    with closing(SyncRunner(primary.url, timeout_s=LONG_S)) as runner:
         with paused(replica.pid):
             runner.run(command)
             runner.close()
@@ -115,7 +115,7 @@ def test_on_a_cluster_the_node_of_the_queue_confirms(fresh_cluster):
 @pytest.mark.parametrize("wrong", [True, 1, "disk", {"replica": 1}, {"replicas": -1}, {"disk": "no"}])
 def test_a_wrong_value_is_rejected(wrong, redis_url):
     with pytest.raises(ConfigError, match="confirm: must be a dict like"):
-        Client(redis_url, confirm=wrong)
+        Client(redis_url, confirm=wrong, timeout=LONG_S)
 
 
 def test_the_waits_of_concurrent_calls_do_not_queue_up(pair):
@@ -136,7 +136,7 @@ def test_the_waits_of_concurrent_calls_do_not_queue_up(pair):
 def test_a_refusal_after_an_unconfirmed_write_says_that_the_task_may_be_stored(pair):
     primary, replica = pair
     with connect(primary.url) as redis, ThreadPoolExecutor() as threads:
-        call(Client(primary.url, timeout=30))
+        call(Client(primary.url, timeout=LONG_S))
         with paused(replica.pid):
             failing = threads.submit(call, Client(primary.url, timeout=90, confirm=ONE))
             (waiting,) = wait_until(lambda: [one for one in redis.client_list() if "b" in one["flags"]])
@@ -154,7 +154,7 @@ def test_replicas_and_disk_share_the_time_and_a_repeated_wait_is_longer():
 
 
 def test_doctor_reports_a_server_that_cannot_confirm(redis_url, namespace):
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         for confirm, count in ((None, 0), (Confirm(replicas=1, disk=True), 2)):
             findings = inspector.examine(expected=Expected(confirm=confirm)).findings
             assert [finding.code for finding in findings].count("cannot-confirm") == count

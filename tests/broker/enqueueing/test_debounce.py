@@ -12,6 +12,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import Merged, enqueue
 from chronosd.broker.tasks.finish import Retried
 from tests.support.go import Go
+from tests.support.waiting import LONG_S
 
 INDEX = Kind("index", queue="q", debounce="1h", debounce_key="doc")
 YEAR_S = 365 * 86_400
@@ -187,7 +188,7 @@ def test_a_resent_call_gets_its_reply_and_does_not_bring_back_its_arguments(benc
 
 def test_concurrent_coroutines_share_one_task_with_the_arguments_of_the_last(bench, bench_url):
     async def call_all():
-        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
             return await asyncio.gather(*(client.enqueue(INDEX, number) for number in range(1200)))
 
     (info,) = set(asyncio.run(call_all()))

@@ -38,7 +38,7 @@ from chronosd.contrib.outbox import Outbox
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient
 from tests.support.application import own_application  # noqa: F401 - a fixture
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 PAYMENT = {"amount": 5, "account": "acme"}
 TENANT = uuid.uuid4()
@@ -88,7 +88,7 @@ def function(request):
 
 @pytest.fixture
 def applying(redis_url, namespace):
-    with Client(redis_url, namespace=namespace, timeout=60, declarations=True) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S, declarations=True) as client:
         yield client
 
 
@@ -134,7 +134,7 @@ def test_each_form_of_enqueue_many_gets_them(function, applying):
 
 def test_concurrent_async_calls_get_them_with_one_read_and_keep_their_order(published, redis_url, redis, ns):
     async def enqueue():
-        async with AsyncClient(redis_url, namespace=ns.prefix, timeout=60, declarations=True) as client:
+        async with AsyncClient(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client:
             return await asyncio.gather(*(client.enqueue("mail", n, key="k") for n in range(50)))
 
     def reads():
@@ -189,14 +189,14 @@ def test_an_outbox_row_has_them_and_the_relay_adds_none(function, applying, clie
 
 def test_an_async_outbox_reads_them_too(published, redis_url, namespace, database):
     async def add():
-        async with AsyncClient(redis_url, namespace=namespace, timeout=60, declarations=True) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S, declarations=True) as client:
             return await Outbox(client).aadd(database, "pay", PAYMENT)
 
     assert asyncio.run(add()).queue == "ledger"
 
 
 def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, database, caplog):
-    with Client(f"unix://{tmp_path}/none", declarations=True) as client:
+    with Client(f"unix://{tmp_path}/none", declarations=True, timeout=LONG_S) as client:
         assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     (warning,) = warnings_in(caplog)
     assert "without their declared options" in warning
@@ -217,7 +217,7 @@ def test_an_outbox_does_not_wait_for_a_silent_server_again(
 
 
 def test_a_call_after_an_outage_of_the_outbox_reads_them_at_once(published, proxy, ns, database):
-    with Client(proxy.url, namespace=ns.prefix, timeout=60, declarations=True) as client:
+    with Client(proxy.url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client:
         proxy.mode = "refuse"
         Outbox(client).add(database, "pay", PAYMENT)
         proxy.mode = "pass"
@@ -258,7 +258,7 @@ def test_without_the_setting_a_call_that_loses_options_is_warned_of_once(pay, cl
 @pytest.mark.parametrize("setting", [None, False])
 def test_a_client_that_does_not_apply_them_reads_nothing(published, setting, redis_url, redis, ns, caplog):
     before = redis.info("commandstats")["cmdstat_hgetall"]["calls"]
-    with Client(redis_url, namespace=ns.prefix, timeout=60, declarations=setting) as client:
+    with Client(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=setting) as client:
         assert client.enqueue("pay", PAYMENT).queue == client.enqueue_many([("pay", 1)])[0].queue == "default"
     assert redis.info("commandstats")["cmdstat_hgetall"]["calls"] == before
     assert not warnings_in(caplog)
@@ -290,7 +290,7 @@ def test_clients_take_the_setting_from_the_file(pay, tmp_path, redis_url, namesp
     keys = {"redis": redis_url, "namespace": namespace, "queues": ["ledger"], "handlers": ["tasks"]}
     path.write_text(json.dumps(keys | {"declarations": True}))
     for sort in (Client, RecordingClient):
-        with sort.from_config(path, timeout=60) as client:
+        with sort.from_config(path, timeout=LONG_S) as client:
             assert client.enqueue("pay", PAYMENT).queue == "ledger"
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.conftest import connect
 from tests.support.tls import CERTIFICATE, TlsEnd
+from tests.support.waiting import LONG_S
 
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all(); from gevent.pool import Pool",
@@ -28,7 +29,7 @@ print(len(contexts))
 def test_greenlets_enqueue_over_tls_and_load_the_certificates_once(library, fresh_server):
     with TlsEnd(fresh_server.url) as end:
         command = [sys.executable, "-c", PATCHES[library] + PROGRAM, end.url(f"ssl_ca_certs={CERTIFICATE}")]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LONG_S, check=False)
     assert done.stdout == "1\n", done.stderr
     with connect(f"{fresh_server.url}?db=7") as redis:
         assert redis.xlen("chronos:{default}:stream") == 30

@@ -22,6 +22,7 @@ from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.flow import Flow
 from tests.support.proxy import Proxy
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def run_all(flow: Flow) -> list[str]:
 
 def by_client(call: Callable[[Client], object]) -> Callable[[str, str], object]:
     def run(url: str, namespace: str) -> object:
-        with Client(url, namespace=namespace, timeout=20) as client:
+        with Client(url, namespace=namespace, timeout=LONG_S) as client:
             return call(client)
 
     return run
@@ -53,7 +54,7 @@ def by_async_client(
 ) -> Callable[[str, str], object]:
     def run(url: str, namespace: str) -> object:
         async def make() -> object:
-            async with AsyncClient(url, namespace=namespace, timeout=20) as client:
+            async with AsyncClient(url, namespace=namespace, timeout=LONG_S) as client:
                 return await call(client)
 
         return asyncio.run(make())
@@ -106,7 +107,7 @@ def test_of_many_tasks_none_runs_twice_where_a_reply_is_lost_in_the_middle(
         return len(ran) > 2000
 
     proxy.lose_reply(when=is_middle)
-    with Client(url, namespace=flow.namespace.prefix, timeout=20) as client:
+    with Client(url, namespace=flow.namespace.prefix, timeout=LONG_S) as client:
         made = client.enqueue_many([("k",)] * 6000)
     assert proxy.lost == 1
     assert sorted(ran + run_all(flow)) == sorted(info.id for info in made)
@@ -118,8 +119,8 @@ def test_what_an_operator_did_is_no_error_because_the_reply_was_lost(
     """A cancel whose reply was lost raised TaskNotFound although it had worked; so did a deletion."""
     key = flow.queue("default").task("a")
     with (
-        Client(url, namespace=flow.namespace.prefix) as client,
-        Inspector(url, namespace=flow.namespace.prefix) as inspector,
+        Client(url, namespace=flow.namespace.prefix, timeout=LONG_S) as client,
+        Inspector(url, namespace=flow.namespace.prefix, timeout=LONG_S) as inspector,
     ):
         client.enqueue("k", task_id="a", delay=60)
         proxy.lose_reply(when=lambda: not flow.redis.exists(key))
@@ -146,7 +147,7 @@ def test_a_run_that_has_ended_since_it_was_cancelled_is_still_said_to_be_cancell
 def test_one_call_after_another_uses_one_key_that_is_forgotten_later_than_any_resend(
     flow: Flow, url: str
 ) -> None:
-    with Client(url, namespace=flow.namespace.prefix) as client:
+    with Client(url, namespace=flow.namespace.prefix, timeout=LONG_S) as client:
         for _ in range(20):
             client.enqueue("k")
         (key,) = flow.redis.keys(flow.queue("default").call("*"))

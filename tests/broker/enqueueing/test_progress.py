@@ -15,6 +15,7 @@ from chronosd.broker.tasks.steps import Stored, store_steps
 from chronosd.cli.main import main
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 Watch = Callable[..., Iterator[Any]]
 
@@ -100,7 +101,7 @@ def test_an_operator_sees_the_progress_of_active_tasks(
     bench.add("b")
     bench.fetch()
     bench.redis.hset(bench.queue.task("a"), "progress", '[3,10,"rows",5]')
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         tasks = inspector.list_tasks("q", "active").tasks
         assert [task.progress for task in tasks] == [Progress(3, 10, "rows", 5), None]
         assert inspector.progress_of([("q", "a"), ("q", "b")]) == {("q", "a"): Progress(3, 10, "rows", 5)}
@@ -120,7 +121,7 @@ def test_task_show_has_what_a_task_has_stored(
         "progress": b'[7,9,"",5]',
     }
     bench.run(store_steps(bench.queue, [Stored(run.entry, "a", fields)]))
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         found = inspector.show_task("q", "a")
     assert found.steps == {"charge": {"id": "ch_1"}, "mail": None}
     assert (found.cursor, found.progress) == ([7], Progress(7, 9, "", 5))

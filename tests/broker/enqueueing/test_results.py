@@ -27,6 +27,7 @@ from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.proxy import Proxy
+from tests.support.waiting import LONG_S
 
 Ask = Callable[..., Any]
 
@@ -146,7 +147,7 @@ def test_no_such_task_and_one_that_was_not_kept_are_told_apart(bench: Bench, ask
 
 
 def test_what_enqueue_returned_names_its_queue(bench: Bench, bench_url: str, ask: Ask) -> None:
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         info = client.enqueue("k", queue="q", retention="1m")
     succeed(bench, info.id, b"1")
     assert ask(info) == 1
@@ -159,7 +160,7 @@ def test_what_enqueue_returned_names_its_queue(bench: Bench, bench_url: str, ask
 def test_a_wait_outlives_a_lost_connection(proxy: Proxy, bench_url: str, bench: Bench) -> None:
     bench.group()
     bench.add("a", retention=60)
-    with Client(f"{proxy.url}?db=7", namespace=bench.namespace.prefix, timeout=5) as client:
+    with Client(f"{proxy.url}?db=7", namespace=bench.namespace.prefix, timeout=LONG_S) as client:
 
         def away() -> None:
             proxy.mode = "reset"
@@ -167,11 +168,11 @@ def test_a_wait_outlives_a_lost_connection(proxy: Proxy, bench_url: str, bench: 
             proxy.mode = "pass"
 
         timer = later(away)
-        assert client.result("a", "q", timeout=20) == 7
+        assert client.result("a", "q", timeout=LONG_S) == 7
         timer.join()
 
 
 def test_a_server_that_is_away_is_told_when_the_time_is_up(fresh_server: EmbeddedServer) -> None:
     fresh_server.kill()
-    with Client(fresh_server.url) as client, pytest.raises(BrokerUnavailable):
+    with Client(fresh_server.url, timeout=LONG_S) as client, pytest.raises(BrokerUnavailable):
         client.result("a", "q", timeout=0.3)

@@ -11,6 +11,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.finish import Retried
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 
 def test_an_id_that_runs_is_refused_and_a_later_task_of_it_is_whole(bench: Bench, client: Client) -> None:
@@ -50,7 +51,7 @@ def test_a_task_is_shown_in_the_state_it_is_in_and_listed_there(bench: Bench, be
     be listed at all."""
     run = bench.take("a")
     bench.run(finish.retry(bench.queue, [Retried(run.entry, "a", bench.message("a", retried=1), 0.001)]))
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
 
         def shown() -> list[State | None]:
             listed = [s for s in State if [t.id for t in inspector.list_tasks("q", s).tasks] == ["a"]]

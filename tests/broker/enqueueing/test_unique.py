@@ -19,7 +19,7 @@ from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 LOCK_MS = 60_000
 
@@ -121,7 +121,7 @@ class Mail:
 
 
 def test_the_key_is_go_s_byte_for_byte(bench: Bench, bench_url: str) -> None:
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         info = client.enqueue("mail:send", Mail("<u>&é\u2028", 1), queue="q", unique="1h")
         plain = client.enqueue("mail:send", Mail("<u>&é ", 1), queue="q", unique="1h")
     keys = {key.decode() for key in bench.redis.scan_iter(match=f"{bench.queue.unique_prefix}*", count=1000)}
@@ -315,7 +315,7 @@ def test_an_id_in_use_and_a_duplicate_among_many_are_both_refused(bench: Bench, 
 
 def test_concurrent_calls_of_one_task_store_one(bench: Bench, bench_url: str) -> None:
     async def enqueue() -> list[Any]:
-        async with AsyncClient(bench_url, namespace=bench.namespace.prefix) as client:
+        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
             calls = [client.enqueue("k", {"n": 1}, queue="q", unique="1h") for _ in range(20)]
             calls += [client.enqueue("k", {"n": 1}, queue="q") for _ in range(5)]
             return await asyncio.gather(*calls, return_exceptions=True)
@@ -334,14 +334,14 @@ def test_a_call_whose_reply_was_lost_finds_its_own_lock(
 ) -> None:
     """A resend was told that somebody else had it: itself."""
     stream = f"{namespace}:{{default}}:stream"
-    with Client(proxy.url, namespace=namespace, timeout=5) as client, ThreadPoolExecutor(1) as pool:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
         client.enqueue("warm:up")
         proxy.mode = "swallow"
         call = pool.submit(client.enqueue, "k", {"n": 1}, unique="1h", task_id=task_id)
         wait_until(lambda: redis.xlen(stream) == 2, what="the task that was stored without an answer")
         proxy.mode = "reset"
         proxy.mode = "pass"
-        info = call.result(10)
+        info = call.result(LONG_S)
         assert info.state is State.PENDING
         with pytest.raises(DuplicateTask) as refused:
             client.enqueue("k", {"n": 1}, unique="1h")

@@ -16,11 +16,11 @@ import chronosd
 
 url, namespace, is_used_before = sys.argv[1:]
 if is_used_before:
-    chronosd.Client(url, namespace=namespace).enqueue("k")
+    chronosd.Client(url, namespace=namespace, timeout=60).enqueue("k")
 print(chronosd.__file__, flush=True)
 input()
 
-client = chronosd.Client(url, namespace=namespace)
+client = chronosd.Client(url, namespace=namespace, timeout=60)
 task = client.enqueue("k", delay=60)
 chain = client.enqueue_chain(chronosd.Chain().then("a").then("b"))
 assert client.status(task.id).state is chronosd.State.SCHEDULED

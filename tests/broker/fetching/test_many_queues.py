@@ -15,6 +15,7 @@ from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.janitor import Janitor
 from chronosd.supervisor.maintenance.recoverer import GracePeriod, Recoverer
+from tests.support.waiting import LONG_S
 
 QUEUES = 200
 
@@ -28,7 +29,7 @@ def queues(bench):
 
 @pytest.fixture
 def fill(bench, bench_url):
-    with Client(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         yield lambda queues, each, **options: client.enqueue_many(
             ("k", {}, {"queue": queue.name, **options}) for queue in queues for _ in range(each)
         )

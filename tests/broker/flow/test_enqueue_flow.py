@@ -15,6 +15,7 @@ from chronosd.client.delivery import batched, delivery
 from chronosd.client.draft import Drafter
 from tests.support.either_client import both_clients, call
 from tests.support.schedules import look, make, server_now, shoot
+from tests.support.waiting import LONG_S
 
 
 def flow_of(bench, task_id):
@@ -41,7 +42,7 @@ def test_the_options_are_fields_of_the_hash(bench, bench_url, kind, options, sto
 
 
 def test_an_instant_is_stored_as_it_is_and_a_reused_id_has_nothing_of_its_earlier_task(bench, bench_url):
-    with Client(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         client.enqueue("k", queue="q", task_id="a", key="k", expires=datetime(2100, 1, 1, tzinfo=UTC))
         assert bench.hash("a")["expires_at"] == "4102444800000"
         bench.redis.hset(bench.queue.task("a"), "state", int(State.COMPLETED))
@@ -70,7 +71,7 @@ def test_the_expiry_of_a_schedule_counts_from_the_occurrence(bench, late_s, has_
 
 
 def test_keyed_tasks_with_the_same_delay_are_due_in_order(bench, bench_url):
-    with Client(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         infos = client.enqueue_many([("k", {}, {"queue": "q", "key": "a", "delay": "1h"})] * 1200)
     assert list(bench.look().sets[State.SCHEDULED]) == [info.id for info in infos]
 
@@ -97,7 +98,7 @@ def test_no_keyed_task_overtakes_a_batch_that_has_to_be_sent_again(
 
 def test_concurrent_calls_of_an_async_client_are_stored_in_order(bench, bench_url):
     async def call_all():
-        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
             calls = (client.enqueue("k", n, queue="q", key="a" if n % 2 else None) for n in range(1200))
             await asyncio.gather(*calls)
 

@@ -31,6 +31,7 @@ from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.task_states import put_in
 from tests.support.views import page, shown
+from tests.support.waiting import LONG_S
 
 ORDERED = KeyLimits(KeyLimit(ordered=True))
 ONE_AT_A_TIME = KeyLimits(KeyLimit(max_in_flight=1))
@@ -341,7 +342,7 @@ def test_higher_priorities_are_named(q: Bench, inspector: Inspector) -> None:
 def test_debounce_and_expiry_are_named(
     q: Bench, inspector: Inspector, bench_url: str, namespace: str
 ) -> None:
-    with Client(bench_url, namespace=namespace) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         task = client.enqueue("k", {}, queue="q", debounce="1h", key="doc", priority=-7, expires="20h")
     assert why(inspector, task.id) == ["debounce"]
     fields = dict(

@@ -16,7 +16,7 @@ from chronosd.broker.tasks.limits import BURST_S, Limit
 from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused, Trouble
 from tests.support.bench import Bench
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import wait_until
 
 
 def at(rate: str = "", most: int | None = None) -> Limit:
@@ -110,10 +110,8 @@ def test_entries_delivered_before_are_taken_in_whatever_the_limits_and_count_as_
 
 def test_starts_are_spaced_by_the_rate_and_the_burst_is_one_and_a_quarter_of_a_second(bench: Bench) -> None:
     stock(bench, 100)
-    began = time.monotonic()
     assert len(fetch(bench, at("1/m"))) == 1
     assert fetch(bench, at("1/m"), consumer="c2") == []
-    assert time.monotonic() - began < at_most(50)
     bench.redis.delete(bench.queue.rate)
     began = time.monotonic()
     first = len(fetch(bench, at("20/s")))

@@ -10,6 +10,7 @@ from chronosd.broker.tasks import finish
 from chronosd.cli.main import main
 from tests.support.go import Go
 from tests.support.indexed import Indexed
+from tests.support.waiting import LONG_S
 
 IDS = [f"a{number:03}" for number in range(450, 0, -1)]
 """More than two pages, and Redis would sort them the other way round."""
@@ -99,7 +100,7 @@ def test_dead_letters_with_one_score_are_run_in_the_order_of_their_calls(q, insp
 
 def test_tasks_with_the_same_at_are_due_in_order_and_before_those_of_the_next_millisecond(bench, bench_url):
     at = datetime(2100, 1, 1, tzinfo=UTC)
-    with Client(bench_url, namespace=bench.namespace.prefix, timeout=30) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         later = client.enqueue("k", queue="q", key="a", at=at + timedelta(milliseconds=1))
         first = client.enqueue("k", queue="q", key="a", at=at)
         others = client.enqueue_many([("k", {}, {"queue": "q", "key": "a", "at": at})] * 1100)

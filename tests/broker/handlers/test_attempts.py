@@ -12,6 +12,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.attempts import TaskAttempt, attempt_fields
 from chronosd.broker.tasks.finish import Archived, Requeued, Retained, Retried
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 
 def fail(bench: Bench, number: int, error: str = "OSError: no", stack: str = "") -> None:
@@ -80,7 +81,7 @@ def test_programs_get_typed_values_also_of_what_version_0_1_has_written(bench: B
     evidence = b'[{"cause":"worker killed by signal 9","worker":"w1","at":1.5,"stack":"in hang"}, 7]'
     fields = {"evidence": evidence, **attempt_fields(2, 3.0, 0.5, "w2", "failed", "OSError: no")}
     bench.run(finish.archive(bench.queue, [Archived(run.entry, "a", None, fields)]))
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         found = inspector.show_task("q", "a")
     assert found.attempts == (
         TaskAttempt(0, 1.5, None, "w1", "interrupted", "worker killed by signal 9"),

@@ -19,6 +19,7 @@ from chronosd.broker.tasks.recover import recover
 from chronosd.config.schema import DeadLetterConfig
 from chronosd.task import State
 from tests.support.bench import Bench, Bencher
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -182,10 +183,10 @@ def test_the_callback_of_a_group_that_an_operator_ended_is_followed_too(
 ) -> None:
     namespace = bench.namespace.prefix
     group = Group().add("k", {"n": 1}, queue="q").add("k", {"n": 2}, queue="q")
-    with Client(bench_url, namespace=namespace) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         made = client.enqueue_group(group.on_complete("k", queue="q"))
     follow = DeadLetterConfig(kind="alert:dead", queue="alerts")
-    with Inspector(bench_url, namespace=namespace, on_dead_letter=follow) as inspector:
+    with Inspector(bench_url, namespace=namespace, on_dead_letter=follow, timeout=LONG_S) as inspector:
         if way == "delete":
             inspector.delete_task(bench.look().waiting[0], "q")
         elif way == "cancel":

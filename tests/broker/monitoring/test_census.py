@@ -21,6 +21,7 @@ from chronosd.inspector.inspector import Examination, Inspector
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.go import Go
+from tests.support.waiting import LONG_S
 
 BESIDES = {"no-aof", "new-dead-letters"}
 """What is true of the session's server, and of dead letters that these tests need."""
@@ -300,7 +301,7 @@ def test_what_is_said_of_the_server(info: ServerInfo, expected: list[str]) -> No
 def test_a_busy_queue_is_sound(bench: Bench, inspector: Inspector, bench_url: str) -> None:
     """Tasks move through every place while they are counted: nothing that is seen half-way is reported."""
     bench.group()
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         client.enqueue_many([("k", n, {"queue": "q", "retention": "1h"}) for n in range(3000)])
     over = threading.Event()
 

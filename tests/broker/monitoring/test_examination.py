@@ -43,7 +43,7 @@ from chronosd.wording import counted
 from tests.support.bench import Bench
 from tests.support.daemon import ROOT
 from tests.support.documents import acl_rules
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def attended(bench: Bench, **expected: float) -> list[Finding]:
@@ -69,7 +69,7 @@ def old(bench: Bench, age_s: float, *ids: str) -> None:
 
 def test_the_examination_keeps_no_long_arguments_in_memory(bench: Bench, bench_url: str) -> None:
     """Sixty tasks with ten megabytes each took 700 MB, also in the process that serves the console."""
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         for _ in range(60):
             client.enqueue("k", "x" * 1_000_000, queue="q")
     tracemalloc.start()
@@ -442,7 +442,7 @@ def user(server: EmbeddedServer, redis: redis_py.Redis, namespace: str) -> Itera
 
 
 def as_user(url: str, name: str) -> SyncRunner:
-    return SyncRunner(url.replace("unix://", f"unix://{name}:secret@"), timeout_s=10)
+    return SyncRunner(url.replace("unix://", f"unix://{name}:secret@"), timeout_s=LONG_S)
 
 
 def test_rights_that_are_missing_are_named_and_nothing_is_changed(

@@ -20,6 +20,7 @@ from chronosd.broker.tasks.settle import settle
 from chronosd.client.workflows import Chain, Group
 from chronosd.task import State
 from tests.support.bench import Bench
+from tests.support.waiting import LONG_S
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TRACE = f"{PARENT} congo=t61rcWkgMzE"
@@ -141,7 +142,10 @@ def test_chains_and_groups_take_the_trace_they_were_enqueued_in(bench: Bench, be
     from chronosd import trace
 
     bench.group()
-    with Client(bench_url, namespace=bench.namespace.prefix) as client, trace.use(*TRACE.split(" ")):
+    with (
+        Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client,
+        trace.use(*TRACE.split(" ")),
+    ):
         client.enqueue_chain(Chain().then("x", queue="q").then("y", queue="q"))
         client.enqueue_group(Group().add("x", queue="q").add("x", queue="q").on_complete("z", queue="q"))
     found = bench.fetch()

@@ -31,7 +31,7 @@ from chronosd.contrib.outbox import Outbox
 from chronosd.testing import AsyncRecordingClient, RecordingClient
 from tests.support.bench import Bench
 from tests.support.documents import SERVER, blocks, execute
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 class Database:
@@ -346,7 +346,7 @@ def test_a_task_goes_to_the_namespace_of_its_client(
 ) -> None:
     """One table may serve several daemons; else the application and the relay of another daemon would both
     have enqueued the task."""
-    with Client(bench_url, namespace=f"{namespace}:other") as other:
+    with Client(bench_url, namespace=f"{namespace}:other", timeout=LONG_S) as other:
         task = database.add("ship", queue="q")
         relay = Relay(other, database.connect, after_s=-1)
         relay.run_once()
@@ -357,7 +357,10 @@ def test_a_task_goes_to_the_namespace_of_its_client(
 def test_without_redis_the_application_goes_on_and_the_relay_sends_its_tasks_later(
     fresh_server: EmbeddedServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with Client(fresh_server.url) as client, Inspector(fresh_server.url) as inspector:
+    with (
+        Client(fresh_server.url, timeout=LONG_S) as client,
+        Inspector(fresh_server.url, timeout=LONG_S) as inspector,
+    ):
         database = Database(tmp_path / "shop.db", client)
         fresh_server.kill()
         tasks = [database.add("ship", {"order": number}, queue="q") for number in range(20)]
@@ -380,7 +383,9 @@ def test_a_refused_login_ends_the_pass_and_is_not_tried_for_all_rows(
 ) -> None:
     """Each second the relay read the whole table, and logged in once for every 500 rows of it."""
     tasks = [database.add("ship", {"order": n}, queue="q").id for n in range(3)]
-    with Client(f"{redis_url}?username=unknown&password=secret", namespace=namespace) as refused:
+    with Client(
+        f"{redis_url}?username=unknown&password=secret", namespace=namespace, timeout=LONG_S
+    ) as refused:
         relay = Relay(refused, database.connect, after_s=-1)
         with pytest.raises(BrokerRefused, match="WRONGPASS"):
             relay.run_once()

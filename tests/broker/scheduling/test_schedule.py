@@ -19,6 +19,7 @@ from chronosd.broker.tasks.schedule import (
 from chronosd.errors import BrokerRefused
 from tests.support.bench import Bench
 from tests.support.schedules import KIND, entry, keys, last, look, make, server_now, shoot
+from tests.support.waiting import PROMPT_S
 
 # ---- ids --------------------------------------------------------------------------------------------
 
@@ -173,9 +174,9 @@ def test_what_is_left_of_an_id_in_a_set_goes_and_the_task_is_in_one_place(bench:
 def test_a_first_look_notes_now_and_fires_nothing(bench: Bench) -> None:
     one, now = make("0 3 * * *"), server_now(bench)
     told = look(bench, one)
-    assert now <= told.now_ms / 1000 <= now + 5
+    assert now <= told.now_ms / 1000 <= now + PROMPT_S
     ((mark, leader),) = told.seen  # type: ignore[misc] # a pair
-    assert now <= mark <= now + 5
+    assert now <= mark <= now + PROMPT_S
     assert last(bench, one) == mark
     assert leader == "a"
     assert bench.redis.keys(f"{bench.namespace.prefix}:{{*") == []

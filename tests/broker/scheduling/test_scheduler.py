@@ -14,7 +14,7 @@ from chronosd.supervisor.maintenance.scheduler import Scheduler
 from tests.support.bench import Bench
 from tests.support.passes import run_pass
 from tests.support.schedules import entry, fired, keys, last, make, once, scheduler, server_now
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 class Skewed:
@@ -41,7 +41,7 @@ def begin(bench: Bench, leader: Scheduler, one: Schedule) -> int:
     return start
 
 
-def run(bench: Bench, *schedulers: Scheduler, until: Any, timeout_s: float = 10) -> None:
+def run(bench: Bench, *schedulers: Scheduler, until: Any, timeout_s: float = LONG_S) -> None:
     """Drives schedulers as their steps would, each when it is due."""
     due = [0.0] * len(schedulers)
 
@@ -286,7 +286,7 @@ def test_schedules_are_listed_with_what_comes_next_and_what_has_fired(bench: Ben
     go = '{"kind":"k","queue":"q","spec":"@every 9s","registered_at":1,"last_seen":1}'
     bench.redis.hset(bench.namespace.schedules(""), go_id, go)
     bench.redis.hset(bench.namespace.schedules(""), "junk", b"\xff[")
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         shown = inspector.schedules()
     assert [(s.name, s.id) for s in shown] == [("a", one.id), ("b", far.id), ("", "junk"), ("", go_id)]
     first, second = shown[:2]

@@ -29,6 +29,7 @@ from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.task import State
 from chronosd.testing import RecordingClient
 from tests.support.schedules import make
+from tests.support.waiting import LONG_S
 
 HOUR = 3600
 
@@ -95,7 +96,11 @@ def stage(client: Client, inspector: Inspector) -> Stage:
 
 @pytest.fixture(params=["real", "recording"])
 def any_client(request: pytest.FixtureRequest, redis_url: str, namespace: str) -> Iterator[Client]:
-    with Client(redis_url, namespace=namespace) if request.param == "real" else RecordingClient() as made:
+    with (
+        Client(redis_url, namespace=namespace, timeout=LONG_S)
+        if request.param == "real"
+        else RecordingClient() as made
+    ):
         yield made
 
 
@@ -415,7 +420,7 @@ def test_the_inspector_logs_each_change(inspector: Inspector) -> None:
 
 def test_the_async_client_has_the_same_calls(client_url: str, namespace: str, stage: Stage) -> None:
     async def change() -> None:
-        async with AsyncClient(client_url, namespace=namespace) as client:
+        async with AsyncClient(client_url, namespace=namespace, timeout=LONG_S) as client:
             assert await client.schedule("s", "k", cron="@daily")
             assert await client.pause_schedule("s")
             assert stage.info("s").is_paused

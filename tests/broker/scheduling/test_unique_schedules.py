@@ -8,6 +8,7 @@ from chronosd import Client, DuplicateTask
 from chronosd.broker.admin.timetable import run_now
 from chronosd.broker.tasks.options import TaskOptions
 from tests.support.schedules import KIND, look, make, shoot
+from tests.support.waiting import LONG_S
 
 UNIQUE = replace(make(), declared=TaskOptions(max_retry=0, unique_ms=3_600_000))
 
@@ -28,7 +29,7 @@ def test_occurrences_are_skipped_until_the_previous_task_has_ended(bench, has_lo
 
 def test_the_lock_is_shared_with_clients_and_manual_runs(bench, bench_url):
     look(bench, UNIQUE, known=0)
-    with Client(bench_url, namespace=bench.namespace.prefix, timeout=10) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         first = client.enqueue(KIND, queue="q", unique="1h")
         assert shoot(bench, UNIQUE, 1).holder == first.id
         with pytest.raises(DuplicateTask, match="schedule tick is unique"):

@@ -20,7 +20,7 @@ from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.errors import BrokerUnavailable
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S, TOLERANCE
 
 
 class NameService:
@@ -39,7 +39,7 @@ class NameService:
             return self._ask(host, *args, **options)
         self.asked += 1
         if self.mode == "hang":
-            self.end.wait(20)
+            self.end.wait(LONG_S)
         if self.mode != "answer":
             raise socket.gaierror(socket.EAI_AGAIN, "temporary failure")
         return [row for one in self.leads_to.split() for row in self._ask(one, *args, **options)]
@@ -100,7 +100,9 @@ def test_a_worker_reconnects_while_the_name_service_is_down(
     did nothing until the name service was back."""
 
     async def main() -> None:
-        runners = [AsyncRunner(proxy.url.replace("127.0.0.1", names.name)) for _ in range(3)]
+        runners = [
+            AsyncRunner(proxy.url.replace("127.0.0.1", names.name), timeout_s=LONG_S) for _ in range(3)
+        ]
         for runner in runners:
             await runner.run(PING)
         names.mode, names.asked = mode, 0
@@ -110,7 +112,7 @@ def test_a_worker_reconnects_while_the_name_service_is_down(
             began_at = time.monotonic()
             answers = await asyncio.gather(*(runner.run(PING) for runner in runners))
             assert answers == [b"PONG"] * 3
-            assert time.monotonic() - began_at < at_most(2 * addresses.LOOKUP_S)
+            assert time.monotonic() - began_at < TOLERANCE * addresses.LOOKUP_S
         if mode == "hang":
             assert names.asked == 1, "each hung look-up holds a thread that others need"
         names.end.set()
@@ -138,7 +140,7 @@ def test_a_name_never_found_is_an_error_in_one_line(names: NameService, proxy: P
 
     async def main() -> None:
         with pytest.raises(BrokerUnavailable, match=names.name):
-            await AsyncRunner(url).run(PING)
+            await AsyncRunner(url, timeout_s=LONG_S).run(PING)
 
     asyncio.run(main())
     with pytest.raises(BrokerUnavailable, match=names.name):
@@ -150,7 +152,7 @@ def test_a_probe_goes_where_the_name_last_led(names: NameService, proxy: Proxy, 
     url = proxy.url.replace("127.0.0.1", names.name)
     place = probe(url, None, 2.0)
     assert address_of(place) == "127.0.0.1"
-    runner = SyncRunner(url, place=place)  # what the supervisor does with it
+    runner = SyncRunner(url, place=place, timeout_s=LONG_S)  # what the supervisor does with it
     assert runner.run(PING) == b"PONG"
     runner.close()
     names.mode = mode

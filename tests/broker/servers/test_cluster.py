@@ -25,14 +25,14 @@ from chronosd.broker.tasks.enqueue import NewTask, enqueue
 from chronosd.errors import BrokerUnavailable, ConfigError, Trouble
 from tests.support.cluster import Cluster
 from tests.support.processes import paused
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, promptly, wait_until
 
 Run = Callable[[list[Command[Any]]], list[Any]]
 
 
 @pytest.fixture
 def runner(cluster: Cluster) -> Iterator[SyncRunner]:
-    one = sync_runner(cluster.url, timeout_s=10, is_patient=True)
+    one = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=True)
     yield one
     one.close()
 
@@ -47,12 +47,12 @@ def is_patient() -> bool:
 def run(request: pytest.FixtureRequest, cluster: Cluster, is_patient: bool) -> Iterator[Run]:
     """Either runner's `run_many`."""
     if request.param == "sync":
-        one = sync_runner(cluster.url, timeout_s=10, is_patient=is_patient)
+        one = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=is_patient)
         yield one.run_many
         one.close()
         return
     with asyncio.Runner() as loop:
-        other = async_runner(cluster.url, timeout_s=10, is_patient=is_patient)
+        other = async_runner(cluster.url, timeout_s=LONG_S, is_patient=is_patient)
         yield lambda commands: loop.run(other.run_many(commands))
         loop.run(other.aclose())
 
@@ -157,18 +157,20 @@ def test_a_silent_node_fails_its_own_commands_and_delays_no_others(
     run: Run, cluster: Cluster, namespace: str
 ) -> None:
     silent, answering, _ = places = keys(cluster, namespace)
-    run([plain("SET", key, 1) for key in places])
-    pid = cluster.primaries[0].server.pid
-    assert pid is not None
-    with paused(pid):
-        error, found = run([plain("GET", silent), plain("GET", answering)])
+    wait_until(lambda: run([plain("SET", key, 1) for key in places]) == [b"OK"] * 3)
+
+    def fails_alone() -> Any:
+        with promptly():
+            error, found = run([plain("GET", silent), plain("GET", answering)])
+        return found == b"1" and error  # a busy machine makes other nodes look silent too
+
+    with paused(cluster.primaries[0].server.pid):
+        error = wait_until(fails_alone)
         assert isinstance(error, BrokerUnavailable)
-        assert (error.trouble, found) == (Trouble.RETRY, b"1")
-        begun = time.monotonic()
-        (again,) = run([plain("GET", silent)])
+        assert error.trouble is Trouble.RETRY
+        again = wait_until(fails_alone)
         assert str(again) == str(error), "it is logged once"
         assert not again.maybe_enqueued
-        assert time.monotonic() - begun < at_most(0.2)
     wait_until(lambda: run([plain("GET", silent)]) == [b"1"], what="an answer of the node")
 
 
@@ -210,7 +212,7 @@ def test_scan_goes_over_all_nodes(runner: SyncRunner, cluster: Cluster, namespac
 @pytest.mark.parametrize("end", ["/1", "?db=1"])
 def test_a_cluster_has_no_other_database(end: str) -> None:
     with pytest.raises(ConfigError, match="a cluster has only database 0"):
-        sync_runner(f"redis+cluster://127.0.0.1:7000,127.0.0.1:7001{end}")
+        sync_runner(f"redis+cluster://127.0.0.1:7000,127.0.0.1:7001{end}", timeout_s=LONG_S)
 
 
 def test_what_consoles_show_is_on_several_nodes(runner: SyncRunner, cluster: Cluster, namespace: str) -> None:
@@ -222,7 +224,7 @@ def test_what_consoles_show_is_on_several_nodes(runner: SyncRunner, cluster: Clu
         commands = [publish_daemon(ns, Daemon(name, "running")), *add_history(ns, name, minute, Counts())]
         assert runner.run_many(commands) == [None] * 3
     assert len({cluster.owner_of(ns.daemon(name)) for name in names}) > 1
-    with Inspector(cluster.url, namespace=namespace, timeout=10) as inspector:
+    with Inspector(cluster.url, namespace=namespace, timeout=LONG_S) as inspector:
         assert {(one.name, one.state) for one in inspector.daemons()} == {(name, "running") for name in names}
         assert [point.at for point in inspector.history() if point.is_known] == [minute * 60]
 

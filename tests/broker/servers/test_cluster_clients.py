@@ -20,7 +20,7 @@ from chronosd.contrib.outbox import Outbox
 from tests.support.cluster import Cluster
 from tests.support.processes import paused
 from tests.support.tls import CERTIFICATE, TlsEnd
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S, PROMPT_S
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def test_an_async_client_enqueues_into_queues_of_all_nodes(
     cluster: Cluster, namespace: str, inspector: Inspector, queues: list[str]
 ) -> None:
     async def enqueue() -> list[TaskInfo]:
-        async with AsyncClient(cluster.url, namespace=namespace) as client:
+        async with AsyncClient(cluster.url, namespace=namespace, timeout=LONG_S) as client:
             return await asyncio.gather(*(client.enqueue("k", {}, queue=name) for name in queues * 5))
 
     assert len(asyncio.run(enqueue())) == 15
@@ -143,7 +143,7 @@ def test_producers_of_other_queues_do_not_wait_for_a_silent_node(
         for _ in range(5):
             begun = time.monotonic()
             client.enqueue("k", {}, queue=other)
-            assert time.monotonic() - begun < at_most(1.0)
+            assert time.monotonic() - begun < PROMPT_S
 
 
 def test_coroutines_that_enqueue_to_other_queues_do_not_wait_for_a_silent_node(
@@ -153,7 +153,7 @@ def test_coroutines_that_enqueue_to_other_queues_do_not_wait_for_a_silent_node(
     silent, other, *_ = sorted(queues, key=lambda name: cluster.primary_of(name) != cluster.primaries[0])
 
     async def enqueue(pid: int) -> None:
-        async with AsyncClient(cluster.url, namespace=namespace, timeout="10s") as client:
+        async with AsyncClient(cluster.url, namespace=namespace, timeout=LONG_S) as client:
             await asyncio.gather(*(client.enqueue("k", {}, queue=name) for name in queues))
             with paused(pid):
                 kept = asyncio.create_task(client.enqueue("k", {}, queue=silent))
@@ -161,7 +161,7 @@ def test_coroutines_that_enqueue_to_other_queues_do_not_wait_for_a_silent_node(
                 for _ in range(5):
                     begun = time.monotonic()
                     await client.enqueue("k", {}, queue=other)
-                    assert time.monotonic() - begun < at_most(1.0)
+                    assert time.monotonic() - begun < PROMPT_S
                 assert not kept.done()
             await kept
 
@@ -180,7 +180,7 @@ def test_a_cluster_is_reached_over_tls(tmp_path: Path) -> None:
     with ExitStack() as stack, Cluster(tmp_path, before=before) as cluster:
         # nodes are named by their addresses, and the certificate is for localhost
         options = f"ssl_ca_certs={CERTIFICATE}&ssl_check_hostname=false"
-        with Client(f"rediss+cluster://localhost:{ends[0].port}?{options}") as client:
+        with Client(f"rediss+cluster://localhost:{ends[0].port}?{options}", timeout=LONG_S) as client:
             for node in cluster.primaries:
                 client.enqueue("k", queue=cluster.queue_on(node))
         assert [node.redis.dbsize() > 0 for node in cluster.primaries] == [True] * 3

@@ -16,7 +16,7 @@ from chronosd.broker.connection import pool
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.config.redis_url import url_warnings
 from tests.support.plain_client import connect
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def opened(redis):
@@ -31,7 +31,7 @@ def in_threads(count, call):
 @pytest.mark.parametrize(("option", "limit"), [("", 8), ("?max_connections=2", 2)])
 def test_threads_share_the_limit_and_surplus_connections_are_closed(fresh_server, monkeypatch, option, limit):
     monkeypatch.setattr(pool, "IDLE_S", 2.0)
-    runner = SyncRunner(fresh_server.url + option, timeout_s=60)
+    runner = SyncRunner(fresh_server.url + option, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(30) as threads:
         before = opened(redis)
         calls = [threads.submit(runner.run, plain("BLPOP", "list", 0)) for _ in range(30)]
@@ -40,7 +40,7 @@ def test_threads_share_the_limit_and_surplus_connections_are_closed(fresh_server
         assert opened(redis) - before == limit
         redis.rpush("list", *range(30))
         assert sorted(int(call.result()[1]) for call in calls) == list(range(30))
-        wait_until(lambda: redis.info("clients")["connected_clients"] == 2, timeout_s=30)
+        wait_until(lambda: redis.info("clients")["connected_clients"] == 2)
     runner.close()
 
 
@@ -58,7 +58,7 @@ def test_waiting_behind_calls_that_are_answered_is_no_timeout():
 
 
 def test_a_call_that_gets_no_turn_from_a_silent_server_fails_without_doubt(fresh_server):
-    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=60)
+    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(1) as threads:
         held = threads.submit(runner.run, plain("BLPOP", "list", 0))
         wait_until(lambda: redis.info("clients")["blocked_clients"])
@@ -72,7 +72,7 @@ def test_a_call_that_gets_no_turn_from_a_silent_server_fails_without_doubt(fresh
 
 
 def test_a_signal_handler_can_make_a_call_while_its_thread_waits_for_a_turn(fresh_server):
-    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=20)
+    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=LONG_S)
     handled = []
 
     def handle(*_):
@@ -88,7 +88,7 @@ def test_a_signal_handler_can_make_a_call_while_its_thread_waits_for_a_turn(fres
     previous = signal.signal(signal.SIGUSR1, handle)
     try:
         with connect(fresh_server.url) as redis, ThreadPoolExecutor(2) as threads:
-            threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=40)
+            threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=LONG_S)
             wait_until(lambda: redis.info("clients")["blocked_clients"])
             threads.submit(interrupt_the_wait)
             assert runner.run(plain("PING")) == b"PONG"
@@ -104,15 +104,15 @@ def test_enqueue_many_in_many_threads_works_with_one_connection(bench, bench_url
         yield from [("k", {}, {"queue": "q"})] * 5100
         client.enqueue("k", queue="q")
 
-    with Client(f"{bench_url}&max_connections=1", namespace=namespace, timeout=60) as client:
+    with Client(f"{bench_url}&max_connections=1", namespace=namespace, timeout=LONG_S) as client:
         in_threads(3, lambda _: client.enqueue_many(tasks()))
     assert bench.redis.xlen(bench.queue.stream) == 3 * 5101
 
 
 def test_a_forked_child_does_not_wait_for_the_threads_of_its_parent(fresh_server):
-    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=20)
+    runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(1) as threads:
-        held = threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=120)
+        held = threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=LONG_S)
         wait_until(lambda: redis.info("clients")["blocked_clients"])
         if (pid := os.fork()) == 0:
             try:
@@ -127,7 +127,7 @@ def test_a_forked_child_does_not_wait_for_the_threads_of_its_parent(fresh_server
 
 def test_a_program_with_one_thread_gets_no_timer_thread(bench_url, namespace, bench):
     before = set(threading.enumerate())
-    with Client(bench_url, namespace=namespace, timeout=60) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue_many([("k", {}, {"queue": "q"})] * 1000 + [("k", {}, {"queue": "other"})] * 500)
         assert len(client.core.sender.runner._idle) == 2
         assert set(threading.enumerate()) <= before
@@ -136,7 +136,7 @@ def test_a_program_with_one_thread_gets_no_timer_thread(bench_url, namespace, be
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_an_async_client_reports_that_the_server_is_full(fresh_server, run):
     async def status(url):
-        async with AsyncClient(url, timeout=60) as client:
+        async with AsyncClient(url, timeout=LONG_S) as client:
             await client.cancel("missing", "default")
 
     with connect(fresh_server.url) as redis:

@@ -25,7 +25,7 @@ from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Confi
 from chronosd.task import State
 from tests.conftest import connect
 from tests.support.bench import Bench
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SHA = "b1946ac92492d2347c6235b4d2611184b1946ac9"
 
@@ -236,7 +236,7 @@ def test_an_error_of_one_command_is_its_own_result_in_a_batch(bench: Bench) -> N
 def user(fresh: Bench, server: EmbeddedServer, *rules: str, password: str = "pw") -> SyncRunner:
     fresh.redis.execute_command("ACL", "SETUSER", "worker", "reset", "on", ">pw", *rules)
     url = server.url.replace("unix://", "unix://worker@")
-    return SyncRunner(url, password, timeout_s=10)
+    return SyncRunner(url, password, timeout_s=LONG_S)
 
 
 def test_a_user_who_may_not_call_a_command_is_told_from_inside_the_script(
@@ -276,12 +276,12 @@ def test_after_a_refused_login_the_next_call_connects_again(
 ) -> None:
     fresh.redis.config_set("requirepass", "secret")
     for password, text in ((None, "NOAUTH"), ("wrong", "WRONGPASS")):
-        runner = SyncRunner(fresh_server.url, password, timeout_s=10)
+        runner = SyncRunner(fresh_server.url, password, timeout_s=LONG_S)
         with pytest.raises(BrokerRefused, match=text) as caught:
             runner.run(plain("PING"))
         assert caught.value.trouble is Trouble.RECONNECT
         assert "wrong" not in str(caught.value).replace("WRONGPASS", "")
-    runner = SyncRunner(fresh_server.url, "secret", timeout_s=10)
+    runner = SyncRunner(fresh_server.url, "secret", timeout_s=LONG_S)
     assert runner.run(plain("PING")) == b"PONG"
     runner.close()
     fresh.redis.config_set("requirepass", "")
@@ -291,7 +291,7 @@ def test_a_server_that_takes_no_more_clients_asks_for_patience(
     fresh: Bench, fresh_server: EmbeddedServer
 ) -> None:
     fresh.redis.config_set("maxclients", 1)
-    runner = SyncRunner(fresh_server.url, timeout_s=10)
+    runner = SyncRunner(fresh_server.url, timeout_s=LONG_S)
     for _ in range(50):  # it may close before or after the greeting is written
         with pytest.raises(BrokerUnavailable, match="max number of clients reached; raise the") as caught:
             runner.run(plain("PING"))
@@ -304,7 +304,7 @@ def test_a_server_that_takes_no_more_clients_asks_for_patience(
 def test_nobody_at_the_address_is_no_answer_and_nothing_is_in_doubt(tmp_path: Path) -> None:
     for url in (f"unix://{tmp_path}/nobody.sock", "redis://127.0.0.1:1/0"):
         with pytest.raises(BrokerUnavailable) as caught:
-            SyncRunner(url).run(plain("PING"))
+            SyncRunner(url, timeout_s=LONG_S).run(plain("PING"))
         assert caught.value.trouble is Trouble.RECONNECT
         assert not caught.value.maybe_enqueued
         place, reason = (

@@ -18,6 +18,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.config.redis_url import read_password
 from tests.conftest import connect
 from tests.support.either_client import both_clients, call
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -79,9 +80,9 @@ def test_a_password_function_does_not_block_the_event_loop(guarded):
 
         def password():
             loop.call_soon_threadsafe(has_turned.set)
-            return "secret" if has_turned.wait(10) else "blocked"
+            return "secret" if has_turned.wait(LONG_S) else "blocked"
 
-        return await AsyncClient(guarded, password=password, timeout=30).enqueue("k")
+        return await AsyncClient(guarded, password=password, timeout=LONG_S).enqueue("k")
 
     assert asyncio.run(main()).id
 
@@ -109,8 +110,8 @@ def test_too_few_replicas_are_named(kind, fresh_server):
 def test_a_command_that_the_server_has_removed_is_named(tmp_path, command):
     with EmbeddedServer(tmp_path / "state", extra_args=["--rename-command", command, "other"]) as server:
         with pytest.raises(BrokerRefused, match="removed or renamed"):
-            call(AsyncClient(server.url))
-        with Inspector(server.url) as inspector:
+            call(AsyncClient(server.url, timeout=LONG_S))
+        with Inspector(server.url, timeout=LONG_S) as inspector:
             problems = [finding.problem for finding in inspector.examine().findings]
         assert f"the server has removed or renamed {command}" in problems
 
@@ -121,20 +122,20 @@ def test_connections_have_a_short_keepalive(proxy):
         return is_on and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
 
     async def main():
-        runner = AsyncRunner(proxy.url)
+        runner = AsyncRunner(proxy.url, timeout_s=LONG_S)
         await runner.run(plain("PING"))
         found = keepalive(runner._connection._transport.get_extra_info("socket"))
         await runner.aclose()
         return found
 
-    with closing(SyncRunner(proxy.url, timeout_s=10)) as runner:
+    with closing(SyncRunner(proxy.url, timeout_s=LONG_S)) as runner:
         runner.run(plain("PING"))
         assert keepalive(runner._idle._stack[0][0]._socket) == asyncio.run(main()) == 15
 
 
 def test_one_timeout_drops_the_whole_pool(proxy):
     ping = [plain("PING", repeatable=False)]
-    with closing(SyncRunner(proxy.url, timeout_s=10)) as runner:
+    with closing(SyncRunner(proxy.url, timeout_s=LONG_S)) as runner:
         for connection in [runner.begin(ping, time.monotonic() + 10) for _ in range(3)]:
             runner.finish(connection, ping)
         proxy.mode = "half-open"

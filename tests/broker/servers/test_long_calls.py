@@ -7,6 +7,7 @@ from chronosd.broker.commands import MOST_ARGUMENTS, fitted, plain, script
 from chronosd.broker.connection import sync_runner
 from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.finish import Archived, archive
+from tests.support.waiting import LONG_S
 
 LIMIT = 3999
 
@@ -31,11 +32,11 @@ def test_a_script_gets_every_argument_unchanged(runner, count):
     prelude = script("not_owned").source.partition("\nend\n")[0]
     sent = plain("EVAL", f"{prelude}\nend\nreturn ARGV", 0, *fitted(words))
     assert len(sent.words) <= LIMIT
-    assert runner.run(sent, timeout_s=60) == words
+    assert runner.run(sent, timeout_s=LONG_S) == words
 
 
 def test_tasks_with_keys_are_enqueued_in_order_and_archived_together(bench, bench_url, namespace, lengths):
-    with Client(bench_url, namespace=namespace, timeout=60) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         infos = client.enqueue_many([("k", n, {"queue": "q", "key": "a"}) for n in range(500)])
     entries = bench.redis.xrange(bench.queue.stream)
     assert [fields[b"task_id"].decode() for _, fields in entries] == [info.id for info in infos]
@@ -53,7 +54,7 @@ def test_a_large_group_is_opened_by_one_request(bench, bench_url, namespace, len
     group = Group()
     for n in range(1000):
         group = group.add("k", n, queue="q")
-    with Client(bench_url, namespace=namespace, timeout=60) as client:
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue_group(group.on_complete("k", queue="q"))
     assert bench.redis.xlen(bench.queue.stream) == 1000
     assert MOST_ARGUMENTS < max(lengths) <= LIMIT

@@ -18,9 +18,8 @@ from chronosd.broker.tasks import consume, enqueue
 from chronosd.errors import BrokerRefused, BrokerUnavailable, Trouble
 from tests.support.bench import Bench
 from tests.support.proxy import Mode, Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline, wait_until
 
-SLACK_S = 2.0
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
@@ -83,20 +82,19 @@ def test_calls_are_pipelined_and_not_sent_one_by_one(run: Run, bench: Bench, ben
 @pytest.mark.parametrize("connected", [True, False], ids=["connected", "not connected"])
 def test_one_deadline_holds_for_the_whole_call(run: Run, proxy: Proxy, mode: Mode, connected: bool) -> None:
     async def main() -> None:
-        async with running(through(proxy), timeout_s=0.3) as runner:
+        async with running(through(proxy), timeout_s=DEADLINE_S) as runner:
             if connected:
-                await runner.run(plain("PING"), timeout_s=5)
+                await runner.run(plain("PING"), timeout_s=LONG_S)
             proxy.mode = mode
-            begin = time.monotonic()
-            results = await asyncio.gather(
-                *(runner.run_many([plain("PING")] * 5) for _ in range(10)), return_exceptions=True
-            )
-            assert time.monotonic() - begin < at_most(0.3 + SLACK_S)
+            with ends_at_deadline():
+                results = await asyncio.gather(
+                    *(runner.run_many([plain("PING")] * 5) for _ in range(10)), return_exceptions=True
+                )
             for error in results:
                 assert isinstance(error, BrokerUnavailable), error
                 assert error.trouble is Trouble.RECONNECT
             proxy.mode = "pass"
-            assert await runner.run(plain("PING"), timeout_s=5) == b"PONG"
+            assert await runner.run(plain("PING"), timeout_s=LONG_S) == b"PONG"
 
     run(main())
 
@@ -104,7 +102,7 @@ def test_one_deadline_holds_for_the_whole_call(run: Run, proxy: Proxy, mode: Mod
 @pytest.mark.parametrize("mode", ["reset", "refuse"])
 def test_a_server_that_refuses_is_told_at_once_and_found_again(run: Run, proxy: Proxy, mode: Mode) -> None:
     async def main() -> None:
-        async with running(through(proxy), timeout_s=30) as runner:
+        async with running(through(proxy), timeout_s=LONG_S) as runner:
             await runner.run(plain("PING"))
             proxy.mode = mode
             with pytest.raises(BrokerUnavailable) as caught:
@@ -118,7 +116,7 @@ def test_a_server_that_refuses_is_told_at_once_and_found_again(run: Run, proxy: 
 
 def test_whoever_waits_on_a_connection_that_breaks_is_told(run: Run, proxy: Proxy) -> None:
     async def main() -> None:
-        async with running(through(proxy), timeout_s=30) as runner:
+        async with running(through(proxy), timeout_s=LONG_S) as runner:
             await runner.run(plain("PING"))
             proxy.mode = "swallow"
             calls = [asyncio.create_task(runner.run(plain("PING", repeatable=False))) for _ in range(5)]
@@ -137,7 +135,7 @@ def test_only_what_may_be_repeated_is_sent_again_over_a_new_connection(
     key = f"{bench.namespace.prefix}:count"
 
     async def main() -> None:
-        async with running(through(proxy), timeout_s=30) as runner:
+        async with running(through(proxy), timeout_s=LONG_S) as runner:
             for repeatable, outcome in ((True, 1), (False, None)):
                 await runner.run(plain("PING"))
                 proxy.mode = "mute"
@@ -179,7 +177,7 @@ def test_a_call_that_is_cancelled_while_it_connects_leaves_the_others_to_connect
 ) -> None:
     async def main() -> None:
         proxy.mode = "mute"
-        async with running(through(proxy), timeout_s=30) as runner:
+        async with running(through(proxy), timeout_s=LONG_S) as runner:
             first = asyncio.create_task(runner.run(plain("ECHO", "first")))
             second = asyncio.create_task(runner.run(plain("ECHO", "second")))
             await asyncio.sleep(0.02)
@@ -197,7 +195,7 @@ def test_a_reply_that_arrived_while_the_loop_was_blocked_counts(run: Run, bench_
     # call for failed would send completions a second time, and count them as lost leases.
     async def main() -> None:
         async with running(bench_url, timeout_s=0.3) as runner:
-            await runner.run(plain("PING"), timeout_s=5)
+            await runner.run(plain("PING"), timeout_s=LONG_S)
             for _ in range(3):
                 calls = [
                     asyncio.create_task(runner.run(plain("INCR", "x", repeatable=False))) for _ in range(5)
@@ -211,7 +209,7 @@ def test_a_reply_that_arrived_while_the_loop_was_blocked_counts(run: Run, bench_
 
 def test_a_timeout_does_not_end_a_connection_that_was_made_since(run: Run, proxy: Proxy) -> None:
     async def main() -> None:
-        async with running(through(proxy), timeout_s=5) as runner:
+        async with running(through(proxy), timeout_s=LONG_S) as runner:
             await runner.run(plain("PING"))
             proxy.mode = "mute"
             with pytest.raises(BrokerUnavailable):
@@ -292,7 +290,7 @@ def test_replies_of_many_megabytes_arrive_whole_between_small_ones(
     bench.redis.set(key, b"x" * (32 << 20))
 
     async def main() -> None:
-        async with running(bench_url, timeout_s=30) as runner:
+        async with running(bench_url, timeout_s=LONG_S) as runner:
             before, big, after = await asyncio.gather(
                 runner.run(plain("ECHO", "before")),
                 runner.run(plain("GET", key)),
@@ -309,7 +307,7 @@ def test_after_a_restart_of_the_server_the_next_call_works(
     fresh_bench.add("a")
 
     async def main() -> None:
-        async with running(fresh_server.url, timeout_s=10) as runner:
+        async with running(fresh_server.url, timeout_s=LONG_S) as runner:
             await runner.run(consume.create_group(fresh_bench.queue))
             fresh_server.kill()
             with pytest.raises(BrokerUnavailable):

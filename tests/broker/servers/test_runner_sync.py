@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -23,21 +22,14 @@ from chronosd.errors import BrokerRefused, BrokerUnavailable, Trouble
 from tests.support.bench import Bench
 from tests.support.processes import paused
 from tests.support.proxy import Mode, Proxy
-from tests.support.waiting import at_most, wait_until
-
-SLACK_S = 2.0
-"""What a busy machine may add to a deadline."""
+from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline, wait_until
 
 
 @pytest.fixture
 def proxied(proxy: Proxy, bench: Bench) -> Bench:
     """The queue as seen through a relay that can be made hostile."""
-    runner = SyncRunner(proxy.url_of(db=7), timeout_s=0.4)
+    runner = SyncRunner(proxy.url_of(db=7), timeout_s=LONG_S)
     return Bench(bench.redis, runner, bench.namespace.prefix)
-
-
-def took(begin: float) -> float:
-    return time.monotonic() - begin
 
 
 @pytest.mark.parametrize("mode", ["mute", "drip", "swallow"])
@@ -46,25 +38,21 @@ def test_one_deadline_holds_for_the_whole_call(
     proxied: Bench, proxy: Proxy, mode: Mode, connected: bool
 ) -> None:
     if connected:
-        proxied.runner.run(plain("PING"), timeout_s=10)
-    proxy.mode = mode
-    begin = time.monotonic()
-    with pytest.raises(BrokerUnavailable, match="timed out") as caught:
+        proxied.runner.run(plain("PING"), timeout_s=LONG_S)
+    proxy.mode, proxied.runner.timeout_s = mode, DEADLINE_S
+    with ends_at_deadline(), pytest.raises(BrokerUnavailable, match="timed out") as caught:
         proxied.runner.run_many([plain("PING")] * 20)
-    assert took(begin) < at_most(0.4 + SLACK_S)
     assert caught.value.trouble is Trouble.RECONNECT
     proxy.mode = "pass"
-    assert proxied.runner.run(plain("PING"), timeout_s=10) == b"PONG"
+    assert proxied.runner.run(plain("PING"), timeout_s=LONG_S) == b"PONG"
 
 
 def test_a_deadline_may_be_given_with_the_call(proxied: Bench, proxy: Proxy) -> None:
     proxy.mode = "mute"
-    begin = time.monotonic()
-    with pytest.raises(BrokerUnavailable):
-        proxied.runner.run(plain("PING"), timeout_s=0.05)
-    assert took(begin) < at_most(0.05 + SLACK_S)
+    with ends_at_deadline(), pytest.raises(BrokerUnavailable):
+        proxied.runner.run(plain("PING"), timeout_s=DEADLINE_S)
     proxy.mode = "pass"
-    wait_until(lambda: proxied.runner.run(plain("PING"), timeout_s=5))
+    wait_until(lambda: proxied.runner.run(plain("PING"), timeout_s=LONG_S))
 
 
 @pytest.mark.parametrize("mode", ["reset", "refuse"])
@@ -72,7 +60,7 @@ def test_a_server_that_refuses_is_told_at_once(proxied: Bench, proxy: Proxy, mod
     proxied.run(plain("PING"))
     proxy.mode = mode
     with pytest.raises(BrokerUnavailable) as caught:
-        proxied.runner.run(plain("PING"), timeout_s=30)
+        proxied.runner.run(plain("PING"), timeout_s=LONG_S)
     assert caught.value.trouble is Trouble.RECONNECT
     proxy.mode = "pass"
     assert proxied.run(plain("PING")) == b"PONG"
@@ -163,11 +151,8 @@ def test_a_paused_server_costs_its_deadline_and_no_more(
 ) -> None:
     fresh_bench.run(plain("PING"))
     assert fresh_server.pid is not None
-    with paused(fresh_server.pid):
-        begin = time.monotonic()
-        with pytest.raises(BrokerUnavailable, match="timed out"):
-            fresh_bench.runner.run(plain("PING"), timeout_s=0.3)
-        assert took(begin) < at_most(0.3 + SLACK_S)
+    with paused(fresh_server.pid), ends_at_deadline(), pytest.raises(BrokerUnavailable, match="timed out"):
+        fresh_bench.runner.run(plain("PING"), timeout_s=DEADLINE_S)
     assert fresh_bench.run(plain("PING")) == b"PONG"
 
 
@@ -286,7 +271,7 @@ for earlier in range(20):
 @pytest.mark.parametrize("statement", ["runner.run(command)", "call('enqueue', (), numbers)"])
 def test_ctrl_c_while_numbers_are_packed_does_not_crash_the_process(bench_url: str, statement: str) -> None:
     program = [sys.executable, "-c", INTERRUPTED % statement, bench_url]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(program, capture_output=True, text=True, timeout=LONG_S)
     assert done.returncode == 0, done.stderr
 
 
@@ -316,7 +301,7 @@ def test_a_child_after_fork_never_uses_or_ends_its_parents_connections(bench: Be
 def test_a_closed_runner_can_be_used_again_and_leaves_no_descriptor(bench_url: str) -> None:
     gc.collect()  # what earlier tests left to it must not go in the middle
     before = len(os.listdir("/proc/self/fd"))
-    runner = SyncRunner(bench_url, timeout_s=5)
+    runner = SyncRunner(bench_url, timeout_s=LONG_S)
     barrier = threading.Barrier(8)
 
     def work() -> None:

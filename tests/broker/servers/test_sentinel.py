@@ -21,7 +21,7 @@ from chronosd.broker.connection.target import parse
 from tests.conftest import connect
 from tests.support.processes import OF_THE_SESSION, paused
 from tests.support.sentinels import SERVICE, USER, Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 PASSWORD = "s&nt/nel"
 
@@ -47,7 +47,7 @@ def port_of(url: str, *, asynchronous: bool) -> int:
     command = plain("CONFIG", "GET", "port", parse=lambda reply: int(reply[1]))
 
     async def main() -> int:
-        runner = AsyncRunner(url)
+        runner = AsyncRunner(url, timeout_s=LONG_S)
         try:
             return await runner.run(command)
         finally:
@@ -55,7 +55,7 @@ def port_of(url: str, *, asynchronous: bool) -> int:
 
     if asynchronous:
         return asyncio.run(main())
-    runner = SyncRunner(url, timeout_s=5)
+    runner = SyncRunner(url, timeout_s=LONG_S)
     try:
         return runner.run(command)
     finally:
@@ -115,7 +115,7 @@ def test_what_the_sentinels_refuse_is_told_in_one_line(
 def test_without_any_sentinel_a_call_fails_at_once() -> None:
     with (
         socket.socket() as unused,
-        Client("redis+sentinel://127.0.0.1:1,[::1]:1/tasks", timeout=60) as client,
+        Client("redis+sentinel://127.0.0.1:1,[::1]:1/tasks", timeout=LONG_S) as client,
     ):
         unused.bind(("127.0.0.1", 0))
         with pytest.raises(
@@ -126,22 +126,22 @@ def test_without_any_sentinel_a_call_fails_at_once() -> None:
 
 def test_a_call_during_a_failover_waits_for_its_end(tmp_path: Path) -> None:
     """Also one of a client that was never connected. The supervisor's runner goes where the probe was."""
-    with Sentinels(tmp_path) as sentinels, Client(sentinels.url, timeout=60) as old:
+    with Sentinels(tmp_path) as sentinels, Client(sentinels.url, timeout=LONG_S) as old:
         old.enqueue("k", {})
         place = probe(sentinels.url, None, 5)
         assert place is not None
         first = sentinels.primary
         assert place.port == first
-        supervisor = SyncRunner(sentinels.url, place=place)
+        supervisor = SyncRunner(sentinels.url, place=place, timeout_s=LONG_S)
         assert supervisor.run(plain("PING")) == b"PONG"
 
         sentinels.servers[first].kill()
         with pytest.raises(BrokerUnavailable, match=f"no answer from Redis at 127.0.0.1:{first}: "):
             supervisor.run(plain("PING"))
-        with Client(sentinels.url, timeout=60) as new:
+        with Client(sentinels.url, timeout=LONG_S) as new:
             new.enqueue("k", {})
         old.enqueue("k", {})
-        wait_until(lambda: sentinels.primary != first, timeout_s=20, what="another primary")
+        wait_until(lambda: sentinels.primary != first, what="another primary")
         assert repr(old).startswith(f"Client('{SERVICE} (127.0.0.1:{sentinels.primary})'")
 
 
@@ -171,7 +171,7 @@ def test_the_supervisor_does_not_reconnect_to_a_server_that_may_have_been_replac
 ) -> None:
     """After a failover it waited a second for the old server, which was paused. It has to ask where to go."""
     url = f"{sentinels.url}?sentinel_password=s%26nt%2Fnel"
-    supervisor = SyncRunner(url, place=probe(url, None, 5))
+    supervisor = SyncRunner(url, place=probe(url, None, 5), timeout_s=LONG_S)
     assert supervisor.run(plain("PING")) == b"PONG"
     with connect(f"redis://127.0.0.1:{sentinels.primary}") as redis:
         redis.execute_command("CLIENT KILL", "TYPE", "normal")
@@ -186,13 +186,13 @@ def test_open_connections_leave_the_old_primary_although_it_still_accepts_writes
         with connect(sentinels.servers[old].url) as redis:  # the sentinels cannot demote it
             redis.execute_command("ACL SETUSER", "default", "-replicaof", "-slaveof")
         blocking, overlapping = (
-            SyncRunner(sentinels.url, timeout_s=20),
-            AsyncRunner(sentinels.url, timeout_s=20),
+            SyncRunner(sentinels.url, timeout_s=LONG_S),
+            AsyncRunner(sentinels.url, timeout_s=LONG_S),
         )
         stream = blocking.stream([port] * 3)
         assert {next(stream), blocking.run(port), loop.run(overlapping.run(port))} == {old}
         sentinels.begin_failover()
-        wait_until(lambda: sentinels.agree_on(new), timeout_s=30, what="the new primary")
+        wait_until(lambda: sentinels.agree_on(new), what="the new primary")
         wait_until(lambda: blocking.run(port) == new, what="the switch of the pool")
         wait_until(lambda: loop.run(overlapping.run(port)) == new, what="the switch of the connection")
         with pytest.raises(BrokerUnavailable, match="the primary has changed"):
@@ -236,9 +236,9 @@ def test_the_option_db_applies_and_doctor_finds_tasks_in_database_0(
     sentinels: Sentinels, namespace: str
 ) -> None:
     url = f"{sentinels.url}?sentinel_password=s%26nt%2Fnel"
-    with Inspector(f"{url}&db=3", namespace=namespace) as inspector:
+    with Inspector(f"{url}&db=3", namespace=namespace, timeout=LONG_S) as inspector:
         for option, is_found in (("&db=3", False), ("", True)):
-            with Client(url + option, namespace=namespace) as client:
+            with Client(url + option, namespace=namespace, timeout=LONG_S) as client:
                 client.enqueue("k", delay="1h")
             codes = [finding.code for finding in inspector.examine().findings]
             assert ("tasks-in-database-0" in codes) is is_found

@@ -15,7 +15,7 @@ from chronosd.broker.connection.pool import MAX_CONNECTIONS
 from chronosd.inspector import Cancellation
 from tests.support.cluster import Cluster
 from tests.support.processes import paused
-from tests.support.waiting import LONG_S, promptly, wait_until
+from tests.support.waiting import LONG_S, ends_at_deadline, promptly, wait_until
 
 STALL_S = FIRST_S + 2 * SILENT_S
 """Longer than the daemon waits for any node."""
@@ -153,10 +153,8 @@ def test_after_the_timeout_calls_fail_and_listings_warn_and_wait_no_more(
         client.schedule(name, "k", every="1h", queue=name)
     with Inspector(cluster.url, namespace=namespace, timeout=3) as inspector, paused(node.server.pid):
         for _ in range(2):
-            began_at = time.monotonic()
-            with promptly(), pytest.raises(BrokerUnavailable):
+            with ends_at_deadline(3), pytest.raises(BrokerUnavailable):
                 inspector.queue_stats(queue)
-            assert time.monotonic() - began_at > 2.5
         caplog.clear()
         with promptly():
             for _ in range(5):  # each has two round trips to the stalled node

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -22,7 +21,7 @@ from chronosd.broker.connection.target import parse
 from chronosd.errors import BrokerUnavailable
 from tests.support.cluster import Cluster
 from tests.support.tls import CERTIFICATE, KEY, TlsEnd
-from tests.support.waiting import at_most
+from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline
 
 TRUSTED = f"ssl_ca_certs={CERTIFICATE}"
 
@@ -34,7 +33,7 @@ def end(redis_url: str) -> Iterator[TlsEnd]:
 
 
 def ask(
-    url: str, *, asynchronous: bool, place: Place | None = None, times: int = 1, timeout_s: float = 10.0
+    url: str, *, asynchronous: bool, place: Place | None = None, times: int = 1, timeout_s: float = LONG_S
 ) -> bytes:
     async def main() -> bytes:
         runner = AsyncRunner(url, timeout_s=timeout_s)
@@ -105,10 +104,8 @@ def test_a_probed_address_is_connected_to_and_the_name_still_checked(end: TlsEnd
 def test_a_server_that_never_answers_the_handshake_costs_the_deadline(asynchronous: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         url = f"rediss://127.0.0.1:{mute.getsockname()[1]}/0"
-        begin = time.monotonic()
-        with pytest.raises(BrokerUnavailable):
-            ask(url, asynchronous=asynchronous, timeout_s=0.3)
-        assert time.monotonic() - begin < at_most(2.3)
+        with ends_at_deadline(), pytest.raises(BrokerUnavailable):
+            ask(url, asynchronous=asynchronous, timeout_s=DEADLINE_S)
 
 
 @both
@@ -162,6 +159,6 @@ def test_nodes_that_announce_addresses_may_have_a_certificate_for_the_name_in_th
         cluster = stack.enter_context(Cluster(tmp_path, before=before))
         url = f"rediss+cluster://localhost:{ports[0]}?{TRUSTED}"
         tasks = [("k", {}, {"queue": cluster.queue_on(node)}) for node in cluster.primaries]
-        with Client(url, timeout=30) as client:
+        with Client(url, timeout=LONG_S) as client:
             assert len(client.enqueue_many(tasks)) == 3
-        assert len(asyncio.run(AsyncClient(url, timeout=30).enqueue_many(tasks))) == 3
+        assert len(asyncio.run(AsyncClient(url, timeout=LONG_S).enqueue_many(tasks))) == 3

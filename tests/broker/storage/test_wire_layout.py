@@ -19,6 +19,7 @@ from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.task import State
 from chronosd.values.payload import decode_args
 from tests.support.bench import Bench, Bencher
+from tests.support.waiting import LONG_S
 
 WIRE = Path(__file__).parents[2] / "data" / "wire"
 DUMPS = {path.stem: json.loads(path.read_text()) for path in sorted(WIRE.glob("*.json"))}
@@ -140,7 +141,7 @@ def test_a_task_enqueued_here_has_exactly_the_keys_and_the_message_of_gos(
 ) -> None:
     expected = decode(fields["msg"].encode())
     state = State(int(fields["state"]))
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         info = client.enqueue(
             expected.kind,
             decode_args(expected.payload),

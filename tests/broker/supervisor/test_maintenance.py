@@ -36,6 +36,7 @@ from chronosd.supervisor.processes.stacks import Stacks
 from chronosd.supervisor.processes.worker import Phase, Worker
 from tests.conftest import connect
 from tests.support.passes import POLICY
+from tests.support.waiting import LONG_S
 
 CONFIG = "queues: [default]\nhandlers: {k: tests.support.jobs:noop}\n"
 
@@ -491,7 +492,10 @@ def test_one_queue_whose_key_is_of_another_type_does_not_hold_up_the_others(
 def test_a_user_that_may_write_nothing_is_refused_until_it_may(
     fresh_server: EmbeddedServer, ns: Namespace, clock: Clock
 ) -> None:
-    with connect(fresh_server.url) as redis, contextlib.closing(SyncRunner(fresh_server.url)) as runner:
+    with (
+        connect(fresh_server.url) as redis,
+        contextlib.closing(SyncRunner(fresh_server.url, timeout_s=LONG_S)) as runner,
+    ):
         setup = QueueSetup(ns, [ns.queue("a"), ns.queue("b")], GracePeriod(30.0), clock)
         redis.execute_command("ACL", "SETUSER", "default", "-sadd")
         once(runner, setup)

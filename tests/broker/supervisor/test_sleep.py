@@ -27,7 +27,7 @@ from tests.support.cluster import Cluster
 from tests.support.notification_filter import NotificationFilter
 from tests.support.processes import paused
 from tests.support.tls import CERTIFICATE, TlsEnd
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 DAY_S = 86_400
 
@@ -53,7 +53,7 @@ class Supervisor:
             tell_workers=self.orders.append,
             clock=self._clock,
         )
-        self.runner, self.selector = sync_runner(url, timeout_s=30), Selector()
+        self.runner, self.selector = sync_runner(url, timeout_s=LONG_S), Selector()
         self.sleep.attach(self.selector, lambda: self.runner)
 
     def _clock(self) -> float:
@@ -90,7 +90,7 @@ class Supervisor:
             )
 
         self.tick(seconds)
-        wait_until(is_answered, timeout_s=30)
+        wait_until(is_answered)
 
     def fall_asleep(self, *names: str) -> None:
         def all_sleep() -> bool:
@@ -99,11 +99,11 @@ class Supervisor:
             self.step()
             return self.asleep.issuperset(names or self.names)
 
-        wait_until(all_sleep, timeout_s=60)
+        wait_until(all_sleep)
 
     def wait_woken(self, *names: str) -> None:
         """Only a notification can do this: the clock stands still."""
-        wait_until(lambda: self.read() or self.asleep.isdisjoint(names), timeout_s=30)
+        wait_until(lambda: self.read() or self.asleep.isdisjoint(names))
 
     def wait_refused(self) -> str:
         def is_refused() -> bool:
@@ -111,7 +111,7 @@ class Supervisor:
             self.step()
             return bool(self.sleep.document()["refused"])
 
-        wait_until(is_refused, timeout_s=60)
+        wait_until(is_refused)
         return str(self.sleep.document()["error"])
 
 

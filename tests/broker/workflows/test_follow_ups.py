@@ -22,7 +22,7 @@ from chronosd.supervisor.maintenance.follow_ups import FollowUps
 from tests.support.cluster import Cluster
 from tests.support.flow import Flow
 from tests.support.passes import run_pass
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def queues(cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def flow(cluster: Cluster, namespace: str) -> Iterator[Flow]:
-    runner = sync_runner(cluster.url, timeout_s=10, is_patient=True)
+    runner = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=True)
     one = Flow(cluster.url, None, runner, namespace)  # type: ignore[arg-type] # no client sees all nodes
     yield one
     one.client.close()
@@ -78,7 +78,7 @@ def test_a_chain_goes_on_at_another_node(
     assert deliver(flow, loop) == 1
     flow.finish(f"{id_}:2", None, first)
     assert deliver(flow, loop) == 0
-    with Inspector(cluster.url, namespace=flow.namespace.prefix) as inspector:
+    with Inspector(cluster.url, namespace=flow.namespace.prefix, timeout=LONG_S) as inspector:
         assert set(inspector.queue_names()) == {first, second}
 
 
@@ -157,7 +157,7 @@ def test_a_deleted_member_ends_its_group_on_another_node(
 ) -> None:
     id_ = flow.group(Group().add("x", queue=queues[0]).on_complete("y", queue=queues[1]))
     deliver(flow, loop)
-    with Inspector(cluster.url, namespace=flow.namespace.prefix) as inspector:
+    with Inspector(cluster.url, namespace=flow.namespace.prefix, timeout=LONG_S) as inspector:
         inspector.delete_task(f"{id_}:m0", queues[0])
         assert deliver(flow, loop) == 1
         assert inspector.show_task(queues[1], f"{id_}:cb").state is State.ARCHIVED
@@ -314,7 +314,7 @@ def test_records_are_found_after_a_failover_has_set_their_ids_back(flow, loop, c
 
 def test_the_doctor_reports_old_records(flow, loop, cluster, queues):
     home, target, _ = queues
-    with Inspector(cluster.url, namespace=flow.namespace.prefix, timeout=10) as inspector:
+    with Inspector(cluster.url, namespace=flow.namespace.prefix, timeout=LONG_S) as inspector:
 
         def findings():
             return [one for one in inspector.examine().findings if one.code == "follow-ups"]
@@ -337,11 +337,11 @@ def test_the_result_of_a_member_that_is_on_its_way_is_waited_for(flow, loop, que
     group = spread(flow, 1, target, home)
     (member,) = group.members
     with ThreadPoolExecutor() as pool:
-        result = pool.submit(flow.client.result, member, timeout=30)
+        result = pool.submit(flow.client.result, member, timeout=LONG_S)
         with pytest.raises(ResultTimeout, match="still pending"):
             flow.client.result(member.id, timeout=0.05)
         with pytest.raises(TaskNotFound):
-            flow.client.result(f"{group.id}:m1", timeout=30)
+            flow.client.result(f"{group.id}:m1", timeout=LONG_S)
         deliver(flow, loop)
         flow.finish(member.id, b"7", target)
         assert result.result() == 7

@@ -16,7 +16,7 @@ from chronosd.errors import BrokerRefused
 from chronosd.task import State
 from tests.support.flow import Flow, group_of
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def plan(flow: Flow, group: Group) -> GroupPlan:
@@ -98,7 +98,7 @@ def extra(flow: Flow, group_id: str, i: int) -> NewMember:
 
 def test_both_clients_say_what_became_of_it(redis_url: str, redis: redis_py.Redis, namespace: str) -> None:
     async def make() -> None:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             chain, group = await asyncio.gather(
                 client.enqueue_chain(Chain().then("a").then("b")), client.enqueue_group(group_of(700))
             )
@@ -106,7 +106,7 @@ def test_both_clients_say_what_became_of_it(redis_url: str, redis: redis_py.Redi
             assert [one.id for one in group.members] == [f"{group.id}:m{i}" for i in range(700)]
 
     asyncio.run(make())
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         assert client.enqueue_chain(Chain().then("a", delay=60).then("b")).first.state is State.SCHEDULED
         group = client.enqueue_group(Group().add("a", delay=9).add_chain(Chain().then("b")).on_complete("c"))
         assert [one.state for one in group.members] == [State.SCHEDULED, State.PENDING]
@@ -118,14 +118,14 @@ def test_both_clients_say_what_became_of_it(redis_url: str, redis: redis_py.Redi
 def test_a_group_whose_reply_is_lost_is_stored_once(
     proxy: Proxy, namespace: str, redis: redis_py.Redis, number: int
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=5) as client, ThreadPoolExecutor(1) as pool:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
         client.enqueue("warm-up")
         proxy.mode = "swallow"
         call = pool.submit(client.enqueue_group, group_of(number))
         wait_until(lambda: redis.keys(f"{namespace}:{{cbq}}:group*"), what="the first request")
         proxy.mode = "reset"
         proxy.mode = "pass"
-        group = call.result(10)
+        group = call.result(LONG_S)
     assert redis.scard(f"{namespace}:{{cbq}}:group:{group.id}") == number
     assert redis.xlen(f"{namespace}:{{default}}:stream") == number + 1
 

@@ -10,6 +10,7 @@ from chronosd.broker.message import decode
 from chronosd.broker.tasks.finish import Retried, retry
 from chronosd.supervisor.maintenance.group_keeper import GroupKeeper
 from tests.support.flow import group_of
+from tests.support.waiting import LONG_S
 
 DAY_S = 86_400
 
@@ -74,11 +75,11 @@ def test_a_group_is_renewed_while_its_member_waits_behind_other_tasks(flow, plac
 def test_the_result_of_a_callback_is_waited_for_while_its_group_is_open(flow):
     group = flow.client.enqueue_group(Group().add("member").on_complete("merge", retention="1h"))
     with ThreadPoolExecutor() as pool:
-        result = pool.submit(flow.client.result, group.callback_id, timeout=30)
+        result = pool.submit(flow.client.result, group.callback_id, timeout=LONG_S)
         with pytest.raises(TaskNotFound, match="its group is still waiting"):
             flow.client.result(group.callback_id, timeout=0.05)
         with pytest.raises(TaskNotFound, match="no task"):
-            flow.client.result("unknown:cb", timeout=30)
+            flow.client.result("unknown:cb", timeout=LONG_S)
         flow.finish(group.members[0].id)
         flow.finish(group.callback_id, b"7")
         assert result.result() == 7

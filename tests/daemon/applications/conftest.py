@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 APPS = Path(__file__).parent / "apps"
 
@@ -24,7 +24,7 @@ class Application:
         return self.client.enqueue_many([(kind, n, options) for n in range(count) for kind in kinds])
 
     def result(self, info):
-        return self.client.result(info, timeout=at_most(30))
+        return self.client.result(info, timeout=LONG_S)
 
     def call(self, kind, args=None):
         return self.result(self.enqueue(kind, args))
@@ -33,7 +33,7 @@ class Application:
         return [entry.note for entry in self.daemon.ledger.entries(what)]
 
     def wait_logged(self, event):
-        return wait_until(lambda: self.daemon.log_records(event), timeout_s=30, what=event)[0]
+        return wait_until(lambda: self.daemon.log_records(event), what=event)[0]
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def site(application, postgresql, ask):
         write_project(app.daemon.directory, {}, SETTINGS.format(postgresql.folder, max_age))
         if not ask("SELECT to_regclass('auth_user')"):
             assert manage(app.daemon, "-m", "django", "migrate").returncode == 0
-        app.daemon.start(timeout_s=60)
+        app.daemon.start()
         return app
 
     return start
@@ -115,7 +115,7 @@ from chronosd import Client, Inspector
 from chronosd.contrib.django import enqueue_on_commit
 from chronosd.contrib.django.models import OutboxTask
 
-client, found = Client.from_config("chronos.yaml"), {}
+client, found = Client.from_config("chronos.yaml", timeout=60), {}
 for alias in ("default", "orders"):
     call_command("migrate", database=alias, verbosity=0)
 
@@ -199,7 +199,7 @@ def test_signals_context_and_log_of_djangos_tasks_are_those_of_the_call(daemon):
         found = tasks.slow.enqueue().id
     """
     slow = run_in_project(one, code)
-    one.start(timeout_s=60)
+    one.start()
     wait_until(lambda: one.log_records("task archived") and len(one.ledger.entries("finished")) == 2)
     assert sorted((entry.what, entry.note) for entry in one.ledger.entries()) == [
         ("finished", "FAILED ['TimeoutError']"),

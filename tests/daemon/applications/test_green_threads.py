@@ -48,7 +48,7 @@ def patched(daemon, client):
 )
 @pytest.mark.parametrize("command", ["check", "run"])
 def test_green_threads_that_stop_tasks_are_an_error(patched, library, kind, consequence, command):
-    ended = patched([kind], PATCHES[library].format("")).daemon.run_command(command, timeout_s=60)
+    ended = patched([kind], PATCHES[library].format("")).daemon.run_command(command)
     assert f"{library} has replaced threads with greenlets, so {consequence}" in ended.stderr
     assert "(thread=False)" in ended.stderr
     assert ended.returncode == 78
@@ -56,7 +56,7 @@ def test_green_threads_that_stop_tasks_are_an_error(patched, library, kind, cons
 
 def test_so_are_those_of_a_lifespan(patched):
     app = patched(["in_thread"], in_lifespan=PATCHES["gevent"].format(""))
-    ended = app.daemon.run_command("run", timeout_s=60)
+    ended = app.daemon.run_command("run")
     assert "gevent has replaced threads" in ended.stderr
     assert ended.returncode == 78
 
@@ -65,7 +65,7 @@ def test_so_are_those_of_a_lifespan(patched):
 def test_a_patch_that_leaves_threads_alone_works_also_with_preload(patched, library):
     app = patched(["on_loop", "in_thread"], PATCHES[library].format("thread=False"), preload=True)
     assert "greenlets" not in app.daemon.run_command("check").stderr
-    app.daemon.start(timeout_s=60)
+    app.daemon.start()
     assert [app.call("on_loop"), app.call("in_thread")] == [1, 2]
 
 
@@ -74,7 +74,7 @@ def test_async_handlers_run_under_eventlet_with_a_warning(patched):
     checked = app.daemon.run_command("check")
     assert "asyncio.to_thread and the outbox relay would hang" in checked.stderr
     assert checked.returncode == 0
-    app.daemon.start(timeout_s=60)
+    app.daemon.start()
     assert app.call("on_loop") == 1
 
 

@@ -10,14 +10,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def test_every_task_of_a_backlog_begins_with_the_context_of_the_lifespan(application):
     app = application("context", concurrency=64)
     app.backlog(["on_loop", "on_loop", "in_thread"], 1000)
     app.daemon.start()
-    wait_until(lambda: len(app.notes("kept")) == 3000, timeout_s=60)
+    wait_until(lambda: len(app.notes("kept")) == 3000)
     assert Counter(app.notes("began")) == {"of-lifespan 1 12 {} warn": 3000}
     assert set(app.notes("kept")) == {"True"}
     assert [app.call("in_pool") for _ in range(3)] == [False] * 3
@@ -55,7 +55,7 @@ class Receiver(BaseHTTPRequestHandler):
 
     def do_POST(self):  # noqa: N802, RUF100
         body = gzip.decompress(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.is_open.wait(100)
+        self.server.is_open.wait(LONG_S)
         self.server.events += [item for item in map(json.loads, body.splitlines()) if "exception" in item]
         self.do_GET()
 
@@ -86,12 +86,12 @@ def test_an_application_of_real_libraries_through_a_backlog_a_reload_and_a_stop(
         database.execute("CREATE TABLE totals (n, total)")
         receiver.is_open.set()
         tasks = app.backlog(["store", "fetch"], 40)
-        one.start(timeout_s=60)
+        one.start()
         assert one.ask("reload", wait=True)["ok"]
         receiver.is_open.clear()  # events pile up in both workers until the stop
         (one.directory / "reloaded").touch()
         tasks += app.backlog(["store", "fetch"], 40)
-        wait_until(lambda: len(one.log_records("task archived")) == 16, timeout_s=60)
+        wait_until(lambda: len(one.log_records("task archived")) == 16)
         for index, info in enumerate(tasks):
             assert index % 20 < 2 or app.result(info) is None
         one.ask("stop")

@@ -8,7 +8,7 @@ import pytest
 from chronosd import Inspector, State
 from chronosd.broker.keys import GROUP
 from tests.support.processes import wait_gone
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 POOLS = {"solo": {"queues": ["default"], "concurrency": 1}}
 WAITS = ["sleep", "receive", "compute", "regex", "step", "event", "asyncio", "subprocess", "client"]
@@ -30,16 +30,16 @@ def archived(redis_url, namespace, queue):
     """Waits until a task is archived, and returns its details."""
 
     def wait(info):
-        wait_until(lambda: info.id in queue.ids(State.ARCHIVED), timeout_s=30)
+        wait_until(lambda: info.id in queue.ids(State.ARCHIVED))
         return inspector.show_task("default", info.id)
 
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         yield wait
 
 
 def started(app, kind, args=None, **options):
     info = app.enqueue(kind, args, **options)
-    wait_until(lambda: app.daemon.ledger.starts()[info.id], timeout_s=30)
+    wait_until(lambda: app.daemon.ledger.starts()[info.id])
     return info
 
 
@@ -82,7 +82,7 @@ def test_a_timeout_at_the_end_of_a_task_never_hits_the_next(solo, queue):
     app = solo(handlers={"close": {"import": "handlers:nap", "timeout": "3ms"}, "nap": "handlers:nap"})
     workers = app.daemon.worker_pids()
     pairs = [(app.enqueue("close", 0.002 + n / 40_000), app.enqueue("nap", 0.002)) for n in range(100)]
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     assert queue.ids(State.COMPLETED) >= {healthy.id for _, healthy in pairs}
     assert app.daemon.worker_pids() == workers
 
@@ -132,7 +132,7 @@ def test_a_stop_interrupts_the_handler_and_requeues_its_task(solo, queue):
 def test_stacks_show_the_handler_in_either_thread(solo, kind):
     app = solo()
     started(app, kind)
-    wait_until(lambda: f"in {kind}" in str(app.daemon.ask("stacks")), timeout_s=30)
+    wait_until(lambda: f"in {kind}" in str(app.daemon.ask("stacks")))
 
 
 def test_a_crash_in_either_thread_is_kept_with_its_task(solo, archived):

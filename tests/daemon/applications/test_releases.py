@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chronosd import Client, Inspector
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = (
     "redis: embedded://\nworkers: 1\nqueues: [default]\nhandlers: {{v{0}: 'app:version', v: 'app:version'}}\n"
@@ -44,8 +44,8 @@ def command(one, *words):
 
 
 def call(release, kind, file="VERSION"):
-    with Client.from_config(release / "chronos.yaml", timeout=30) as client:
-        return client.result(client.enqueue(kind, file, retention="1h", max_retry=0), timeout=at_most(20))
+    with Client.from_config(release / "chronos.yaml", timeout=LONG_S) as client:
+        return client.result(client.enqueue(kind, file, retention="1h", max_retry=0), timeout=LONG_S)
 
 
 @pytest.mark.parametrize("way", ["option", "cd", "cd in a session", "systemd", "with earlier data"])
@@ -74,7 +74,7 @@ def test_a_reload_follows_the_link_and_the_data_outlasts_its_release(daemon, tmp
     deploy(tmp_path, 3)
     shutil.rmtree(second)
     one.start()
-    with Inspector.from_config(current / "chronos.yaml") as inspector:
+    with Inspector.from_config(current / "chronos.yaml", timeout=LONG_S) as inspector:
         assert {task.kind for task in inspector.list_tasks("default", "completed").tasks} == {"v1", "v2"}
     assert one.stop() == 0
 

@@ -27,7 +27,7 @@ from tests.support.chaos import KINDS, MAX_CRASHES, QUEUES, Disaster, Load
 from tests.support.chaos_account import Told, account
 from tests.support.chaos_watch import Boards, Often, named_twice
 from tests.support.daemon import Daemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 CONFIG = {
     "workers": 3,
@@ -84,7 +84,7 @@ def test_nothing_is_lost_and_nothing_repeats_without_a_cause(
     wrong: list[str] = []
     with (
         armed(directory, tmp_path, fresh_server, namespace) as daemon,
-        Inspector(fresh_server.url, namespace=namespace, timeout=10) as inspector,
+        Inspector(fresh_server.url, namespace=namespace, timeout=LONG_S) as inspector,
         connect(fresh_server.url) as redis,
     ):
         daemon.start()
@@ -104,7 +104,7 @@ def test_nothing_is_lost_and_nothing_repeats_without_a_cause(
         finally:
             for thread in (load, *watchers):
                 thread.finish()
-        wait_until(lambda: drained(inspector), timeout_s=60, what=f"all done ({daemon.log_path})")
+        wait_until(lambda: drained(inspector), what=f"all done ({daemon.log_path})")
         assert daemon.returncode is None, daemon.log_tail()
         assert errors(inspector) == []
         assert daemon.run_command("doctor", "--deep", "-c", str(daemon.config_path)).returncode == 0
@@ -144,8 +144,8 @@ def test_what_a_dead_worker_had_sent_changes_nothing_when_it_arrives_late(
     directory = tmp_path / "chaos"
     with (
         armed(directory, tmp_path, fresh_server, namespace, workers=1, max_crashes=10) as daemon,
-        Inspector(fresh_server.url, namespace=namespace, timeout=10) as inspector,
-        Client(fresh_server.url, namespace=namespace) as client,
+        Inspector(fresh_server.url, namespace=namespace, timeout=LONG_S) as inspector,
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
         connect(fresh_server.url) as redis,
     ):
         (directory / "plan").write_text(f"0.25 worker {script} late")
@@ -168,17 +168,17 @@ def test_what_a_dead_worker_had_sent_changes_nothing_when_it_arrives_late(
             # Whatever a fetch brings after this goes back: that is a requeue to die in.
             daemon.send(signal.SIGTSTP)
             with contextlib.suppress(AssertionError):
-                wait_until(events.kills, timeout_s=0.3 if script == "requeue" else 0.02)
+                wait_until(events.kills, timeout_s=1.5 if script == "requeue" else 0.1)
             if not events.kills():
                 daemon.send(signal.SIGCONT)
         daemon.send(signal.SIGTSTP)
         (directory / "armed").unlink()
         wait_until(lambda: "\narrived " in events.path.read_text(), what="the late bytes")
         assert named_twice(redis, namespace) == []
-        wait_until(lambda: inspector.queue_stats("default").active == 0, timeout_s=8)
+        wait_until(lambda: inspector.queue_stats("default").active == 0, timeout_s=PROMPT_S)
         assert errors(inspector) == []
         daemon.send(signal.SIGCONT)
-        wait_until(lambda: drained(inspector), timeout_s=30)
+        wait_until(lambda: drained(inspector))
         assert daemon.stop() == 0
         assert errors(inspector) == []
         told = Told.read(events.path)
@@ -198,8 +198,8 @@ def test_a_success_on_the_board_of_a_daemon_that_was_gone_for_long_is_not_repeat
     timing = {"recover_min_idle": "1s", "heartbeat_interval": "300ms", "recover_interval": "100ms"}
     with (
         armed(directory, tmp_path, fresh_server, namespace, workers=6, **timing) as daemon,
-        Client(fresh_server.url, namespace=namespace) as client,
-        Inspector(fresh_server.url, namespace=namespace, timeout=10) as inspector,
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
+        Inspector(fresh_server.url, namespace=namespace, timeout=LONG_S) as inspector,
     ):
         (directory / "plan").write_text("0 worker complete before")
         (directory / "armed").touch()

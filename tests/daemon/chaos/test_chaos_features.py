@@ -16,7 +16,7 @@ from tests.support.chaos_shop import HOLD, KINDS, PARCELS, PATIENT, SLEEP_S
 from tests.support.daemon import Daemon
 from tests.support.processes import paused
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {
     "workers": 2,
@@ -68,14 +68,14 @@ def freeze_within_steps(host, shop, queue):
             shop.take_orders(5)
         return len(host.ledger.entries("held")) >= held + 4
 
-    wait_until(is_held, timeout_s=60, what="steps on the host")
+    wait_until(is_held, what="steps on the host")
     with paused(host.pid, *host.worker_pids()):
         (host.directory / HOLD).unlink()
-        queue.wait_finished(timeout_s=60)
+        queue.wait_finished()
 
 
 def kill_a_worker(host):
-    pid = random.choice(wait_until(host.worker_pids, timeout_s=60))
+    pid = random.choice(wait_until(host.worker_pids))
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
     wait_until(lambda: pid not in host.worker_pids())
@@ -119,7 +119,7 @@ def test_each_committed_order_is_fulfilled_and_only_interrupted_steps_repeat(
         Daemon(tmp_path / "a", redis_url=redis_url, namespace=namespace, config=CONFIG) as first,
         Daemon(tmp_path / "b", redis_url=redis_url, namespace=namespace, config=CONFIG) as second,
         closing(sqlite3.connect(tmp_path / "shop.db", timeout=60)) as database,
-        Inspector(redis_url, namespace=namespace, timeout=10) as inspector,
+        Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector,
     ):
         shop, hosts = Shop(database, client), [first.start(), second.start()]
         over_at = time.monotonic() + chaos_seconds / 2
@@ -129,8 +129,8 @@ def test_each_committed_order_is_fulfilled_and_only_interrupted_steps_repeat(
             kill_a_worker(hosts[1])
             freeze_within_steps(hosts[0], shop, queue)
             hosts.reverse()
-        wait_until(shop.is_relayed, timeout_s=60)
-        queue.wait_finished(timeout_s=60)
+        wait_until(shop.is_relayed)
+        queue.wait_finished()
         assert inspector.queue_stats("default").archived == 0
         assert [first.stop(), second.stop()] == [0, 0]
         check_ledger(first.ledger.entries() + second.ledger.entries(), shop.committed)

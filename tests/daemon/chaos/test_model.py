@@ -21,7 +21,7 @@ import pytest
 
 from chronosd import Chain, Client, Group, Inspector, State, TaskNotFound
 from tests.conftest import connect
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {
     "workers": 2,
@@ -272,7 +272,7 @@ class Model:
             starts = [entry for one in self.daemons for entry in one.ledger.entries("start")]
             return [entry.pid for entry in sorted(starts, key=lambda e: e.at_ns) if entry.pid in living]
 
-        pid = wait_until(working, timeout_s=60, what="a worker that has started a task")[-1]
+        pid = wait_until(working, what="a worker that has started a task")[-1]
         self.killed_at[pid] = now()
         os.kill(pid, signal.SIGKILL)
 
@@ -387,7 +387,7 @@ def keys_left(servers, namespace):
 
 def wait_for_none(things, what):
     try:
-        wait_until(lambda: not things(), timeout_s=45, what=what)
+        wait_until(lambda: not things(), what=what)
     except AssertionError as error:
         raise AssertionError(f"{what}: {things()}") from error
 
@@ -400,8 +400,10 @@ def test_the_features_hold_together(topology, daemon, namespace, request):
     with contextlib.ExitStack() as stack:
         nodes = backend.nodes if topology == "cluster" else ()
         servers = [node.redis for node in nodes] or [stack.enter_context(connect(backend.url))]
-        client = stack.enter_context(Client(backend.url, namespace=namespace, timeout=60, declarations=True))
-        inspector = stack.enter_context(Inspector(backend.url, namespace=namespace, timeout=60))
+        client = stack.enter_context(
+            Client(backend.url, namespace=namespace, timeout=LONG_S, declarations=True)
+        )
+        inspector = stack.enter_context(Inspector(backend.url, namespace=namespace, timeout=LONG_S))
         for one in daemons:
             one.wait_notified("READY=1")
         wait_until(lambda: any(redis.keys(f"{namespace}:kinds") for redis in servers), what="declarations")

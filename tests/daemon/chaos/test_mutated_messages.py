@@ -13,7 +13,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.garbage import KINDS, Garbage
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 BATCH = 500
 GOOD = 20
@@ -76,18 +76,18 @@ def test_no_changed_message_costs_a_worker_or_a_good_task_anything(
             pipeline.execute_command("XADD", keys.stream, "*", *garbage.entry(task_id))
         pipeline.execute()
         good.update(info.id for info in client.enqueue_many([("good", {})] * GOOD))
-        wait_until(lambda: queue.entries() < 2 * BATCH, timeout_s=60, what=f"progress:\n{one.log_tail()}")
-    wait_until(lambda: queue.entries() == 0, timeout_s=60, what=f"an empty stream:\n{one.log_tail()}")
+        wait_until(lambda: queue.entries() < 2 * BATCH, what=f"progress:\n{one.log_tail()}")
+    wait_until(lambda: queue.entries() == 0, what=f"an empty stream:\n{one.log_tail()}")
     assert queue.pending() == 0
     assert set(one.ledger.ends()) == good
     assert one.worker_pids() == workers
     for event in ("worker died", "maintenance loop failed"):
         assert one.log_records(event) == []
     assert one.maintenance_errors() == []
-    findings = json.loads(one.run_command("doctor", "--deep", "--json", timeout_s=120).stdout)["findings"]
+    findings = json.loads(one.run_command("doctor", "--deep", "--json").stdout)["findings"]
     places = Counter(finding["code"] for finding in findings if finding["code"] in MISPLACED)
     assert places == {"nowhere": garbage.unnamed}
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         for task in inspector.list_tasks("default", State.ARCHIVED, limit=500).tasks:
             inspector.show_task("default", task.id)
     assert one.stop() == 0

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.cli.bench.lab import QUICK
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def bench(*words: str, folder: Path, timeout_s: float = 90.0) -> subprocess.CompletedProcess[str]:
@@ -59,7 +59,7 @@ def test_a_quick_bench_tells_every_figure_and_leaves_nothing_behind() -> None:
     ceilings = [results[name]["median"] / results[name]["ratio_to_ceiling"] for name in throughput]
     assert results["ceiling"]["median"] == pytest.approx(statistics.median(ceilings), rel=0.05)
     for name in spreads:
-        assert results[f"{name}/p50"]["median"] < at_most(1000), name
+        assert results[f"{name}/p50"]["median"] <= results[f"{name}/max"]["median"] < LONG_S * 1000, name
     assert results["memory/worker-private"]["median"] < 40
 
 
@@ -81,11 +81,11 @@ def test_an_interrupted_bench_leaves_nothing_behind() -> None:
             stderr=subprocess.PIPE,
             text=True,
         ) as process:
-            wait_until(lambda: list(Path(folder).glob("*/daemon/run/*")), what="a daemon", timeout_s=30)
+            wait_until(lambda: list(Path(folder).glob("*/daemon/run/*")), what="a daemon")
             process.send_signal(signal.SIGINT)
             assert process.stdout is not None
             assert process.stderr is not None
-            assert process.wait(60) == 130
+            assert process.wait(LONG_S) == 130
             assert (process.stdout.read(), process.stderr.read()) == ("", "")
         assert list(Path(folder).iterdir()) == []
 
@@ -103,7 +103,7 @@ def test_without_a_server_binary_it_says_how_to_get_one(tmp_path: Path) -> None:
         [sys.executable, "-m", "chronosd", "bench", "--quick"],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=LONG_S,
         check=False,
         env={"PATH": "/nonexistent", "TMPDIR": str(tmp_path), "CHRONOSD_SERVER": "/nonexistent/server"},
     )

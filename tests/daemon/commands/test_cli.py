@@ -23,7 +23,7 @@ from tests.support import fork_server
 from tests.support.daemon import ROOT, Daemon
 from tests.support.queue_view import QueueView
 from tests.support.terminal import Terminal
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 class Shell:
@@ -37,7 +37,7 @@ class Shell:
         """Without options."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("CHRONOSD")}
         env = {**inherited, "PYTHONPATH": str(ROOT), **env}
-        return fork_server.run("chronosd", *words, cwd=self.folder, env=env, stdin=stdin, timeout_s=60)
+        return fork_server.run("chronosd", *words, cwd=self.folder, env=env, stdin=stdin, timeout_s=LONG_S)
 
     def __call__(self, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return self.plain(*words, *self.options, stdin=stdin)
@@ -239,7 +239,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(shell: Shell, client: Client)
         assert process.stdout.readline().startswith("ID")
         process.stdout.close()
         assert process.stderr.read() == ""
-        assert process.wait(30) == 0
+        assert process.wait(LONG_S) == 0
 
 
 def test_a_full_disk_is_one_line(shell: Shell, client: Client) -> None:
@@ -276,7 +276,7 @@ def test_a_mute_server_is_reported_and_not_waited_for(shell: Shell, proxy: Any) 
     done = shell.plain("queue", "ls", "--redis", proxy.url)
     assert done.returncode == 3
     assert one_line(done)
-    assert time.monotonic() - began < at_most(15)
+    assert time.monotonic() - began < PROMPT_S
 
 
 def test_a_task_enqueued_from_the_shell_runs_and_its_result_is_shown(
@@ -292,7 +292,7 @@ def test_a_task_enqueued_from_the_shell_runs_and_its_result_is_shown(
     def result() -> Any:
         return shell.json("task", "show", "first")["result"]
 
-    assert wait_until(result, timeout_s=10) == "hello, you"
+    assert wait_until(result) == "hello, you"
     assert [task["id"] for task in shell.json("task", "ls", "default", "completed")] == ["first"]
     assert one.stop() == 0
     assert shell("task", "run", "first").stdout.endswith("now pending (was completed)\n")
@@ -307,7 +307,7 @@ def test_burst_ends_with_0_when_nothing_is_left_that_is_due(
     failing = client.enqueue("count", {"fail": 1}).id
     time.sleep(0.1)
     one = daemon(args=("--burst",), retry={"base": "1h", "cap": "1h"}).start(wait=False)
-    assert one.wait(30) == 0
+    assert one.wait(LONG_S) == 0
     assert one.ledger.starts().keys() - one.ledger.ends().keys() == {failing}
     assert len(one.ledger.ends()) == 51
     assert queue.ids(State.SCHEDULED) == {later}
@@ -328,7 +328,7 @@ def test_a_daemon_that_cannot_start_says_why_with_its_exit_code(
     handlers: str, keys: dict[str, Any], code: int, daemon: Callable[..., Daemon]
 ) -> None:
     one = daemon(handlers=handlers, config={"handlers": {"k": "handlers:f"}, **keys}).start(wait=False)
-    assert one.wait(30) == code
+    assert one.wait(LONG_S) == code
     assert "Traceback" not in one.log_text()
 
 
@@ -357,7 +357,7 @@ def test_check_gives_the_verdict_of_the_daemon(
     if is_sound:
         assert one.stop() == 0
     else:
-        assert one.wait(30) in (4, 78)
+        assert one.wait(LONG_S) in (4, 78)
         assert len(checked.stderr.splitlines()) == 1
 
 
@@ -383,7 +383,7 @@ def test_signals_count_from_the_first_moment_on(daemon: Callable[..., Daemon]) -
     wait_until(lambda: catches(one.pid, signal.SIGHUP), what="signals caught")
     one.send(signal.SIGHUP)
     one.send(signal.SIGTERM)
-    assert one.wait(30) == 0
+    assert one.wait(LONG_S) == 0
 
 
 def catches(pid: int, signum: int) -> bool:
@@ -410,7 +410,7 @@ def test_the_development_configuration_runs_its_examples(
             *("-c", str(one.config_path)),
         )
         assert (done.returncode, done.stderr) == (0, "")
-        with Inspector.from_config(one.config_path) as look:
+        with Inspector.from_config(one.config_path, timeout=LONG_S) as look:
             wait_until(lambda: look.find_task("m").state is State.COMPLETED, what="the mail")
         assert "completed" in shell.plain("task", "show", "m", "-c", str(one.config_path)).stdout
         assert page_of(one.ask("console")["link"]) == 200
@@ -420,7 +420,7 @@ def test_the_development_configuration_runs_its_examples(
 def page_of(link: str) -> int:
     """The status of the page to which a login link leads."""
     browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-    with browser.open(link, timeout=30) as answer:
+    with browser.open(link, timeout=LONG_S) as answer:
         return int(answer.status)
 
 
@@ -443,7 +443,7 @@ def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Pa
                 link = next(one.split()[-1] for one in said if "Log in to the console:" in one)
                 assert page_of(link) == 200
                 process.send_signal(signal.SIGINT)
-        assert process.wait(40) == 0, said
+        assert process.wait(LONG_S) == 0, said
     assert "nothing was lost\n" in said
     assert any("killed with SIGKILL" in line for line in said)
     total = next(line.split() for line in said if line.startswith("total "))
@@ -471,6 +471,6 @@ def test_an_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         # If it comes in the middle of an exec() (dataclasses are made so, at import) Python ends itself by
         # the signal in the end, although the interrupt was handled; shells make 130 of that.
-        assert process.wait(40) in (130, -signal.SIGINT)
+        assert process.wait(LONG_S) in (130, -signal.SIGINT)
         assert process.stderr.read() == ""
     assert list(temporary.iterdir()) == []

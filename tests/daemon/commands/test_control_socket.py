@@ -23,7 +23,7 @@ from tests.support.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.idle_threads import leave_idle_threads
 from tests.support.processes import paused, wait_gone
 from tests.support.reloading import dummy, plan
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, TOLERANCE, wait_until
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_another_user_is_refused_even_where_the_modes_let_them_through(one: Daem
     ask = "import socket,sys,os\nos.setuid(65534)\ns=socket.socket(socket.AF_UNIX)\ns.connect(sys.argv[1])\n"
     ask += 's.sendall(b\'{"command":"status"}\\n\')\nsys.stdout.buffer.write(s.recv(100))\n'
     done = subprocess.run(
-        [sys.executable, "-c", ask, str(path)], capture_output=True, check=False, timeout=20
+        [sys.executable, "-c", ask, str(path)], capture_output=True, check=False, timeout=LONG_S
     )
     assert done.stdout == b""
     assert one.ask("status")["ok"]
@@ -141,7 +141,7 @@ def test_clients_that_say_nothing_or_take_nothing_hold_nobody_and_are_dropped(on
                 line.sendall(b'{"command": ')
         os.kill(one.worker_pids()[0], signal.SIGKILL)
         one.wait_workers(2)
-        wait_until(lambda: _answers(one), timeout_s=15, what="an answer once the mute ones are dropped")
+        wait_until(lambda: _answers(one), what="an answer once the mute ones are dropped")
         for line in mute:
             with contextlib.suppress(ConnectionResetError):
                 assert line.recv(100) == b""
@@ -158,12 +158,12 @@ def _answers(one: Daemon) -> bool:
 def test_it_answers_while_redis_is_mute(daemon: MakeDaemon, fresh_server: Any) -> None:
     one = daemon(workers=1, redis_url=fresh_server.url).start()
     with paused(fresh_server.pid):
-        wait_until(lambda: one.ask("status")["redis"]["error"], timeout_s=20, what="redis away")
+        wait_until(lambda: one.ask("status")["redis"]["error"], what="redis away")
         for _ in range(5):
             began_at = time.monotonic()
             assert one.ask("status")["ready"] == 1
-            assert time.monotonic() - began_at < at_most(3)
-    wait_until(lambda: one.ask("status")["redis"]["reached"], timeout_s=20, what="redis back")
+            assert time.monotonic() - began_at < TOLERANCE * 2
+    wait_until(lambda: one.ask("status")["redis"]["reached"], what="redis back")
 
 
 # -- where it is ----------------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ def test_a_second_daemon_of_the_same_file_is_refused_with_one_line(one: Daemon) 
         capture_output=True,
         text=True,
         check=False,
-        timeout=30,
+        timeout=LONG_S,
     )
     assert second.returncode == 1
     stop = f"chronosd stop -c {one.config_path}"
@@ -205,7 +205,7 @@ def test_a_configured_place_is_used_and_a_file_there_is_not_deleted(
         precious = one.directory / "c.sock"
         precious.write_text("precious")
         one.start(wait=False)
-        assert one.wait(20) == 1
+        assert one.wait(LONG_S) == 1
         assert precious.read_text() == "precious"
         assert "cannot start" in one.log_text()
         precious.unlink()
@@ -298,7 +298,7 @@ def test_quiet_and_resume(daemon: MakeDaemon, redis_url: str, namespace: str) ->
         lambda: {worker["state"] for worker in one.ask("status")["workers"]} == {"quiet"},
         what="quiet workers",
     )
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("count", {})
     assert one.ask("reload", wait=True)["ok"], "the next generation is as quiet"
     assert one.ask("status")["state"] == "quiet"
@@ -311,7 +311,7 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
     daemon: MakeDaemon, redis_url: str, namespace: str
 ) -> None:
     one = daemon(workers=2).start()
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         task = client.enqueue("block", {"sleep": 90})
         wait_until(one.ledger.starts, what="a blocked loop")
         leave_idle_threads(one, client)
@@ -339,16 +339,16 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
 def test_stop_drains_and_waits_if_told_to(one: Daemon) -> None:
     workers = one.worker_pids()
     assert command(one, "stop", "--wait").returncode == 0
-    assert one.wait(5) == 0
+    assert one.wait(PROMPT_S) == 0
     wait_gone(workers)
     one.start()
     assert command(one, "stop").returncode == 0
-    assert one.wait(10) == 0
+    assert one.wait(LONG_S) == 0
     one.start()
     plan(one, "deaf")
     assert one.ask("restart", wait=True)["ok"]
     assert command(one, "stop", "--now").returncode == 0
-    assert one.wait(5) == 0
+    assert one.wait(PROMPT_S) == 0
 
 
 def test_a_daemon_that_stops_says_so_to_who_wants_a_reload(
@@ -361,7 +361,7 @@ def test_a_daemon_that_stops_says_so_to_who_wants_a_reload(
         done = command(one, "reload", "--wait")
         assert (done.returncode, done.stderr) == (1, "the daemon is stopping\n")
         assert one.ask("status")["state"] == "stopping"
-        assert one.wait(20) == 0
+        assert one.wait(LONG_S) == 0
 
 
 def test_without_a_daemon_every_command_says_so_in_one_line_with_1(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
 from tests.conftest import connect
 from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.fixture
@@ -41,21 +41,21 @@ def doctor(daemon: Daemon, *words: str) -> tuple[int, list[str]]:
 
 def test_under_load_there_is_nothing_to_say(sound: Daemon, fresh_server: EmbeddedServer) -> None:
     sound.start()
-    with Client(fresh_server.url, namespace=sound.namespace) as client:
+    with Client(fresh_server.url, namespace=sound.namespace, timeout=LONG_S) as client:
         client.enqueue_many([("count", {"sleep": 0.005, "fail": n % 3}) for n in range(3000)])
         code, lines = doctor(sound, "--deep")
     assert (code, len(lines)) == (0, 1), lines
     assert lines[0].endswith(": no errors")
     code, lines = doctor(sound)
     assert (code, len(lines)) == (0, 1), lines
-    wait_until(lambda: len(sound.ledger.ends()) == 3000, timeout_s=40)
+    wait_until(lambda: len(sound.ledger.ends()) == 3000)
     assert doctor(sound, "--deep")[1][0].endswith("1 queue, 0 tasks: no errors")
 
 
 def test_each_finding_is_a_line_with_its_remedy_and_errors_end_with_1(
     sound: Daemon, redis: redis_py.Redis, fresh_server: EmbeddedServer
 ) -> None:
-    with Client(fresh_server.url, namespace=sound.namespace) as client:
+    with Client(fresh_server.url, namespace=sound.namespace, timeout=LONG_S) as client:
         client.enqueue("count", {}, task_id="it's", delay="1h")
         client.enqueue("nobody:knows", {}, delay="1h")
     redis.zrem(f"{sound.namespace}:{{default}}:scheduled", "it's")
@@ -73,7 +73,7 @@ def test_each_finding_is_a_line_with_its_remedy_and_errors_end_with_1(
 def test_programs_are_told_in_json(
     sound: Daemon, redis: redis_py.Redis, fresh_server: EmbeddedServer
 ) -> None:
-    with Client(fresh_server.url, namespace=sound.namespace) as client:
+    with Client(fresh_server.url, namespace=sound.namespace, timeout=LONG_S) as client:
         client.enqueue("count", {}, task_id="a", delay="1h")
     redis.delete(f"{sound.namespace}:{{default}}:t:a")
     sound.start()
@@ -95,7 +95,7 @@ def test_programs_are_told_in_json(
 def test_overdue_tasks_of_a_queue_that_nobody_serves_are_an_error(
     sound: Daemon, redis: redis_py.Redis, fresh_server: EmbeddedServer
 ) -> None:
-    with Client(fresh_server.url, namespace=sound.namespace) as client:
+    with Client(fresh_server.url, namespace=sound.namespace, timeout=LONG_S) as client:
         client.enqueue("count", {}, task_id="a", delay="1h")
     redis.zadd(f"{sound.namespace}:{{default}}:scheduled", {"a": time.time() - 60})
     code, lines = doctor(sound)
@@ -152,16 +152,16 @@ def test_the_five_troubles_of_the_night_are_named_with_what_to_do(
     )
     redis.sadd(f"{one.namespace}:paused", "reports")
     one.start()
-    with Client(fresh_server.url, namespace=one.namespace) as client:
+    with Client(fresh_server.url, namespace=one.namespace, timeout=LONG_S) as client:
         client.enqueue("count", {}, queue="reports")
         client.enqueue("nobody:knows", {}, delay="1h")
         poison = client.enqueue("die", {}).id
-        wait_until(lambda: redis.zscore(f"{one.namespace}:{{default}}:archived", poison), timeout_s=20)
+        wait_until(lambda: redis.zscore(f"{one.namespace}:{{default}}:archived", poison))
         one.wait_workers(2)
-        blocks = client.enqueue("block", {"sleep": 60}).id
+        blocks = client.enqueue("block", {"sleep": 600}).id
     used = int(redis.info("memory")["used_memory"])  # type: ignore[index]
     redis.config_set("maxmemory", int(used / 0.9))
-    wait_until(lambda: any(w["beat_age_s"] > 3.2 for w in one.ask("status")["workers"]), timeout_s=20)
+    wait_until(lambda: any(w["beat_age_s"] > 3.2 for w in one.ask("status")["workers"]))
 
     code, lines = doctor(one)
     text = "\n".join(lines)

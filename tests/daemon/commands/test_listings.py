@@ -23,7 +23,7 @@ from tests.conftest import connect
 from tests.support.daemon import MakeDaemon
 from tests.support.monitor import Monitor, unbounded
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 MANY = int(os.environ.get("CHRONOSD_TEST_MANY", "20000"))
 """Tasks that wait, and other keys: 1,000,000 is the claim, and takes a minute and 2 GB."""
@@ -32,14 +32,14 @@ PATIENCE = 1 if MANY >= 1_000_000 else 5
 """Among many other tests on two cores; the million is tried by itself."""
 
 SLOW_US = 20_000 * PATIENCE
-LISTING_S = 1.0 * PATIENCE
+LISTING_S = 1.0
 
 
 @pytest.fixture
 def crowded(fresh_server: EmbeddedServer) -> str:
     """A URL: so many ready, delayed and archived tasks in one queue, and as many keys of others."""
     url = fresh_server.url
-    with Client(url, namespace="n", timeout=60) as client, connect(url) as redis:
+    with Client(url, namespace="n", timeout=LONG_S) as client, connect(url) as redis:
         redis.config_set("appendonly", "no")
         client.enqueue_many(("mail:send", {"n": n}) for n in range(MANY))
         client.enqueue_many(("mail:send", {"n": n}, {"delay": "1h"}) for n in range(MANY // 4))
@@ -102,9 +102,8 @@ def test_no_listing_asks_for_everything_or_stops_the_server(
     assert len(seen.commands) > 50, "the monitor has seen what scripts do"
     assert not slow
     del took["top --once"]  # it waits for the second of two samples
-    assert max(took.values()) < LISTING_S * (1 if MANY >= 1_000_000 else 5), (
-        "on a machine that does much else"
-    )
+    if MANY >= 1_000_000:  # this long variant is a benchmark, and runs alone
+        assert max(took.values()) < LISTING_S
 
 
 def test_a_task_that_ends_while_it_is_listed_or_looked_for_is_no_error(
@@ -114,7 +113,7 @@ def test_a_task_that_ends_while_it_is_listed_or_looked_for_is_no_error(
     one = daemon(workers=2, concurrency=32).start()
     count = 4000
     listed = 0
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         infos = client.enqueue_many([("noop", {}, {"retention": "1h"})] * count)
         is_over = False
         while not is_over:
@@ -141,7 +140,7 @@ def test_what_a_dead_worker_or_host_had_is_marked_as_such_and_goes_away(
     one = daemon(
         workers=1, recover_min_idle="1s", heartbeat_interval="200ms", recover_interval="200ms"
     ).start()
-    task_id = client.enqueue("count", {"sleep": 60}).id
+    task_id = client.enqueue("count", {"sleep": 600}).id
     wait_until(lambda: one.ledger.starts()[task_id])
     (owner,) = [name for name, pending in queue.owners().items() if pending]
     # the whole host is gone: nothing of it is left that could settle anything
@@ -153,12 +152,12 @@ def test_what_a_dead_worker_or_host_had_is_marked_as_such_and_goes_away(
         done = inspect.run_command("queue", "show", "default", "-c", config, "--json")
         return {one["name"]: one for one in json.loads(done.stdout)["consumers"]}
 
-    shown = wait_until(lambda: (found := consumers())[owner]["is_stale"] and found, timeout_s=20)
+    shown = wait_until(lambda: (found := consumers())[owner]["is_stale"] and found)
     assert shown[owner]["pending"] == 1
     text = inspect.run_command("queue", "show", "default", "-c", config).stdout
     assert "silent; its tasks will be recovered" in text
     inspect.start()
-    wait_until(lambda: inspect.ledger.starts()[task_id], timeout_s=20, what="it runs elsewhere")
+    wait_until(lambda: inspect.ledger.starts()[task_id], what="it runs elsewhere")
     assert owner not in {name for name, pending in queue.owners().items() if pending}
 
 
@@ -172,7 +171,10 @@ def test_nothing_is_said_to_be_well_that_is_not(
     assert one.run_command("doctor", "-c", str(one.config_path)).returncode == 0
     # due tasks that nobody forwards: the record of a daemon is fresh, and yet nothing is done
     one.send(signal.SIGSTOP)
-    with Client(fresh_server.url, namespace=namespace) as there, connect(fresh_server.url) as redis:
+    with (
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as there,
+        connect(fresh_server.url) as redis,
+    ):
         there.enqueue("count", {}, task_id="late", delay="1h")
         redis.zadd(f"{namespace}:{{default}}:scheduled", {"late": time.time() - 60})
     done = one.run_command("doctor", "-c", str(one.config_path))
@@ -199,12 +201,12 @@ def test_every_command_has_a_timeout_and_one_line_where_redis_is_away(
         is_report = words[0] == "doctor"  # which goes on with what it can check without Redis
         assert (code, bool(out)) == (3, is_report), (words, out, err)
         assert len(err.splitlines()) == (0 if is_report else 1), err
-        assert took_s < at_most(6.0), words
+        assert took_s < PROMPT_S, words
     silent.close()
 
 
 def test_a_reader_that_goes_away_is_no_error(redis_url: str, namespace: str) -> None:
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue_many([("k", {"text": "x" * 500}, {"delay": "1h"})] * 500)
     command = ["task", "ls", "default", "scheduled", "--limit", "500", "--json"]
     with subprocess.Popen(

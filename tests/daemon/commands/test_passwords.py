@@ -23,7 +23,7 @@ from chronosd.handlers.outcome import describe
 from tests.conftest import connect
 from tests.support.daemon import Daemon
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.mark.parametrize(
@@ -65,17 +65,17 @@ def test_a_value_that_was_meant_to_be_a_url_is_masked_whatever_it_holds() -> Non
 
 def test_a_long_text_without_passwords_takes_no_time() -> None:
     """A handler that logged a megabyte of such text kept its event loop busy for minutes."""
-    began = time.monotonic()
+    began = time.thread_time()
     mask("a@b" + "://a:" * 200_000)
     mask("a@b" + "://a:" * 200_000, is_url=True)
-    assert time.monotonic() - began < at_most(10)
+    assert time.thread_time() - began < 10
 
 
 def test_errors_about_a_url_do_not_quote_the_password_in_it() -> None:
     """With an unescaped / or # the parser took half of the password for the port, and quoted it."""
     for url in ("redis://u:hunter2/x@h", "redis://u:123/hunter2@h", "redis://u:hunter2#x@h", "u:hunter2@h"):
         with pytest.raises(ConfigError) as caught:
-            Client(url)
+            Client(url, timeout=LONG_S)
         assert "hunter2" not in str(caught.value)
     target = parse("unix:///run/x.sock?password=hunter2")
     assert "hunter2" not in repr(target) + target.label
@@ -88,7 +88,9 @@ def test_errors_about_a_url_do_not_quote_the_password_in_it() -> None:
 def test_what_is_made_of_a_url_does_not_show_it() -> None:
     """Programs that report crashes send the `repr` of every local variable."""
     url = "redis://u:hunter2@h"
-    assert "hunter2" not in repr([settings(url, namespace="n"), RedisConfig(url=url), Client(url)])
+    assert "hunter2" not in repr(
+        [settings(url, namespace="n"), RedisConfig(url=url), Client(url, timeout=LONG_S)]
+    )
     assert "hunter2" not in repr(find_server(None, url, None))
 
 
@@ -143,7 +145,7 @@ def test_a_new_password_in_the_file_is_used_for_every_new_connection(
             if reload:
                 assert one.run_command("reload", "--wait", "-c", str(one.config_path)).returncode == 0
             redis.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        with Client(f"{server.url}?password=second", namespace=one.namespace) as client:
+        with Client(f"{server.url}?password=second", namespace=one.namespace, timeout=LONG_S) as client:
             ids = {client.enqueue("count", {}, delay=delay).id for delay in (None, 0.1)}
         wait_until(lambda: set(one.ledger.ends()) >= ids, what=f"the tasks:\n{one.log_tail()}")
         assert one.stop() == 0

@@ -18,4 +18,4 @@ def test_a_large_scale_asks_only_on_a_terminal(daemon):
         assert one.run_command("scale", "9").returncode == 0
     finally:
         os.sched_setaffinity(0, cores)
-    one.wait_workers(9, timeout_s=30)
+    one.wait_workers(9)

@@ -42,7 +42,7 @@ def test_a_frame_shows_queues_workers_and_schedules_and_keys_are_obeyed(
     redis.sadd(f"{namespace}:paused", "reports")
     one.start()
     client.enqueue("count", {}, queue="reports")
-    task_id = client.enqueue("count", {"sleep": 60}).id
+    task_id = client.enqueue("count", {"sleep": 600}).id
     client.enqueue_many([("count", {}, {"queue": "critical-payments"})] * 50)
     client.enqueue("wrong", {})
     wait_until(lambda: len(one.ledger.ends()) >= 50 and one.ledger.starts()[task_id])

@@ -89,7 +89,7 @@ def die(client: Client, inspector: Inspector, queue: str, count: int) -> None:
     """Has a queue get that many dead letters."""
     for number in range(count):
         client.enqueue("mail:send", {"n": number}, queue=queue)
-    wait_until(lambda: inspector.queue_stats(queue).archived == count, timeout_s=30, what="the dead letters")
+    wait_until(lambda: inspector.queue_stats(queue).archived == count, what="the dead letters")
 
 
 def has(inspector: Inspector, queue: str, **counts: int) -> None:
@@ -99,7 +99,7 @@ def has(inspector: Inspector, queue: str, **counts: int) -> None:
         stats = inspector.queue_stats(queue)
         return all(getattr(stats, state) == count for state, count in counts.items())
 
-    wait_until(is_so, timeout_s=30, what=f"{queue}: {counts}")
+    wait_until(is_so, what=f"{queue}: {counts}")
 
 
 def heal(shop: Daemon, queue: str) -> None:
@@ -155,7 +155,7 @@ def test_41_dead_letters_among_5000_others_are_found_tried_and_run_again_from_th
         client.enqueue_many(calls[start : start + 1000])
     shop.directory.joinpath("many.works").unlink(missing_ok=True)
     client.enqueue_many([("mail:send", {"n": n}, {"queue": "many"}) for n in range(41)])
-    wait_until(lambda: inspector.queue_stats("many").archived == 5041, timeout_s=90, what="the dead letters")
+    wait_until(lambda: inspector.queue_stats("many").archived == 5041, what="the dead letters")
     heal(shop, "many")
     page = tab()
     log_in(page, shop)
@@ -473,7 +473,7 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     pids = shop.wait_workers(2)
     press(page, "Restart")
     says(page, "2 workers are being replaced")
-    shop.wait_workers(2, without=pids, timeout_s=30)
+    shop.wait_workers(2, without=pids)
     press(page, "Stop fetching")
     says(page, "stopped fetching")
     assert shop.ask("status")["quiet"]

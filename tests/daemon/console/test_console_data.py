@@ -13,7 +13,7 @@ from chronosd.broker.commands import script
 from tests.support.daemon import Daemon
 from tests.support.monitor import Monitor
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 WITH_CONSOLE = {"http": {"listen": "127.0.0.1:0", "console": True}, "workers": 2}
 
@@ -43,11 +43,11 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
         wait_until(lambda: queue.unfinished() == 0, what="the tasks ended")
         assert one.run_command("reload", "--wait", "-c", str(one.config_path)).returncode == 0
         # Data for consoles would follow an announcement, so only the next one shows that none was written.
-        wait_until(lambda: announcements() >= 2, timeout_s=30, what="two announcements")
+        wait_until(lambda: announcements() >= 2, what="two announcements")
     sent = [" ".join(words) for words in ours(seen.commands)]
     assert not [command for command in sent if "history" in command or ":daemon:" in command]
 
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         wait_until(lambda: inspector.daemons()[0].uptime_s > 0, what="an uptime without a console")
         one.write_config(WITH_CONSOLE)
         assert one.run_command("reload", "--wait", "-c", str(one.config_path)).returncode == 0
@@ -56,7 +56,7 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
         wait_until(lambda: len(one.ledger.starts()) == 16, what="tasks run")
         os.kill(one.ledger.entries("start")[0].pid, signal.SIGKILL)
         (one.directory / "go").touch()
-        wait_until(lambda: queue.unfinished() == 0, timeout_s=30, what="all tasks ended")
+        wait_until(lambda: queue.unfinished() == 0, what="all tasks ended")
         client.enqueue("count", {"sleep": 600}, task_id="long")
         wait_until(lambda: "long" in one.ledger.starts(), what="a long task")
         one.send(signal.SIGHUP)
@@ -73,7 +73,7 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
         assert names == {(task.queue, task.entry): ("long", "count")}
         assert abs(task.started_at - inspector.server_time()) < 60
         inspector.cancel("long")
-        wait_until(lambda: queue.unfinished() == 0, timeout_s=30, what="the long task was cancelled")
+        wait_until(lambda: queue.unfinished() == 0, what="the long task was cancelled")
     assert one.stop() == 0
     # 200 have succeeded and one was cancelled; those that the dead worker ran have failed once
     assert counted("ended") - counted("failed") == 201

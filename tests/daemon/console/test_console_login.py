@@ -17,7 +17,7 @@ from chronosd.config.users import User, hash_password, read_users, write_users
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.processes import wait_gone
 from tests.support.scrape import address, get
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONSOLE: dict[str, Any] = {"listen": "127.0.0.1:0", "console": True}
 ROLES = {"bob": "read", "anna": "operate"}
@@ -39,7 +39,7 @@ class Browser:
         try:
             opener = urllib.request.build_opener(_Stay)
             answer: HTTPResponse | urllib.error.HTTPError = opener.open(
-                urllib.request.Request(url, data, sent), timeout=30
+                urllib.request.Request(url, data, sent), timeout=LONG_S
             )
         except urllib.error.HTTPError as error:
             answer = error

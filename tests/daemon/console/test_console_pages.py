@@ -12,7 +12,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -63,11 +63,11 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
     ) as daemon:
         daemon.start()
         OF_THE_SESSION.add(daemon.pid)
-        with Client(server.url, namespace="shop") as client:
+        with Client(server.url, namespace="shop", timeout=LONG_S) as client:
             fill(client)
-        with Inspector(server.url, namespace="shop") as inspector:
+        with Inspector(server.url, namespace="shop", timeout=LONG_S) as inspector:
             inspector.pause("reports")
-            wait_until(lambda: has_settled(inspector), timeout_s=30, what="the tasks")
+            wait_until(lambda: has_settled(inspector), what="the tasks")
         yield daemon
         OF_THE_SESSION.discard(daemon.pid)
 
@@ -172,7 +172,7 @@ def looks_right(page: Page) -> None:
 
 
 def inspect(shop: Daemon) -> Inspector:
-    return Inspector(shop.redis_url, namespace=shop.namespace)
+    return Inspector(shop.redis_url, namespace=shop.namespace, timeout=LONG_S)
 
 
 def test_an_update_keeps_what_is_selected_and_where_one_was(tab: Tab, shop: Daemon) -> None:
@@ -215,7 +215,7 @@ def test_selected_text_stays_and_the_page_goes_on_afterwards(tab: Tab, shop: Dae
     log_in(page, shop, "queues/default?state=scheduled")
     tabs = page.locator(".tabs")
     page.locator("h1").select_text()
-    with Client(shop.redis_url, namespace=shop.namespace) as client:
+    with Client(shop.redis_url, namespace=shop.namespace, timeout=LONG_S) as client:
         client.enqueue("order:close", {}, delay="1h")
     page.evaluate("refresh()")  # as the timer does
     assert page.evaluate("getSelection().toString()") == "default"

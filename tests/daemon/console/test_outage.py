@@ -77,7 +77,7 @@ def wait_for(inspector, queues, **counts):
         stats = inspector.stats_of(queues)
         return all(sum(getattr(one, state) for one in stats) == count for state, count in counts.items())
 
-    wait_until(is_so, timeout_s=60, what=str(counts))
+    wait_until(is_so, what=str(counts))
 
 
 def press(where, name):

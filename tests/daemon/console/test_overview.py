@@ -10,7 +10,7 @@ import pytest
 from chronosd import Client, Inspector
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import Daemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.browser
 
@@ -32,7 +32,7 @@ KEY = "<b>a&b</b> `x`; y"
 def test_an_operator_works_through_the_problems_of_the_overview(
     daemon: Callable[..., Daemon], client: Client, redis_url: str, namespace: str, tab: Tab
 ) -> None:
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         for queue, count in (("a", 300), ("b", 200)):
             client.enqueue_many([("post", {}, {"queue": queue})] * count)
             inspector.pause(queue)

@@ -7,7 +7,7 @@ import pytest
 from chronosd import Client, Inspector
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import MakeDaemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.mark.browser
@@ -41,7 +41,7 @@ def test_commands_to_the_daemon_are_in_the_log_of_actions(
     assert one.ask("scale", count=1, **by)["ok"]
     assert one.ask("status", **by)["ok"]
     assert one.ask("stop", **by)["ok"]
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         wait_until(lambda: len(inspector.actions()) == 4, what="four actions")
         found = inspector.actions()[::-1]
     assert [(one.action, one.source, one.detail) for one in found] == [

@@ -24,7 +24,7 @@ from tests.support.daemon import MakeDaemon
 from tests.support.processes import wait_gone
 from tests.support.proxy import Proxy
 from tests.support.scrape import address, get, scrape, total
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 ANYWHERE: dict[str, Any] = {"listen": "127.0.0.1:0"}
 
@@ -51,7 +51,7 @@ def test_health_metrics_and_dashboard_of_a_daemon_at_work(daemon: MakeDaemon, cl
             and total(series, "chronos_queue_unserved", queue="idle") == 0
         )
 
-    wait_until(arrived, timeout_s=20, what="the counts")
+    wait_until(arrived, what="the counts")
     series = scrape(where)
     assert total(series, "chronos_redis_up") == 1
     assert total(series, "chronos_workers", state="ready") == 1
@@ -68,7 +68,7 @@ def test_prometheus_itself_has_nothing_to_say_of_the_metrics(daemon: MakeDaemon,
     where = address(one)
     client.enqueue_many([("noop", {}), ("wrong", {})])
     ended = "chronos_tasks_processed_total"
-    wait_until(lambda: total(scrape(where), ended, queue="default") == 2, timeout_s=20, what="the counts")
+    wait_until(lambda: total(scrape(where), ended, queue="default") == 2, what="the counts")
     _, text = get(where, "/metrics")
     linted = subprocess.run(
         ["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False
@@ -126,7 +126,7 @@ def test_a_web_process_that_is_killed_is_replaced_and_its_port_lost_to_nobody(da
     for _ in range(2):
         (web,) = wait_until(lambda: one.children("web"), what="a web process")
         os.kill(web.pid, signal.SIGKILL)
-        assert get(where, "/livez", timeout_s=15) == (200, "ok\n")
+        assert get(where, "/livez", timeout_s=LONG_S) == (200, "ok\n")
     assert one.stop() == 0
     with socket.socket() as free:
         free.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections may linger, nobody listens
@@ -203,15 +203,13 @@ def test_while_redis_is_away_it_lives_and_is_not_ready(daemon: MakeDaemon, proxy
     where = address(one)
     wait_until(lambda: total(scrape(where), "chronos_redis_up") == 1, what="redis")
     proxy.mode = "refuse"
-    _, text = wait_until(
-        lambda: (found := get(where, "/readyz"))[0] == 503 and found, timeout_s=20, what="no readiness"
-    )
+    _, text = wait_until(lambda: (found := get(where, "/readyz"))[0] == 503 and found, what="no readiness")
     assert text.startswith("redis unavailable: ")
     assert get(where, "/livez") == (200, "ok\n")
     assert total(scrape(where), "chronos_redis_up") == 0
     assert get(where, "/")[0] == 200
     proxy.mode = "pass"
-    wait_until(lambda: get(where, "/readyz")[0] == 200, timeout_s=20, what="readiness")
+    wait_until(lambda: get(where, "/readyz")[0] == 200, what="readiness")
 
 
 Refusal = Callable[[redis_py.Redis], Callable[[], Any]]
@@ -257,7 +255,7 @@ def test_while_redis_answers_and_takes_no_writes_it_lives_and_is_not_ready(
         wait_until(lambda: get(where, "/readyz")[0] == 200, what="readiness")
         end = begin(redis)
         _, text = wait_until(
-            lambda: (found := get(where, "/readyz"))[0] == 503 and found, timeout_s=20, what="no readiness"
+            lambda: (found := get(where, "/readyz"))[0] == 503 and found, what="no readiness"
         )
         assert text.startswith(reason), text
         assert text.count("\n") == 1
@@ -271,7 +269,7 @@ def test_while_redis_answers_and_takes_no_writes_it_lives_and_is_not_ready(
             assert get(where, "/readyz")[0] == 503, "it is over when it is over"
             time.sleep(0.02)
         end()
-        wait_until(lambda: get(where, "/readyz")[0] == 200, timeout_s=20, what="readiness")
+        wait_until(lambda: get(where, "/readyz")[0] == 200, what="readiness")
         redis_now = one.ask("status")["redis"]
         assert (redis_now["reached"], redis_now["error"], redis_now["away_s"]) == (True, "", None)
     assert len(one.log_records("redis unavailable")) <= 3

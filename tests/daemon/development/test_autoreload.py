@@ -3,22 +3,22 @@
 import os
 import signal
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": {"version": "handlers:version"}, "pythonpath": ["."]}
 VERSION = "def version(task): return {}\n"
 
 
 def version(client):
-    return client.result(client.enqueue("version", retention="1h"), timeout=60)
+    return client.result(client.enqueue("version", retention="1h"), timeout=LONG_S)
 
 
 def wait_for_version(client, expected):
-    wait_until(lambda: version(client) == expected, timeout_s=30, what=f"version {expected}")
+    wait_until(lambda: version(client) == expected, what=f"version {expected}")
 
 
 def wait_for_log(one, text):
-    wait_until(lambda: text in one.log_text(), timeout_s=30, what=text)
+    wait_until(lambda: text in one.log_text(), what=text)
 
 
 def test_edits_take_effect_and_a_syntax_error_keeps_the_old_workers(daemon, client):
@@ -62,7 +62,7 @@ def test_a_further_directory_is_watched_and_a_stop_reports_the_failed_start(daem
     (library / "notes.txt").touch()
     (tmp_path / "new").touch()
     (tmp_path / "new").replace(library / "prices.py")
-    wait_until(lambda: one.log_text().count("exit code 78") > 1, timeout_s=30)
+    wait_until(lambda: one.log_text().count("exit code 78") > 1)
     assert "prices.py changed" in one.log_text()
     assert one.stop() != 0
     assert "notes.txt" not in one.log_text()

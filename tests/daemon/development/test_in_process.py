@@ -7,7 +7,7 @@ import pytest
 from tests.daemon.development.test_other_systems import NOT_LINUX
 from tests.support.django_project import manage
 from tests.support.documents import blocks
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import contextlib, multiprocessing, pathlib, time
@@ -55,20 +55,20 @@ def make(daemon):
 
 
 def wait_logged(one, event, count=1):
-    wait_until(lambda: len(one.log_records(event)) >= count, timeout_s=60, what=f"{event} in {one.log_path}")
+    wait_until(lambda: len(one.log_records(event)) >= count, what=f"{event} in {one.log_path}")
 
 
 def start_holding(one, client):
     task = client.enqueue("hold", retention="1h")
     one.start(wait=False)
-    wait_until((one.directory / "started").exists, timeout_s=60)
+    wait_until((one.directory / "started").exists)
     return task
 
 
 def test_it_drains_and_commands_and_signals_of_the_daemon_say_why_they_do_nothing(make, client):
     one = make()
     task = start_holding(one, client)
-    assert client.result(client.enqueue("terminate", retention="1h"), timeout=60) == "ended"
+    assert client.result(client.enqueue("terminate", retention="1h"), timeout=LONG_S) == "ended"
     for command in ("stop", "reload", "console"):
         ended = one.run_command(command)
         assert (ended.returncode, "tasks are running in an in-process worker" in ended.stderr) == (1, True)
@@ -85,7 +85,7 @@ def test_it_drains_and_commands_and_signals_of_the_daemon_say_why_they_do_nothin
 
 def test_systemd_is_notified(daemon):
     one = daemon(config=CONFIG, handlers=HANDLERS, args=["--in-process"], env={"WATCHDOG_USEC": "20000000"})
-    one.start(timeout_s=60)
+    one.start()
     one.wait_notified("WATCHDOG=1")
     assert one.stop() == 0
     one.wait_notified("STOPPING=1")
@@ -105,7 +105,7 @@ def test_the_next_start_recovers_the_task_of_a_run_that_ended_at_once(make, clie
     assert "in-process worker" not in one.run_command("status").stderr
     (one.directory / "go").touch()
     one.start(wait=False)
-    assert client.result(task, timeout=60) in (1, 2)
+    assert client.result(task, timeout=LONG_S) in (1, 2)
     assert one.stop() == 0
 
 

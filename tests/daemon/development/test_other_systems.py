@@ -11,7 +11,7 @@ import pytest
 from tests.support.daemon import ROOT
 from tests.support.django_project import manage
 from tests.support.documents import blocks
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 TESTS = """
 import asyncio, signal
@@ -27,10 +27,11 @@ def test_clients():
     assert not hasattr(signal, "SIGRTMIN")
 
     async def enqueue():
-        async with AsyncClient.from_config("chronos.yaml") as client:
+        async with AsyncClient.from_config("chronos.yaml", timeout=60) as client:
             return await client.enqueue("job")
 
-    for info in Client.from_config("chronos.yaml").enqueue("job"), asyncio.run(enqueue()), add.enqueue(1, 2):
+    client = Client.from_config("chronos.yaml", timeout=60)
+    for info in client.enqueue("job"), asyncio.run(enqueue()), add.enqueue(1, 2):
         assert Inspector.from_config("chronos.yaml").find_task(info.id).queue == "default"
 
 def test_testing():
@@ -39,7 +40,7 @@ def test_testing():
         assert add.using(retention="1h").enqueue(1, 2).result() == 3
 
 def test_server(chronosd_server):
-    with Client(chronosd_server.url) as client:
+    with Client(chronosd_server.url, timeout=60) as client:
         assert client.enqueue("job").id
 
 def test_worker(chronosd_worker):
@@ -62,10 +63,14 @@ for address in ("\\0abstract", "x" * 104):
 assert not os.path.exists("/proc/self") and not glob.glob("/proc/*") and psutil.Process().children() == []
 
 async def enqueue():
-    async with AsyncClient(f"embedded://{state}") as client:
+    async with AsyncClient(f"embedded://{state}", timeout=60) as client:
         return await client.enqueue("job")
 
-with EmbeddedServer(state), EmbeddedServer(state) as attached, Client(f"embedded://{state}") as client:
+with (
+    EmbeddedServer(state),
+    EmbeddedServer(state) as attached,
+    Client(f"embedded://{state}", timeout=60) as client,
+):
     print(attached.owned, client.enqueue("job").queue, asyncio.run(enqueue()).queue)
 """
 
@@ -109,7 +114,7 @@ def test_run_works_off_the_queues(elsewhere, client):
 def test_the_demo_of_readme_accounts_for_every_task_and_leaves_nothing_behind(daemon, tmp_path):
     (temporary := tmp_path / ("long" * 30)).mkdir()
     words = blocks("README", "sh")[0].rpartition("/chronosd ")[2].split()
-    ended = daemon(env=NOT_LINUX | {"TMPDIR": str(temporary)}).run_command(*words, timeout_s=120)
+    ended = daemon(env=NOT_LINUX | {"TMPDIR": str(temporary)}).run_command(*words)
     assert ended.stdout.endswith("nothing was lost\n"), ended.stdout + ended.stderr
     assert "started without a daemon" in ended.stdout
     assert (ended.returncode, ended.stderr, list(temporary.iterdir())) == (0, "", [])
@@ -124,14 +129,14 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
     hello, log = tmp_path / "hello", tmp_path / "terminal"
 
     def second_terminal(*words):
-        ended = subprocess.run(words, cwd=hello, env=env, capture_output=True, text=True, timeout=120)
+        ended = subprocess.run(words, cwd=hello, env=env, capture_output=True, text=True, timeout=LONG_S)
         return ended.stdout + ended.stderr
 
     def shell(text):
         return second_terminal("sh", "-c", prelude + text)
 
     def wait_for(text, count=1):
-        wait_until(lambda: log.read_text().count(text) >= count, timeout_s=60, what=f"{text} in {log}")
+        wait_until(lambda: log.read_text().count(text) >= count, what=f"{text} in {log}")
 
     with log.open("w") as output:
         command = ["sh", "-c", f"trap : INT; {prelude}{start}"]
@@ -154,7 +159,7 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
         assert second_terminal(sys.executable, "-c", program) == "bye, bob\n"
     finally:
         os.killpg(first.pid, signal.SIGINT)
-        code = first.wait(at_most(60))
+        code = first.wait(LONG_S)
     assert code == 0, log.read_text()
     assert not (hello / ".chronosd/server.sock").exists()
 

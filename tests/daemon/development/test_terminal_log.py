@@ -10,7 +10,7 @@ import pytest
 
 from chronosd import Client
 from tests.support.terminal import Terminal
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SLOW = """
 import time
@@ -32,7 +32,7 @@ def lines(screen):
 
 def lines_until(screen, last):
     """The further lines, once one of them contains ``last``."""
-    screen.wait_for(lambda _: any(last in line for line in lines(screen)), timeout_s=60)
+    screen.wait_for(lambda _: any(last in line for line in lines(screen)))
     found, screen.raw = lines(screen), screen.raw.rpartition("\n")[2]
     return found
 
@@ -61,7 +61,7 @@ def test_the_first_task_prints_one_line_for_each_thing_that_happens(tmp_path):
         assert re.fullmatch(r"T console at http://127.0.0.1:\d+; log in with: chronosd console", start[1])
         assert re.fullmatch(r"T ready in D: \d+ workers?, 1 queue", start[-1])
 
-        with Client.from_config(project / "chronos.yaml") as client:
+        with Client.from_config(project / "chronos.yaml", timeout=LONG_S) as client:
             client.enqueue("greet", {"name": "world\x1b[2J"})
             assert lines_until(screen, "succeeded") == [
                 "T greet: hello, world\\x1b[2J",
@@ -97,7 +97,7 @@ def test_a_failed_start_prints_its_cause_once_and_promises_no_restart(daemon):
     keys = {"handlers": ["handlers"], "workers": 2, "log": {"format": "auto"}}
     one = daemon(handlers="import no_such_module", config=keys)
     with Terminal("run", "-c", str(one.config_path), env=one.environment, cwd=one.directory) as screen:
-        assert screen.wait(60) == 78
+        assert screen.wait(LONG_S) == 78
     # warnings about the server's settings may come first, later or never
     failure, *others = [line for line in lines(screen) if re.match(r"T (error:|warning:.*\bworker\b)", line)]
     assert re.fullmatch(r"T error: worker \d \(.*\) could not load", failure)

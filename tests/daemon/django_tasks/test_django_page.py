@@ -48,7 +48,7 @@ def test_the_examples_of_djangos_page_on_tasks_run_in_a_daemon(daemon: Callable[
     }
     write_project(one.directory, files)
     assert manage(one, "-m", "django", "migrate", "--run-syncdb").returncode == 0
-    one.start(timeout_s=60)
+    one.start()
     found = run_in_project(
         one,
         f"""

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import Daemon
+from tests.support.waiting import LONG_S
 
 IMMEDIATE, DUMMY, TASKS = (
     "test_immediate_backend.ImmediateBackendTestCase.test_",
@@ -46,14 +47,14 @@ def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_proce
     copy_suite(Path(os.environ["DJANGO_SOURCES"]), one.directory)
     text = one.config_path.read_text()
     (one.directory / "without_daemon.yaml").write_text(text.replace(one.namespace, f"{one.namespace}x"))
-    one.start(timeout_s=60)
+    one.start()
     ended = subprocess.run(
         [sys.executable, "-c", "from tests.support.django_suite import run_suite; run_suite()"],
         env={**one.environment, "DJANGO_SETTINGS_MODULE": "suite_settings"},
         cwd=one.directory,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=LONG_S,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

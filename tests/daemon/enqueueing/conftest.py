@@ -8,6 +8,7 @@ import pytest
 from chronosd import Client, Inspector
 from tests.support.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture(scope="module", params=["server", "cluster"])
@@ -22,7 +23,7 @@ def site(request, tmp_path_factory):
     }
     with (
         Daemon(tmp_path_factory.mktemp("site"), redis_url=url, namespace=namespace, config=config) as daemon,
-        Client(url, namespace=namespace, timeout=60) as client,
+        Client(url, namespace=namespace, timeout=LONG_S) as client,
     ):
         pid = daemon.start().pid
         OF_THE_SESSION.add(pid)

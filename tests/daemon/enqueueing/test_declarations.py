@@ -6,7 +6,7 @@ import json
 
 from chronosd import Client, Worker, current_task, handler, log
 from chronosd.handlers.kind import declarations
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 from chronosd import current_task, handler
@@ -89,7 +89,7 @@ def test_a_worker_in_the_process_publishes_and_applies_them(redis_url, redis, ns
 
     with (
         Worker([inner, outer], redis=redis_url, namespace=ns.prefix, declarations=True),
-        Client(redis_url, namespace=ns.prefix, timeout=60, declarations=True) as client,
+        Client(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client,
     ):
         wait_until(lambda: redis.exists(ns.kinds), what="the publication")
         del declarations[-2:]  # so that only the publication is left
@@ -103,8 +103,8 @@ def test_a_worker_whose_publication_is_refused_warns_once_runs_tasks_and_tries_a
     one = daemon(workers=1).start()
     wait_until(lambda: one.log_records("could not publish the declarations"), what="the warning")
     task = client.enqueue("count")
-    wait_until(lambda: one.ledger.ends()[task.id], timeout_s=60, what="the task")
+    wait_until(lambda: one.ledger.ends()[task.id], what="the task")
     redis.delete(ns.kinds)
-    wait_until(lambda: redis.exists(ns.kinds), timeout_s=60, what="the publication")
+    wait_until(lambda: redis.exists(ns.kinds), what="the publication")
     assert one.stop() == 0
     assert len(one.log_records("could not publish the declarations")) == 1

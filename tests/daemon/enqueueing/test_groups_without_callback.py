@@ -16,7 +16,7 @@ def client(request, site):
 
 
 def result(client, task_id):
-    return wait_until(lambda: client.status(task_id).result, timeout_s=60)
+    return wait_until(lambda: client.status(task_id).result)
 
 
 def test_its_members_run_as_ordinary_tasks(client):

@@ -24,7 +24,7 @@ def test_they_travel_through_chains_groups_and_callbacks_beside_the_trace(site):
     with trace.use(PARENT, "k=v"):
         chain = Chain().then_group(group).then(report.bind()).then_group(group)
         chain_id = site.client.enqueue_chain(chain, headers=HEADERS).id
-    wait_until(lambda: site.client.status(f"{chain_id}:2:cb").result, timeout_s=60)
+    wait_until(lambda: site.client.status(f"{chain_id}:2:cb").result)
     for part in ("0:m0", "0:m1", "0:cb", "1", "2:m0", "2:m1", "2:cb"):
         assert site.client.result(f"{chain_id}:{part}") == {"headers": HEADERS, "trace": f"{PARENT} k=v"}
 
@@ -34,12 +34,12 @@ def test_on_dead_letter_gets_headers_and_arguments(site):
         return [site.client.result(one.id) for one in site.inspector.list_tasks("c", "completed").tasks]
 
     task = site.client.enqueue(fail.bind(7), headers=HEADERS)
-    wait_until(lambda: {"id": task.id, "args": {"user": 7}, "headers": HEADERS} in results(), timeout_s=60)
+    wait_until(lambda: {"id": task.id, "args": {"user": 7}, "headers": HEADERS} in results())
     group = Group().add(fail.bind(1), delay="1h").on_complete(fail.bind(8))
     info = site.client.enqueue_group(group, headers=HEADERS)
     site.client.cancel(info.members[0].id)
     expected = {"id": info.callback_id, "args": {"user": 8}, "headers": HEADERS}
-    wait_until(lambda: expected in results(), timeout_s=60)
+    wait_until(lambda: expected in results())
 
 
 @pytest.mark.parametrize("site", ["server"], indirect=True)

@@ -17,10 +17,10 @@ def test_it_follows_a_task_from_waiting_to_its_result(site, tmp_path):
     empty = {"id": task_id, "progress": None, "result": None, "error": None}
     assert client.status(task_id).to_json() == {**empty, "state": "scheduled", "done": False}
     site.inspector.run_task(task_id)
-    progress = wait_until(lambda: client.status(task_id).to_json()["progress"], timeout_s=60)
+    progress = wait_until(lambda: client.status(task_id).to_json()["progress"])
     assert (progress["done"], progress["total"], client.status(task_id).state) == (1, 4, State.ACTIVE)
     (tmp_path / "gate").touch()
-    wait_until(lambda: client.status(task_id).done, timeout_s=60)
+    wait_until(lambda: client.status(task_id).done)
     status = asyncio.run(AsyncClient.sharing(client).status(task_id, type=date))
     assert (status.state, status.result) == (State.COMPLETED, date(2026, 2, 1))
     assert '"result": "2026-02-01"' in json.dumps(status.to_json())
@@ -29,7 +29,7 @@ def test_it_follows_a_task_from_waiting_to_its_result(site, tmp_path):
 
 def test_it_gives_the_error_instead_of_raising_it(site):
     task = site.client.enqueue(fail.bind(7))
-    wait_until(lambda: site.client.status(task).done, timeout_s=60)
+    wait_until(lambda: site.client.status(task).done)
     status = site.client.status(task, type=int)
     assert (status.state, status.error) == (State.ARCHIVED, "no such user")
 

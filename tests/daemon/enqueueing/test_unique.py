@@ -22,7 +22,7 @@ from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.daemon import ROOT, MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 import asyncio, os, signal
@@ -90,7 +90,7 @@ def test_on_every_way_to_an_end_the_lock_is_gone_and_the_task_is_accepted_at_onc
         "retries spent": ("work", {"way": 3, "fail": 1}, {"max_retry": 1}),
         "discarded": ("work", {"way": 4, "fail": 1}, {"max_retry": 0, "discard": True}),
         "skipped": ("work", {"way": 5, "skip": 1}, {}),
-        "timed out": ("slow", {"way": 6, "sleep": 60}, {"max_retry": 0}),
+        "timed out": ("slow", {"way": 6, "sleep": 600}, {"max_retry": 0}),
         "killed, without retries": ("work", {"way": 7, "die": 1}, {"max_retry": 0}),
         "poison": ("work", {"way": 8, "die": 1}, {}),
         "too large": ("work", {"way": 9, "text": "x" * 20_000}, {}),
@@ -112,7 +112,7 @@ def test_on_every_way_to_an_end_the_lock_is_gone_and_the_task_is_accepted_at_onc
     queue.redis.hset(queue.keys.task(ids["undecodable"]), "msg", broken)
     queue.redis.delete(queue.keys.task(ids["gone"]))
     one.start()
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     left = queue.ids(State.ARCHIVED)
     ended = {"success", "discarded", "gone"}
     assert {way for way in calls if ids[way] in left} == calls.keys() - ended - {"kept"}
@@ -126,11 +126,11 @@ def test_while_a_crashed_task_waits_for_its_recovery_a_twin_is_refused(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:
     one = daemon(handlers=SOURCE, config={"handlers": KINDS}).start()
-    task_id = client.enqueue("work", {"sleep": 60}, unique="300ms").id
+    task_id = client.enqueue("work", {"sleep": 600}, unique="300ms").id
     wait_until(lambda: lock_left_s(queue) > 30, what="a lock that outlives its TTL, for the task runs")
     one.kill()
     with pytest.raises(DuplicateTask) as refused:
-        client.enqueue("work", {"sleep": 60}, unique="1h")
+        client.enqueue("work", {"sleep": 600}, unique="1h")
     assert (refused.value.task_id, refused.value.state) == (task_id, State.ACTIVE)
 
 
@@ -140,8 +140,8 @@ def test_what_an_operator_deletes_or_purges_leaves_no_lock(
 ) -> None:
     """The inspector deleted the task and left its lock."""
     with (
-        Client(bench_url, namespace=bench.namespace.prefix) as client,
-        Inspector(bench_url, namespace=bench.namespace.prefix) as inspector,
+        Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client,
+        Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector,
     ):
         for remove in (
             lambda task_id: inspector.delete_task(task_id),
@@ -177,7 +177,7 @@ def test_a_lock_holds_until_the_task_has_ended_also_against_the_task_itself(
     `RetryIn`, which keeps its id and its lock."""
     one = daemon(handlers=SOURCE, config={"handlers": KINDS}).start()
     refused = client.enqueue("itself", {"n": 1}, unique="1h", retention="1h")
-    assert client.result(refused, timeout=20) == "DuplicateTask True active"
+    assert client.result(refused, timeout=LONG_S) == "DuplicateTask True active"
     client.enqueue("again", {"n": 0}, unique="1h")
     wait_until(lambda: len(one.ledger.ends()) == 4, what="four runs, one after the other")
     queue.wait_finished()
@@ -223,7 +223,7 @@ def test_a_second_enqueue_in_each_state_is_as_the_table_in_the_manual_says(
     bench: Bench, bench_url: str
 ) -> None:
     """[choice] Whatever has not ended refuses, and the error says which task that is and where."""
-    with Client(bench_url, namespace=bench.namespace.prefix) as client:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
         for state in (State.PENDING, State.ACTIVE, State.SCHEDULED, State.RETRY):
             first = put(bench, client, state)
             for when in ({}, {"delay": "1s"}):  # also one that is due sooner

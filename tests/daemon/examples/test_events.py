@@ -16,6 +16,7 @@ from starlette.applications import Starlette
 from chronosd import AsyncClient, Client, connect
 from tests.support.daemon import Daemon
 from tests.support.documents import blocks, execute
+from tests.support.waiting import LONG_S
 
 HANDLERS = """
     import asyncio
@@ -34,7 +35,7 @@ def test_a_browser_is_sent_each_change_until_the_task_has_ended(
 ) -> None:
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
-        async with AsyncClient(redis_url, namespace=namespace) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             with connect(client):
                 yield
 
@@ -43,14 +44,17 @@ def test_a_browser_is_sent_each_change_until_the_task_has_ended(
     execute(example, names)
     one = daemon(handlers=HANDLERS, config={"handlers": {"count": "handlers:count"}}).start()
     go = one.directory / "go"
-    with Client(redis_url, namespace=namespace) as client, socket.create_server(("127.0.0.1", 0)) as listener:
+    with (
+        Client(redis_url, namespace=namespace, timeout=LONG_S) as client,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+    ):
         task = client.enqueue("count", str(go), retention="1h")
         server = uvicorn.Server(uvicorn.Config(names["app"], log_config=None))
         thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]})
         thread.start()
         try:
             address = f"http://127.0.0.1:{listener.getsockname()[1]}/tasks/{task.id}/events"
-            with urllib.request.urlopen(address, timeout=30) as response:
+            with urllib.request.urlopen(address, timeout=LONG_S) as response:
                 assert response.headers["content-type"].startswith("text/event-stream")
                 changes = []
                 for line in response:

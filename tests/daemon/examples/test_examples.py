@@ -16,7 +16,7 @@ from chronosd.client.client import Client
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import State
 from tests.support.daemon import Daemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def charges(folder: Path, account: str) -> list[str]:
@@ -42,7 +42,10 @@ def test_a_card_is_charged_once_although_the_worker_is_killed_right_after_the_mo
         config={"handlers": {"payment:charge": "handlers_example.payments:charge"}},
         env={"EXAMPLE_DATA": str(tmp_path)},
     ).start()
-    with Client(redis_url, namespace=namespace) as client, Inspector(redis_url, namespace=namespace) as look:
+    with (
+        Client(redis_url, namespace=namespace, timeout=LONG_S) as client,
+        Inspector(redis_url, namespace=namespace, timeout=LONG_S) as look,
+    ):
         # the receipt takes so long that the first run can only end by the kill
         args = {"account": "a", "cents": 500, "receipt_s": 5.0}
         task = client.enqueue("payment:charge", args, retention="1h")
@@ -60,7 +63,7 @@ def test_a_card_is_charged_once_although_the_worker_is_killed_right_after_the_mo
             found = look.show_task("default", task.id)
             return found if found.state is State.COMPLETED else None
 
-        found = wait_until(done, timeout_s=60, what="the second run's success")
+        found = wait_until(done, what="the second run's success")
     assert found.result == "charged before"
     assert charges(tmp_path, "a") == [task.id]
     with closing(sqlite3.connect(tmp_path / "payments.sqlite3")) as database:

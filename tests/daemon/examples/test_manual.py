@@ -32,7 +32,7 @@ from tests.support.daemon import Daemon
 from tests.support.django_project import manage
 from tests.support.documents import DOCUMENTS, SERVER, blocks, execute
 from tests.support.terminal import Terminal
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 JOBS = """
 async def welcome(task): return "welcome"
@@ -123,7 +123,7 @@ def test_the_examples_of_a_page_run(
         return
     if "client.result(" in DOCUMENTS[page] or "client.watch(" in DOCUMENTS[page]:
         daemon(handlers=JOBS, config={"handlers": KINDS}).start()
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         run_page(page, client, f'"{redis_url}", namespace="{namespace}"')
 
 
@@ -165,9 +165,9 @@ def test_a_breakpoint_in_a_handler_prompts_in_the_terminal_of_run(
         terminal.type("p f'<{number + 1}>'\n")
         terminal.wait_for(lambda shown: "<42>" in shown.text)
         terminal.type("continue\n")
-        assert client.result(task, timeout=30) == 41
+        assert client.result(task, timeout=LONG_S) == 41
         assert one.run_command("stop").returncode == 0
-        assert terminal.wait(60) == 0
+        assert terminal.wait(LONG_S) == 0
 
 
 def test_an_idempotent_handler_charges_once() -> None:

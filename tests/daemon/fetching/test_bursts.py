@@ -33,14 +33,14 @@ balance.WAIT_S = balance.COMPUTING_WAIT_S = 600
 def start(daemon):
     def make(prelude=NEVER_EXCLUDE, **keys):
         config = {"handlers": {"hold": "handlers:hold", "quick": "handlers:quick"}, "concurrency": 64, **keys}
-        return daemon(handlers=prelude + HANDLERS, config=config).start(timeout_s=60)
+        return daemon(handlers=prelude + HANDLERS, config=config).start()
 
     return make
 
 
 def shares(one, total):
     """How many tasks each worker has started, once all have started."""
-    wait_until(lambda: len(one.ledger.starts()) == total, timeout_s=30, what=f"{total} starts")
+    wait_until(lambda: len(one.ledger.starts()) == total, what=f"{total} starts")
     return sorted(Counter(entry.pid for entry in one.ledger.entries("start")).values())
 
 
@@ -78,7 +78,7 @@ def test_the_share_of_a_sibling_that_does_not_fetch_falls_to_the_others(start, c
 def test_no_task_waits_for_a_full_worker_or_behind_its_long_task(start, client):
     one = start(workers=2, concurrency=1)
     client.enqueue_many([*[("quick", {})] * 300, ("hold", {}), *[("quick", {})] * 300])
-    wait_until(lambda: len(one.ledger.ends()) == 600, timeout_s=30, what="all quick tasks")
+    wait_until(lambda: len(one.ledger.ends()) == 600, what="all quick tasks")
 
 
 def test_an_idle_worker_with_strict_priority_waits_in_a_blocking_read(worker):

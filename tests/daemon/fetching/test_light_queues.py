@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.waiting import wait_until
+from tests.support.wakeups import wait_for_wakeup
 
 
-def test_an_idle_worker_waits_for_work_in_all_of_its_queues(daemon: MakeDaemon, client: Client) -> None:
+def test_an_idle_worker_waits_for_work_in_all_of_its_queues(
+    daemon: MakeDaemon, client: Client, redis_url: str
+) -> None:
     """An idle server blocked for a second on its heaviest queue: a task of another one waited 0.9 s."""
     one = daemon(workers=1, queues={"critical": 6, "default": 3, "low": 1}).start()
-    waited = []
-    for _ in range(20):
-        enqueued_ns = time.monotonic_ns()
-        task_id = client.enqueue("count", {}, queue="low").id
-        wait_until(lambda: one.ledger.ends()[task_id], what="its run")  # noqa: B023
-        start = next(entry for entry in one.ledger.entries("start") if entry.id == task_id)
-        waited.append((start.at_ns - enqueued_ns) / 1e9)
-    assert sorted(waited)[10] < 0.25, waited
+    wait_for_wakeup(redis_url, one.ledger, lambda: client.enqueue("count", {}, queue="low").id)
     assert one.stop() == 0
 
 
@@ -31,7 +26,7 @@ def test_long_tasks_of_a_light_queue_leave_slots_to_the_heavy_one(
     reserves what it leaves."""
     queues = {"high": 6, "low": {"weight": 1, "max_in_flight": 2}}
     one = daemon(workers=1, concurrency=4, queues=queues).start()
-    low = [client.enqueue("count", {"sleep": 60}, queue="low").id for _ in range(20)]
+    low = [client.enqueue("count", {"sleep": 600}, queue="low").id for _ in range(20)]
     wait_until(lambda: len(one.ledger.starts()) == 2, what="as many long ones as may run")
     for _ in range(3):
         urgent = client.enqueue("count", {}, queue="high").id
@@ -49,6 +44,6 @@ def test_a_light_queue_progresses_beside_one_that_never_empties(
     high = [("count", {"sleep": 0.005}, {"queue": "high"})]
     client.enqueue_many(high * 3000)
     low = client.enqueue("count", {}, queue="low").id
-    wait_until(lambda: one.ledger.ends()[low], timeout_s=30, what="the light one")
+    wait_until(lambda: one.ledger.ends()[low], what="the light one")
     assert len(one.ledger.ends()) < 3000
     one.kill()

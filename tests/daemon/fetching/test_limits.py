@@ -18,6 +18,7 @@ from tests.support.ledger import Ledger
 from tests.support.limits import most_at_once
 from tests.support.queue_view import QueueView
 from tests.support.waiting import wait_until
+from tests.support.wakeups import wait_for_wakeup
 
 
 def enqueue(client: Client, count: int, **args: object) -> list[str]:
@@ -61,13 +62,13 @@ def test_no_more_than_so_many_are_in_flight_over_two_daemons(
     queues = {"default": {"max_in_flight": 10}}
     hosts = [daemon(workers=4, queues=queues, concurrency=16).start() for _ in range(2)]
     ledgers = [host.ledger for host in hosts]
-    wait_until(lambda: sum(map(len, starts(ledgers))) > count // 3, timeout_s=120, what="some of them")
+    wait_until(lambda: sum(map(len, starts(ledgers))) > count // 3, what="some of them")
     old = hosts[0].worker_pids()
     hosts[0].send(signal.SIGUSR2)  # fresh workers, one after the other
-    queue.wait_finished(timeout_s=120)
+    queue.wait_finished()
     assert most_at_once(ledgers) == 10
     assert sum((ledger.ends() for ledger in ledgers), Counter[str]()) == Counter(ids)
-    hosts[0].wait_workers(4, without=old, timeout_s=60)
+    hosts[0].wait_workers(4, without=old)
     if limit_s >= 30:
         assert all(starts(ledgers)), "both have their part"
     assert [host.stop() for host in hosts] == [0, 0]
@@ -81,39 +82,35 @@ def test_the_places_of_a_killed_worker_are_free_again(
     for _ in range(3):
         before = len(one.ledger.ends())
         ids += enqueue(client, 10, sleep=0.1)
-        wait_until(lambda: len(one.ledger.ends()) > before, timeout_s=30, what="progress")  # noqa: B023
+        wait_until(lambda: len(one.ledger.ends()) > before, what="progress")  # noqa: B023
         pids = one.worker_pids()
         os.kill(pids[-1], signal.SIGKILL)
-        one.wait_workers(2, without=pids[-1:], timeout_s=30)
-    queue.wait_finished(timeout_s=60)
+        one.wait_workers(2, without=pids[-1:])
+    queue.wait_finished()
     assert set(one.ledger.ends()) == set(ids)
     assert one.stop() == 0
 
 
-def test_a_task_of_an_idle_limited_queue_starts_soon(daemon: MakeDaemon, client: Client) -> None:
+def test_a_task_of_an_idle_limited_queue_starts_soon(
+    daemon: MakeDaemon, client: Client, redis_url: str
+) -> None:
     queues = {"default": 1, "low": {"max_in_flight": 5}, "slow": {"rate_limit": "1000/s"}}
-    one = daemon(workers=2, queues=queues).start()
-    waited = []
-    for i in range(12):
-        began_ns = time.monotonic_ns()
-        task_id = client.enqueue("count", {}, queue=("low", "slow")[i % 2]).id
-        wait_until(lambda: one.ledger.ends()[task_id], timeout_s=30, what="its run")  # noqa: B023
-        (start,) = (entry for entry in one.ledger.entries("start") if entry.id == task_id)
-        waited.append((start.at_ns - began_ns) / 1e9)
-    assert sorted(waited)[6] < 0.4, waited
+    one = daemon(workers=1, queues=queues).start()
+    for name in ("low", "slow"):
+        wait_for_wakeup(redis_url, one.ledger, lambda name=name: client.enqueue("count", {}, queue=name).id)
     assert one.stop() == 0
 
 
 def test_a_reload_changes_the_limits(daemon: MakeDaemon, client: Client, queue: QueueView) -> None:
     enqueue(client, 120, sleep=0.05)
     one = daemon(workers=2, queues={"default": {"rate_limit": "1/h"}}, concurrency=8).start()
-    wait_until(lambda: len(one.ledger.ends()) == 1, timeout_s=30, what="the one of this hour")
+    wait_until(lambda: len(one.ledger.ends()) == 1, what="the one of this hour")
     one.write_config({"workers": 2, "concurrency": 8, "queues": {"default": {"max_in_flight": 4}}})
     done = one.ask("reload", wait=True)
     assert done["changes"] == [
         "queues.default.max_in_flight: none to 4", "queues.default.rate_limit: 1/h to none",
     ]  # fmt: skip
-    wait_until(lambda: len(one.ledger.ends()) > 30, timeout_s=60, what="more than that")
+    wait_until(lambda: len(one.ledger.ends()) > 30, what="more than that")
     assert most_at_once([one.ledger]) == 4
     one.write_config({"workers": 2, "concurrency": 8, "queues": {"default": 1}})
     assert one.ask("reload", wait=True)["ok"]

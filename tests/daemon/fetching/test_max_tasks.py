@@ -23,7 +23,7 @@ def test_no_more_of_a_backlog_is_fetched_than_may_run(worker, kind, limit):
         one.enqueue_many(kind, limit + 20, queue=name)
     one.start()
     one.link.send({"t": "offer", "queues": {"capped": 50, "rated": 50}})
-    wait_until(lambda: one.succeeded() >= limit, timeout_s=30, what="its tasks")
+    wait_until(lambda: one.succeeded() >= limit, what="its tasks")
     assert [one.pending(name) for name in QUEUES] == [0] * len(QUEUES)
     assert one.drain() == 0
     assert one.ledger.starts().total() == limit

@@ -65,12 +65,12 @@ def test_what_is_paused_stays_so_for_a_daemon_that_starts_and_while_redis_is_awa
     one = daemon(workers=1, queues=QUEUES, redis_url=proxy.url).start()
     for _ in range(2):
         other = client.enqueue("count", {}).id
-        wait_until(lambda: one.ledger.ends()[other], timeout_s=20, what="the other queue's task")  # noqa: B023
+        wait_until(lambda: one.ledger.ends()[other], what="the other queue's task")  # noqa: B023
         assert waiting not in one.ledger.starts()
         assert mail.pending() == 0
         if proxy.mode != "refuse":
             proxy.mode = "refuse"
-            wait_until(lambda: one.log_records("redis unavailable"), timeout_s=20, what="it noticed")
+            wait_until(lambda: one.log_records("redis unavailable"), what="it noticed")
             proxy.mode = "pass"
     inspector.resume("mail")
     wait_until(lambda: one.ledger.ends()[waiting], what="its run")

@@ -21,7 +21,7 @@ from tests.support.go import Go
 from tests.support.monitor import Monitor
 from tests.support.notification_filter import NotificationFilter
 from tests.support.sentinels import Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @handler("ring")
@@ -30,12 +30,12 @@ async def ring() -> str:
 
 
 def wait_asleep(daemon: Daemon, names: Iterable[str] = ("default",)) -> None:
-    wait_until(lambda: set(daemon.ask("status")["tracking"]["asleep"]).issuperset(names), timeout_s=60)
+    wait_until(lambda: set(daemon.ask("status")["tracking"]["asleep"]).issuperset(names))
 
 
 def wait_ended(daemon: Daemon, task_id: str) -> None:
     """Gives up before the sweep could hide a missing notification, unless the machine is busy."""
-    wait_until(lambda: daemon.ledger.ends()[task_id], timeout_s=25, what=f"the end of {task_id}")
+    wait_until(lambda: daemon.ledger.ends()[task_id], what=f"the end of {task_id}")
 
 
 def run_delayed(daemon: Daemon, client: Client, task_id: str, queue: str = "default") -> None:
@@ -46,7 +46,7 @@ def run_delayed(daemon: Daemon, client: Client, task_id: str, queue: str = "defa
 
 def test_sleeping_queues_are_not_polled(daemon, fresh_server, namespace):
     queues = {"plain": 1, "limited": {"max_in_flight": 1}, "timed": 1}
-    with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("count", {}, queue="timed", delay="1h")
         client.schedule("yearly", "count", {}, every="8760h", queue="timed")
     running = daemon(redis_url=fresh_server.url, queues=queues).start()
@@ -60,7 +60,7 @@ def test_sleeping_queues_are_not_polled(daemon, fresh_server, namespace):
 
     names = ("forward", "fetch", "count_startable", "count_trimmable", "create_group", "list_cancelled")
     polls = {script(name).sha for name in (*names, "read_stored")}
-    wait_until(is_quiet, timeout_s=60)
+    wait_until(is_quiet)
 
 
 def test_work_of_every_kind_wakes_a_queue(daemon, client, runner, redis, ns):
@@ -77,7 +77,7 @@ def test_work_of_every_kind_wakes_a_queue(daemon, client, runner, redis, ns):
     redis.zadd(completed, dict.fromkeys(map(str, range(BATCH)), time.time() + 3))
     for task_id in ("go", "limited", "keyed", "later"):
         wait_ended(running, task_id)
-    wait_until(lambda: len(running.ledger.ends()) > 4 and not redis.exists(completed), timeout_s=25)
+    wait_until(lambda: len(running.ledger.ends()) > 4 and not redis.exists(completed))
     assert not running.maintenance_errors()
 
 
@@ -90,7 +90,7 @@ def test_pauses_cancellations_and_reloads_apply_to_sleeping_queues(daemon, clien
     client.enqueue("count", {"sleep": 600}, task_id="long")
     wait_until(lambda: running.ledger.starts()["long"])
     client.cancel("long", "default")
-    wait_until(lambda: running.log_records("task cancelled"), timeout_s=25)
+    wait_until(lambda: running.log_records("task cancelled"))
     wait_asleep(running)
     running.write_config({"queues": {"default": 1, "new": 1}})
     assert running.run_command("reload", "--wait").returncode == 0
@@ -108,7 +108,7 @@ def test_an_idle_worker_learns_of_a_key_that_is_paused_while_its_queue_sleeps(da
 
     assert not is_watching()
     client.pause_key("default", "k")
-    wait_until(is_watching, timeout_s=25)
+    wait_until(is_watching)
     wait_asleep(running)
     client.enqueue("count", {}, task_id="held", key="k")
     client.enqueue("count", {}, task_id="free", key="other")
@@ -124,13 +124,13 @@ def test_the_queue_of_an_in_process_worker_sleeps_and_wakes(client, redis_url, n
     attach = Sleep.attach
     monkeypatch.setattr(Sleep, "attach", lambda self, *args: (sleeps.append(self), attach(self, *args)))
     with Worker([ring], redis=redis_url, namespace=namespace):
-        wait_until(lambda: sleeps[0].sleeps("default"), timeout_s=60)
-        assert client.result(client.enqueue("ring", {}, delay=0.05, retention="1h"), timeout=25) == "rung"
+        wait_until(lambda: sleeps[0].sleeps("default"))
+        assert client.result(client.enqueue("ring", {}, delay=0.05, retention="1h"), timeout=LONG_S) == "rung"
 
 
 def test_queues_sleep_and_wake_after_a_flush_and_a_restart(daemon, fresh_server, namespace):
     running = daemon(redis_url=fresh_server.url).start()
-    with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
         wait_asleep(running)
         with connect(fresh_server.url) as admin:
             admin.flushall()
@@ -138,7 +138,7 @@ def test_queues_sleep_and_wake_after_a_flush_and_a_restart(daemon, fresh_server,
         wait_asleep(running)
         fresh_server.kill()
         fresh_server.start()
-        wait_until(lambda: _is_tracked(fresh_server.url), timeout_s=60)
+        wait_until(lambda: _is_tracked(fresh_server.url))
         run_delayed(running, client, "restarted")
 
 
@@ -148,13 +148,16 @@ def _is_tracked(url: str) -> bool:
 
 
 def test_queues_sleep_and_wake_after_a_failover_by_sentinels(daemon, tmp_path, namespace):
-    with Sentinels(tmp_path) as sentinels, Client(sentinels.url, namespace=namespace, timeout=60) as client:
+    with (
+        Sentinels(tmp_path) as sentinels,
+        Client(sentinels.url, namespace=namespace, timeout=LONG_S) as client,
+    ):
         running = daemon(redis_url=sentinels.url).start()
         wait_asleep(running)
         old = sentinels.primary
         (new,) = sentinels.servers.keys() - {old}
         sentinels.fail_over()
-        wait_until(lambda: sentinels.agree_on(new) and _is_tracked(sentinels.servers[new].url), timeout_s=60)
+        wait_until(lambda: sentinels.agree_on(new) and _is_tracked(sentinels.servers[new].url))
         run_delayed(running, client, "after")
 
 
@@ -163,15 +166,15 @@ def test_many_queues_of_a_cluster_sleep_and_wake_across_a_failover(daemon, fresh
     first, second = (fresh_cluster.queue_on(node) for node in fresh_cluster.primaries[:2])
     queues = dict.fromkeys([first, second, *(f"other{i}" for i in range(40))], 1)
     running = daemon(redis_url=fresh_cluster.url, queues=queues).start()
-    with Client(fresh_cluster.url, namespace=namespace, timeout=60) as client:
+    with Client(fresh_cluster.url, namespace=namespace, timeout=LONG_S) as client:
         wait_asleep(running, queues)
         chain = client.enqueue_chain(Chain().then("count", {}, queue=first).then("count", {}, queue=second))
         wait_ended(running, f"{chain.id}:1")
         wait_asleep(running, queues)
         replica = fresh_cluster.nodes[3]
-        wait_until(lambda: replica.redis.info("replication").get("master_link_status") == "up", timeout_s=30)
+        wait_until(lambda: replica.redis.info("replication").get("master_link_status") == "up")
         replica.redis.execute_command("CLUSTER", "FAILOVER")
-        wait_until(lambda: _is_tracked(replica.server.url), timeout_s=60)
+        wait_until(lambda: _is_tracked(replica.server.url))
         run_delayed(running, client, "after", first)
 
 
@@ -179,7 +182,7 @@ def test_queues_that_stay_awake_do_not_starve_the_others_on_a_cluster(daemon, fr
     """A poll asks no more queues than the worker has free slots, and a queue whose work is due within
     `forward_interval` stays awake."""
     *earlier, last = queues = [f"q{i}" for i in range(40)]
-    with Client(fresh_cluster.url, namespace=namespace, timeout=60) as client:
+    with Client(fresh_cluster.url, namespace=namespace, timeout=LONG_S) as client:
         for name in earlier:
             client.enqueue("count", {}, queue=name, delay="30m")
         keys = {"workers": 1, "concurrency": 1, "forward_interval": "1h"}
@@ -196,8 +199,8 @@ def test_without_notifications_the_daemon_polls_and_says_why(daemon, fresh_serve
             rights = ["-client", "+client|id", "+client|setname", "+client|unblock"] * (obstacle == "acl")
             admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", *rights)
         running = daemon(redis_url=proxy.url.replace("//", "//app:secret@")).start()
-        wait_until(lambda: running.ask("status")["tracking"]["refused"], timeout_s=60)
-        with Client(fresh_server.url, namespace=namespace, timeout=60) as client:
+        wait_until(lambda: running.ask("status")["tracking"]["refused"])
+        with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
             client.enqueue("count", {}, task_id="polled", delay=0.05)
         wait_ended(running, "polled")
         assert running.ask("status")["tracking"]["asleep"] == []
@@ -230,5 +233,5 @@ def test_connecting_for_notifications_is_the_only_blocking_call_of_its_turn(
     record(Maintenance, "advance")
     record(SyncRunner, "open_connection", delay_s=1.0)  # maintenance is due afterwards
     with Worker([ring], redis=redis_url, namespace=namespace):
-        wait_until(lambda: "open_connection" in calls[:-1], timeout_s=60)
+        wait_until(lambda: "open_connection" in calls[:-1])
     assert calls[calls.index("open_connection") + 1] == "wait"

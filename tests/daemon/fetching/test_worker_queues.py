@@ -12,7 +12,8 @@ import psutil
 from chronosd.broker.tasks.limits import BURST_S
 from chronosd.ipc.board import Cell
 from tests.support.limits import most_at_once
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import wait_until
+from tests.support.wakeups import wait_for_wakeup
 from tests.support.worker import MakeWorker, WorkerProcess
 
 COUNT = """
@@ -114,20 +115,19 @@ def test_a_backlog_with_limits_waits_for_an_offer_and_is_in_no_blocking_read(wor
     assert one.drain() == 0
 
 
-def test_an_offer_is_taken_up_beside_a_blocking_read_and_at_once(worker: MakeWorker) -> None:
+def test_an_offer_is_taken_up_beside_a_blocking_read_and_at_once(worker: MakeWorker, redis_url: str) -> None:
     one = worker(COUNT, queues={"default": 1, "low": {"rate_limit": "100/s"}}).start()
-    took = []
-    for _ in range(10):
-        one.wait_blocked()
+
+    def enqueue_and_offer() -> str:
         task_id = one.enqueue("count", queue="low")
-        began = time.monotonic()
         # as often as a supervisor does, and more: an offer counts for nothing while an ask is under way
         wait_until(
-            lambda: one.link.send({"t": "offer", "queues": {"low": 1}}) and one.ledger.ends()[task_id],  # noqa: B023
+            lambda: one.link.send({"t": "offer", "queues": {"low": 1}}) and one.ledger.ends()[task_id],
             what="its run",
         )
-        took.append(time.monotonic() - began)
-    assert sorted(took)[5] < at_most(0.4), "it did not wait for the end of the blocking read"
+        return task_id
+
+    wait_for_wakeup(redis_url, one.ledger, enqueue_and_offer)
     assert one.drain() == 0
 
 
@@ -148,7 +148,7 @@ def test_a_worker_with_limited_queues_only_waits_for_offers_and_drains(worker: M
     assert one.deliveries() == 0
     one.link.send({"t": "offer", "queues": {"low": 30}})
     first = 1 + int(40 * BURST_S)
-    wait_until(lambda: len(one.ledger.ends()) >= first, timeout_s=30, what="the burst")
+    wait_until(lambda: len(one.ledger.ends()) >= first, what="the burst")
     one.link.send({"t": "paused", "queues": ["low"]})
     heard(one)
     before = len(one.ledger.starts())

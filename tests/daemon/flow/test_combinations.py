@@ -82,11 +82,11 @@ class Line:
         return "".join(entry.id.partition("-")[2] for entry in self.entries() if entry.what == "start")
 
     def wait_starts(self, names):
-        wait_until(lambda: len(self.starts()) >= len(names), timeout_s=30, what=names)
+        wait_until(lambda: len(self.starts()) >= len(names), what=names)
         assert self.starts() == names
 
     def wait_state(self, task_id, state):
-        wait_until(lambda: task_id in self.view.ids(state), timeout_s=30, what=state.label)
+        wait_until(lambda: task_id in self.view.ids(state), what=state.label)
 
     def let_another_key_pass(self):
         """Whatever could start before a newer task of another key has then started."""
@@ -261,7 +261,7 @@ def test_a_reload_that_changes_the_limits_keeps_the_slots_of_running_and_postpon
     shared.write_config({**CONFIG, "queues": QUEUES | changed})
     assert shared.ask("reload")["ok"]
     limits = running.view.keys.flow, "limits"
-    wait_until(lambda: b"1000/s" in running.view.redis.hget(*limits), timeout_s=60, what="the new limits")
+    wait_until(lambda: b"1000/s" in running.view.redis.hget(*limits), what="the new limits")
     running.let_another_key_pass()
     assert (running.starts(), postponed.starts()) == ("a", "a")
     running.release("a")

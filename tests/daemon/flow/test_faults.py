@@ -18,7 +18,7 @@ from chronosd import Client
 from tests.conftest import connect
 from tests.support.queue_view import QueueView
 from tests.support.replication import cut_off_replicas, replicated
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import asyncio, contextlib, random, time
@@ -116,7 +116,7 @@ class Scene:
         for _ in range(round(seconds * KILLS_A_SECOND)):
             due_at += 1 / KILLS_A_SECOND
             time.sleep(max(due_at - time.monotonic(), 0))
-            pid = random.choice(wait_until(working, timeout_s=60, what="a worker that has started a task"))
+            pid = random.choice(wait_until(working, what="a worker that has started a task"))
             self.killed_at[pid] = time.monotonic_ns()
             os.kill(pid, signal.SIGKILL)
 
@@ -187,7 +187,7 @@ def test_limits_and_order_hold_and_nothing_is_lost(daemon, tmp_path, namespace, 
         redis = stack.enter_context(connect(url))
         scene = Scene(daemons, {name: QueueView(redis, namespace, name) for name in QUEUES})
 
-        with Client(url, namespace=namespace, timeout=60, confirm={"replicas": 1}) as client:
+        with Client(url, namespace=namespace, timeout=LONG_S, confirm={"replicas": 1}) as client:
             scene.kill_workers(client, limit_s / 2)
             time.sleep(1 / KILLS_A_SECOND)  # a lost settlement would be repeated only after a whole lease
             scene.top_up(client)
@@ -201,15 +201,15 @@ def test_limits_and_order_hold_and_nothing_is_lost(daemon, tmp_path, namespace, 
             promoted.execute_command("REPLICAOF", "NO", "ONE")
         address.unlink()
         address.symlink_to(replica.url.removeprefix("unix://"))
-        with Client(url, namespace=namespace, timeout=60) as client:
+        with Client(url, namespace=namespace, timeout=LONG_S) as client:
             scene.kill_workers(client, limit_s / 2)
 
         for name, view in scene.views.items():
-            view.wait_finished(timeout_s=90, what=name)
+            view.wait_finished(what=name)
         index = [scene.views["free"].keys.flow]  # that of a queue with limits holds the limits
         for keys in (view.keys for view in scene.views.values()):
             index += [keys.waiting, keys.keys, keys.slots, keys.throttled]
-        wait_until(lambda: not redis.exists(*index), timeout_s=30, what="no index")
+        wait_until(lambda: not redis.exists(*index), what="no index")
         assert not any(view.bodies() for view in scene.views.values())
         for one in daemons:
             one.send(signal.SIGTERM)

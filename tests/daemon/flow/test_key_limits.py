@@ -7,7 +7,7 @@ from collections import Counter
 
 from chronosd import Client
 from chronosd.broker.keys import Namespace
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 FAST_RETRY = {"base": "10ms", "cap": "20ms"}
 
@@ -46,10 +46,10 @@ def test_limits_and_order_hold_in_a_backlog_and_leave_no_index(daemon, client, r
         counts = [len(starts.keys() & ids) for ids in (*limited, rendered)]
         return counts == [2, 2, 3] and ends.keys() >= set(others)
 
-    wait_until(is_saturated, timeout_s=60, what="keys at their limits hold up nothing else")
+    wait_until(is_saturated, what="keys at their limits hold up nothing else")
     (one.directory / "go").touch()
     everything = [task_id for ids in (*limited, rendered, *ordered, others) for task_id in ids]
-    wait_until(lambda: one.ledger.ends() == Counter(everything), timeout_s=60, what="each task ends once")
+    wait_until(lambda: one.ledger.ends() == Counter(everything), what="each task ends once")
 
     assert [most_at_once(one.ledger, ids) for ids in (*limited, rendered)] == [2, 2, 3]
     for ids in ordered:
@@ -75,7 +75,7 @@ def test_a_paused_backlog_starts_by_priority_and_a_reload_sets_and_removes_limit
     wait_until(lambda: redis.zcard(queue.waiting) == 606, what="the supervisor indexes the paused queue")
     assert not one.ledger.starts()
     redis.srem(keys.paused, "default")
-    wait_until(lambda: len(one.ledger.ends()) == 6, timeout_s=60, what="the backlog")
+    wait_until(lambda: len(one.ledger.ends()) == 6, what="the backlog")
     assert [entry.id for entry in one.ledger.entries("start")] == [*high, normal[-1], *low]
 
     one.write_config(settings | {"queues": {"default": {"per_key": {"rate_limit": "1/h"}}}})
@@ -89,7 +89,7 @@ def test_a_paused_backlog_starts_by_priority_and_a_reload_sets_and_removes_limit
 
     one.write_config(settings)
     assert one.ask("reload", wait=True)["ok"]
-    wait_until(lambda: second in one.ledger.ends(), timeout_s=30, what="the task that was throttled")
+    wait_until(lambda: second in one.ledger.ends(), what="the task that was throttled")
     assert one.stop() == 0
 
 
@@ -98,9 +98,9 @@ def test_order_holds_on_each_node_of_a_cluster_and_a_burst_ends_behind_a_retry(d
     one = daemon(
         redis_url=cluster.url, queues=queues, workers=2, retry={"base": "3650d", "cap": "3650d"}
     ).start()
-    with Client(cluster.url, namespace=namespace, timeout="30s") as client:
+    with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
         lines = [enqueue(client, 10, queue=queue, key=key) for queue in queues for key in ("a", "{b} c")]
-        wait_until(lambda: len(one.ledger.ends()) == 10 * len(lines), timeout_s=60, what="all tasks")
+        wait_until(lambda: len(one.ledger.ends()) == 10 * len(lines), what="all tasks")
         assert one.stop() == 0
         failing, blocked = (
             client.enqueue("count", {"fail": fail}, queue=next(iter(queues)), key="a").id for fail in (1, 0)
@@ -108,7 +108,7 @@ def test_order_holds_on_each_node_of_a_cluster_and_a_burst_ends_behind_a_retry(d
     for ids in lines:
         assert [entry.id for entry in one.ledger.entries("start") if entry.id in ids] == ids
         assert most_at_once(one.ledger, ids) == 1
-    assert one.run_command("run", "--burst", timeout_s=60).returncode == 0
+    assert one.run_command("run", "--burst").returncode == 0
     assert (one.ledger.starts()[failing], one.ledger.starts()[blocked]) == (1, 0)
     assert not one.maintenance_errors()
 
@@ -139,7 +139,7 @@ def test_a_daemon_that_cannot_import_its_handlers_leaves_the_stored_limits_alone
         "on_dead_letter": {"kind": "count"},
     }
     broken = daemon(handlers=FAILS_WHEN_TOLD, config=config).start(wait=False)
-    wait_until(lambda: redis.zcard(daemons) > announced, timeout_s=30, what="its announcement")
+    wait_until(lambda: redis.zcard(daemons) > announced, what="its announcement")
     later = client.enqueue("count", {}, key="b", delay="500ms").id  # its maintenance runs meanwhile
     wait_until(lambda: later in healthy.ledger.ends(), what="a task of another key")
     (broken.directory / "fail").touch()
@@ -148,7 +148,7 @@ def test_a_daemon_that_cannot_import_its_handlers_leaves_the_stored_limits_alone
     assert not redis.exists(published)
 
     (healthy.directory / "go").touch()
-    wait_until(lambda: len(healthy.ledger.ends()) == 9, timeout_s=30, what="all tasks")
+    wait_until(lambda: len(healthy.ledger.ends()) == 9, what="all tasks")
     assert [entry.id for entry in healthy.ledger.entries("start") if entry.id in ids] == ids
     assert most_at_once(healthy.ledger, ids) == 1
 
@@ -162,7 +162,7 @@ def test_a_draining_daemon_renews_its_limits(daemon, client, redis, namespace):
     one.send(signal.SIGTERM)
     one.wait_notified("STOPPING=1")
     renewed_at = redis.hget(keys.flow, "renewed_at")
-    wait_until(lambda: redis.hget(keys.flow, "renewed_at") != renewed_at, timeout_s=20, what="a renewal")
+    wait_until(lambda: redis.hget(keys.flow, "renewed_at") != renewed_at, what="a renewal")
     (one.directory / "go").touch()
     assert one.wait() == 0
     assert one.ledger.starts() == one.ledger.ends() == {first: 1}

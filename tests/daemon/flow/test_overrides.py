@@ -6,7 +6,7 @@ import pytest
 
 from chronosd import Client
 from chronosd.broker.keys import Namespace
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import time
@@ -39,23 +39,23 @@ def test_a_handler_pauses_its_key_after_a_429(daemon, request, redis_url, namesp
     url = request.getfixturevalue("cluster").url if is_cluster else redis_url
     queues = {"mail": {"per_key": {"ordered": True}}}
     one = daemon(redis_url=url, handlers=HANDLERS, config={"handlers": KINDS}, queues=queues).start()
-    with Client(url, namespace=namespace, timeout="30s") as client:
+    with Client(url, namespace=namespace, timeout=LONG_S) as client:
 
         def enqueue(kind, key, pause=""):
             return client.enqueue(kind, pause, queue="mail", key=key).id
 
         held = [enqueue("call_async", "a", "1h"), enqueue("call_sync", "b", "1h")]
         behind = [enqueue("other", key) for key in "ab"]
-        wait_until(lambda: one.ledger.starts().keys() >= set(held), timeout_s=60, what="both pauses")
+        wait_until(lambda: one.ledger.starts().keys() >= set(held), what="both pauses")
         brief = enqueue("call_sync", "c", "300ms")
-        wait_until(lambda: one.ledger.ends()[brief], timeout_s=60, what="a pause ends by itself")
+        wait_until(lambda: one.ledger.ends()[brief], what="a pause ends by itself")
         first, second = (entry.at_ns for entry in one.ledger.entries("start") if entry.id == brief)
         assert second - first >= 0.3e9
         assert one.stop() == 0
-        assert one.run_command("run", "--burst", timeout_s=60).returncode == 0
+        assert one.run_command("run", "--burst").returncode == 0
         assert [one.ledger.starts()[task_id] for task_id in (*held, *behind)] == [1, 1, 0, 0]
         assert all(client.resume_key("mail", key) for key in "ab")
-    assert one.run_command("run", "--burst", timeout_s=60).returncode == 0
+    assert one.run_command("run", "--burst").returncode == 0
     assert one.ledger.ends().keys() == {*held, *behind, brief}
     assert not one.maintenance_errors()
 
@@ -66,11 +66,11 @@ def test_a_pause_in_a_plain_queue_outlives_a_reload_and_leaves_nothing(daemon, c
     one = daemon(workers=2).start()
     for _ in range(2):
         other = client.enqueue("count", key="b").id
-        wait_until(lambda other=other: one.ledger.ends()[other], timeout_s=60, what="another key's task")
+        wait_until(lambda other=other: one.ledger.ends()[other], what="another key's task")
         assert one.ledger.starts().keys().isdisjoint(paused)
-        assert one.run_command("reload", "--wait", timeout_s=60).returncode == 0
+        assert one.run_command("reload", "--wait").returncode == 0
     assert one.run_command("queue", "resume", "default", "--key", "a").returncode == 0
-    wait_until(lambda: one.ledger.ends().keys() >= set(paused), timeout_s=60, what="the resumed tasks")
+    wait_until(lambda: one.ledger.ends().keys() >= set(paused), what="the resumed tasks")
     client.pause_key("default", "a", "100ms")
     keys = Namespace(namespace).queue("default")
     wait_until(lambda: not redis.exists(keys.flow, keys.throttled, keys.paused_keys), what="no key is left")

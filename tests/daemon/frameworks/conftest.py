@@ -10,7 +10,7 @@ import yaml
 
 from tests.support.django_project import manage
 from tests.support.documents import blocks
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 class Project:
@@ -62,8 +62,8 @@ class Project:
             assert server.poll() is None, log.read_text()
             return re.search(r"(http://127\.0\.0\.1:\d+)\D", log.read_text())
 
-        url = wait_until(address, timeout_s=60)[1]
-        browser = httpx.Client(base_url=url, timeout=60, trust_env=False, headers={"Connection": "close"})
+        url = wait_until(address)[1]
+        browser = httpx.Client(base_url=url, timeout=LONG_S, trust_env=False, headers={"Connection": "close"})
         return self._stack.enter_context(browser)
 
 
@@ -74,7 +74,7 @@ def poll(browser, url):
         status = browser.get(url).json()
         return status["done"] and status["state"] and status
 
-    return wait_until(ended, timeout_s=60)
+    return wait_until(ended)
 
 
 @pytest.fixture

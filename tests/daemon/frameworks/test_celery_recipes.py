@@ -9,17 +9,17 @@ def test_every_recipe_does_what_the_page_says(project, client):
     app.append("app/tasks.py", "\n".join(blocks("celery", "python")))
     app.append("session.txt", "\n".join([">>> from app.tasks import *", *blocks("celery", "pycon")]))
     app.append("chronos.yaml", "kill_grace: 1m\n")  # a busy machine must not turn the soft limit into a kill
-    one = app.daemon.start(timeout_s=60)
+    one = app.daemon.start()
 
     def wait_for_log(text):
-        wait_until(lambda: text in one.log_text(), timeout_s=30, what=text)
+        wait_until(lambda: text in one.log_text(), what=text)
 
     def cleans_up_at_its_timeout():
         task = client.enqueue("app.tasks.convert", {"seconds": 600}, queue="slow")
-        wait_until(lambda: client.status(task).done, timeout_s=30)
+        wait_until(lambda: client.status(task).done)
         return "removing temporary files" in one.log_text()
 
-    wait_until(cleans_up_at_its_timeout, timeout_s=30)  # the timeout may come before the `try`
+    wait_until(cleans_up_at_its_timeout)  # the timeout may come before the `try`
     app.python("-m", "doctest", "session.txt")
     assert "hourly-sum" in one.run_command("schedule", "ls").stdout
     assert one.run_command("schedule", "run", "app.tasks.clean_up").returncode == 0

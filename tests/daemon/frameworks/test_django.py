@@ -6,6 +6,7 @@ import pytest
 
 from tests.daemon.frameworks.conftest import poll
 from tests.support.django_project import manage, run_in_project, write_project
+from tests.support.waiting import LONG_S
 
 FURTHER_TASKS = """
 @handler(retention="1h")
@@ -79,7 +80,7 @@ def test_a_user_who_signs_up_is_welcomed_also_if_redis_is_down(site, proxy, tmp_
     counting, rows = run_in_project(site.daemon, code)
     assert rows == 3
 
-    site.daemon.start(timeout_s=60)
+    site.daemon.start()
     assert [poll(browser, url)["result"] for url in (ada, bob)] == ["ada@b.c", "bob@b.c"]
     code = f"import chronosd; found = chronosd.default_client().result({counting!r})"
     assert run_in_project(site.daemon, code) == 2
@@ -128,6 +129,6 @@ def test_the_connection_of_a_function_is_closed_after_its_task(daemon, client):
     """
     one = daemon(config={"django": "mysite.settings", "handlers": {}})
     write_project(one.directory, {"tasks.py": tasks})
-    one.start(timeout_s=60)
+    one.start()
     for _ in range(2):
-        assert client.result(client.enqueue("shop.tasks.count_open", retention="1h"), timeout=60) == 1
+        assert client.result(client.enqueue("shop.tasks.count_open", retention="1h"), timeout=LONG_S) == 1

@@ -10,7 +10,7 @@ import pytest
 from chronosd import Inspector, State
 from tests.support.daemon import Daemon
 from tests.support.django_project import manage
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 PROJECT = {
     "mysite/settings.py": """
@@ -144,8 +144,8 @@ class Site:
     def deploy_to_workers(self, release):
         self.install(self.daemon, release)
         before = self.daemon.worker_pids()
-        assert self.daemon.run_command("reload", timeout_s=90).returncode == 0, self.daemon.log_tail()
-        self.daemon.wait_workers(len(before), without=before, timeout_s=60)
+        assert self.daemon.run_command("reload").returncode == 0, self.daemon.log_tail()
+        self.daemon.wait_workers(len(before), without=before)
 
     def import_book(self, title):
         ended = manage(self.web, "-m", "django", "shell", "-c", REQUEST.format(title))
@@ -159,7 +159,7 @@ class Site:
             note = f"{subject} worker {release}"
             return kinds <= {entry.what for entry in self.daemon.ledger.entries() if entry.note == note}
 
-        wait_until(have_run, timeout_s=60, what=f"tasks for {subject} ({self.daemon.log_path})")
+        wait_until(have_run, what=f"tasks for {subject} ({self.daemon.log_path})")
 
 
 @pytest.fixture
@@ -170,9 +170,9 @@ def site(daemon, tmp_path):
 
 def test_everything_runs_and_no_task_waits_after_a_deployment_or_a_rollback(site, queue):
     daemon = site.daemon
-    report = json.loads(daemon.run_command("check", "--json", timeout_s=90).stdout)
+    report = json.loads(daemon.run_command("check", "--json").stdout)
     assert (report["handlers"].keys(), report["warnings"]) == (OF_A_BOOK | SCHEDULED, [])
-    daemon.start(timeout_s=60)
+    daemon.start()
     (loaded,) = daemon.log_records("django loaded")
     assert (loaded["settings"], loaded["urlconf"]) == ("mysite.worker_settings", "mysite.urls")
     site.import_book("before")
@@ -189,21 +189,21 @@ def test_everything_runs_and_no_task_waits_after_a_deployment_or_a_rollback(site
     site.wait_for(SCHEDULED, "schedule", "new")
 
     # the rollback finds a backlog from the new producers and the new schedules
-    with Inspector.from_config(daemon.config_path) as inspector:
+    with Inspector.from_config(daemon.config_path, timeout=LONG_S) as inspector:
         inspector.pause("default")
-        wait_until(lambda: daemon.ask("status")["paused"], timeout_s=60)
+        wait_until(lambda: daemon.ask("status")["paused"])
 
         def waiting():
             return inspector.list_tasks("default", State.PENDING).tasks
 
-        wait_until(lambda: {task.kind for task in waiting()} >= SCHEDULED, timeout_s=60)
+        wait_until(lambda: {task.kind for task in waiting()} >= SCHEDULED)
         site.import_book("backlog")
         backlog = {quote(task.id) for task in waiting()}
         site.deploy_to_workers("old")
         site.install(site.web, "old")
         inspector.resume("default")
     site.wait_for(OF_A_BOOK, "backlog", "old")
-    wait_until(lambda: backlog <= {entry.id for entry in daemon.ledger.entries()}, timeout_s=60)
+    wait_until(lambda: backlog <= {entry.id for entry in daemon.ledger.entries()})
 
     assert daemon.stop() == 0
     assert [queue.size(state) for state in (State.RETRY, State.SCHEDULED, State.ARCHIVED)] == [0, 0, 0]
@@ -225,7 +225,7 @@ def test_the_log_warns_of_settings_that_manage_py_overrides_and_of_a_broken_urlc
         assert manage(daemon, "-m", "django", "startproject", "mysite", ".").returncode == 0
         Site.install(daemon, "old")
         (tmp_path / "mysite/urls.py").write_text("import nothing")
-        daemon.start(timeout_s=60)
+        daemon.start()
         assert daemon.log_records("django loaded")[0]["settings"] == "mysite.settings"
         settings, urlconf = dict.fromkeys(line["warning"] for line in daemon.log_records("django warning"))
     assert "mysite.worker_settings is ignored" in settings

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.django_project import write_project
+from tests.support.waiting import LONG_S
 
 SETTINGS = """
 INSTALLED_APPS = ["shop"]
@@ -30,6 +31,6 @@ def backends():
 def test_a_worker_does_not_inherit_a_pooled_connection(daemon, client, postgresql):
     one = daemon(config={"django": "mysite.settings", "handlers": {}, "preload": True})
     write_project(one.directory, {"tasks.py": TASKS}, SETTINGS.format(postgresql.folder))
-    one.start(timeout_s=60)
-    at_import, in_task = client.result(client.enqueue("shop.tasks.backends", retention="1h"), timeout=60)
+    one.start()
+    at_import, in_task = client.result(client.enqueue("shop.tasks.backends", retention="1h"), timeout=LONG_S)
     assert at_import != in_task

@@ -35,7 +35,7 @@ def test_an_order_is_shipped_if_and_only_if_it_is_saved(project, postgresql, sql
     assert browser.get("/tasks/nonsense/events").text == 'data: ["unknown", 0, null]\n\n'
     assert sql("UPDATE chronosd_outbox SET created_at = created_at - 60").rowcount == 2  # saves the wait
 
-    shop.daemon.start(timeout_s=60)
+    shop.daemon.start()
     assert browser.get(f"{book}/events").text.split("data: ")[-1].startswith('["completed"')
     assert [poll(browser, url)["result"] for url in (book, lamp)] == ["book to Oslo", "lamp to Oslo"]
     assert sql("SELECT count(*), count(parcel) FROM orders").fetchone() == (2, 2)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.daemon.frameworks.conftest import poll
+from tests.support.waiting import LONG_S
 
 pytestmark = pytest.mark.frameworks
 
@@ -47,7 +48,7 @@ def test_a_browser_polls_a_report_that_is_built_in_the_application_context(shop)
     assert refused.status_code == 400
     assert "order_ids" in refused.json()["error"]
 
-    shop.daemon.start(timeout_s=60)
+    shop.daemon.start()
     for url in backlog:
         status = poll(browser, url)
         assert (status["result"], status["progress"]["done"]) == ("20.50 EUR", 2)
@@ -58,7 +59,7 @@ def test_a_browser_polls_a_report_that_is_built_in_the_application_context(shop)
 
 def test_an_async_task_follows_the_transaction_of_the_extensions_session(shop):
     shop.append("shop/tasks.py", ASYNC_TASK)
-    shop.daemon.start(timeout_s=60)
+    shop.daemon.start()
     assert shop.python("-c", IN_SHELL + TRANSACTIONS) == "EUR None\n"
 
 
@@ -117,6 +118,6 @@ async def commit():
 def test_tasks_do_not_share_the_session_of_a_context_that_is_left_pushed(shop, client, last_line, config):
     shop.append("shop/pushing.py", PUSHING + last_line)
     shop.daemon.write_config({"handlers": ["shop.pushing"], **config})
-    shop.daemon.start(timeout_s=60)
+    shop.daemon.start()
     client.enqueue("shop.pushing.roll_back")
-    assert client.result(client.enqueue("shop.pushing.commit", retention="1h"), timeout=60) == [7]
+    assert client.result(client.enqueue("shop.pushing.commit", retention="1h"), timeout=LONG_S) == [7]

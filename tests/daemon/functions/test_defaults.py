@@ -8,7 +8,7 @@ import pytest
 
 from chronosd import Chain, Client, DuplicateTask, Group, Inspector, State, TaskFailed, connect, handler
 from chronosd.client.outbox_table import DDL
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 from tests.unit.functions.conftest import forget_declarations  # noqa: F401 - a fixture
 
 OLDER = """
@@ -53,7 +53,7 @@ def connected(client):
 
 def ending(client, task):
     """The result of a task, or the error for which it is postponed."""
-    status = wait_until(lambda: (now := client.status(task)).state in ENDINGS and now, timeout_s=60)
+    status = wait_until(lambda: (now := client.status(task)).state in ENDINGS and now)
     return status.error or status.result
 
 
@@ -70,11 +70,11 @@ def test_a_default_is_left_out_unless_the_worker_can_use_it(daemon, client, mail
 
     assert POSTPONED in ending(client, mail.enqueue(1, urgent=False))
     with pytest.raises(TaskFailed, match="limit: Input should be a valid integer"):
-        mail.enqueue(1, None).result(timeout=60)
+        mail.enqueue(1, None).result(timeout=LONG_S)
 
     done = mail.enqueue(4)
-    assert done.result(timeout=60) == [4, 10, {}]
-    with Inspector.from_config(one.config_path) as inspector:
+    assert done.result(timeout=LONG_S) == [4, 10, {}]
+    with Inspector.from_config(one.config_path, timeout=LONG_S) as inspector:
         inspector.run_task(done.id)
     assert ending(client, done) == [4, 10, {}]
 
@@ -82,7 +82,7 @@ def test_a_default_is_left_out_unless_the_worker_can_use_it(daemon, client, mail
 def test_a_dead_letter_keeps_its_marks_when_it_is_run_again(daemon, client, mail):
     one = daemon(config=CONFIG, handlers=OLDER.replace("return [user_id", "return [1 / user_id")).start()
     task = mail.using(max_retry=0).enqueue(0)
-    with Inspector.from_config(one.config_path) as inspector:
+    with Inspector.from_config(one.config_path, timeout=LONG_S) as inspector:
         for _ in range(2):
             assert "ZeroDivisionError" in ending(client, task)
             inspector.run_task(task.id)
@@ -93,7 +93,7 @@ def test_a_debounced_task_has_the_marks_of_the_last_call(daemon, client, mail):
     first.enqueue(1, urgent=True), second.enqueue(1)
     omitted, passed = first.enqueue(2), second.enqueue(2, 5, urgent=True)
     one = daemon(config=CONFIG, handlers=OLDER).start()
-    with Inspector.from_config(one.config_path) as inspector:
+    with Inspector.from_config(one.config_path, timeout=LONG_S) as inspector:
         inspector.run_task(omitted.id), inspector.run_task(passed.id)
     assert ending(client, omitted) == [2, 10, {}]
     assert POSTPONED in ending(client, passed)
@@ -110,7 +110,7 @@ def test_every_task_of_a_workflow_has_its_own_marks(
     daemon(config=CONFIG, handlers=OLDER, redis_url=redis_url, queues=queues).start()
     a, b, c = (mail.using(queue=queue) for queue in queues)
     headers = {"tenant": "acme"}
-    with Client(redis_url, namespace=namespace, timeout=60) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         stage = Group().add(b.bind(1)).add(c.bind(2)).on_complete(a.bind(3))
         chain = Chain().then("mail", {"user_id": 0}, queue=queues[0]).then_group(stage).then(b.bind(4))
         assert ending(client, client.enqueue_chain(chain, headers=headers).last_id) == [4, 10, headers]

@@ -7,7 +7,7 @@ import textwrap
 import pytest
 
 from chronosd import Inspector, State, TaskFailed
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": ["handlers"]}
 HANDLERS = """
@@ -60,7 +60,7 @@ PRODUCER = """
 
 def python(source, cwd, env):
     command = [sys.executable, "-c", textwrap.dedent(source)]
-    return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=110)
+    return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=LONG_S)
 
 
 @pytest.mark.parametrize("preload", [False, True])
@@ -87,7 +87,7 @@ def test_a_producer_by_kind_and_json_reaches_it_also_under_its_old_name(daemon, 
     daemon(config={"handlers": ["handlers", {"old": "handlers:later"}]}, handlers=HANDLERS).start()
 
     def result(kind, args):
-        return client.result(client.enqueue(kind, args, retention="1h"), timeout=60)
+        return client.result(client.enqueue(kind, args, retention="1h"), timeout=LONG_S)
 
     assert result("handlers.later", {"days": 2, "day": "2026-01-01"}) == "2026-01-03"
     assert result("old", {"day": "2026-01-01"}) == "2026-01-02"
@@ -104,11 +104,11 @@ def test_an_unknown_argument_waits_for_newer_code_for_a_day(daemon, client, redi
         for kind in ("handlers.later", "handlers.parent")
     )
     redis.hset(f"{namespace}:{{default}}:t:{overdue.id}", "unknown_since", 1)
-    with Inspector.from_config(one.config_path) as inspector:
+    with Inspector.from_config(one.config_path, timeout=LONG_S) as inspector:
         for task in (waiting, overdue):
             inspector.run_task(task.id)
         with pytest.raises(TaskFailed, match="no parameter 'dry_run'"):
-            client.result(overdue, timeout=60)
+            client.result(overdue, timeout=LONG_S)
         wait_until(lambda: client.status(waiting).state is State.RETRY)
         assert redis.hexists(f"{namespace}:{{default}}:t:{waiting.id}", "unknown_since")
         assert "did not recognize the kind or an argument" in one.run_command("doctor").stdout
@@ -116,7 +116,7 @@ def test_an_unknown_argument_waits_for_newer_code_for_a_day(daemon, client, redi
         inspector.run_task(waiting.id)
     one.write_handlers(HANDLERS.replace("days: int = 1", "days: int = 1, dry_run=False"))
     one.start()
-    assert client.result(waiting, timeout=60) == "2026-01-02"
+    assert client.result(waiting, timeout=LONG_S) == "2026-01-02"
 
 
 FAILING = """
@@ -146,7 +146,7 @@ FAILING = """
 def ending(client, kind, **args):
     """The final state of a task, and the retries that it has used."""
     task = client.enqueue(kind, args, max_retry=1, retention="1h")
-    wait_until(lambda: client.status(task).done, timeout_s=60)
+    wait_until(lambda: client.status(task).done)
     with Inspector.sharing(client) as inspector:
         shown = inspector.show_task("default", task.id)
     return shown.state, shown.message.retried

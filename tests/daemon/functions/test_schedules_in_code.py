@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from chronosd import Inspector
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": ["handlers"]}
 HANDLERS = """
@@ -32,7 +32,7 @@ OFTEN = "job.schedule('often', every='1s')\n"
 
 @pytest.fixture
 def listed(redis_url, namespace):
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         yield lambda: {one.name: one for one in inspector.schedules()}
 
 
@@ -45,7 +45,7 @@ def triggers(*daemons):
 def wait_seconds(redis, count):
     """Lets the server's clock advance; returns the second at which the wait began."""
     began = redis.time()[0]
-    wait_until(lambda: redis.time()[0] >= began + count, timeout_s=60)
+    wait_until(lambda: redis.time()[0] >= began + count)
     return began
 
 
@@ -59,10 +59,10 @@ def test_commands_and_the_console_show_and_run_them(daemon, client, listed):
     wait_until(listed)
     assert re.search(r"yearly .*Europe/Berlin .*in code", one.run_command("schedule", "ls").stdout)
     task = json.loads(one.run_command("schedule", "run", "daily", "--json").stdout)
-    assert client.result(task["id"], timeout=60) == 2026
+    assert client.result(task["id"], timeout=LONG_S) == 2026
 
-    link = wait_until(lambda: one.ask("console", user="anna").get("link"), timeout_s=60)
-    with httpx.Client(base_url=link.partition("login?")[0], timeout=60, trust_env=False) as browser:
+    link = wait_until(lambda: one.ask("console", user="anna").get("link"))
+    with httpx.Client(base_url=link.partition("login?")[0], timeout=LONG_S, trust_env=False) as browser:
         browser.get(link)
         forms = re.findall(r"(?s)<form.*?</form>", browser.get("schedules").text)
         (form,) = (form for form in forms if 'value="yearly"' in form)
@@ -83,20 +83,20 @@ def test_they_follow_reloads_and_keep_their_state_when_moved(daemon, redis, list
     def reload(keys, source):
         one.write_config(keys)
         one.write_handlers(source)
-        return one.run_command("reload", "--wait", timeout_s=90).returncode == 0
+        return one.run_command("reload", "--wait").returncode == 0
 
     assert reload(config, HANDLERS + DAILY + OFTEN)
-    wait_until(lambda: triggers(one) and set(listed()) == {"daily", "often"}, timeout_s=30)
+    wait_until(lambda: triggers(one) and set(listed()) == {"daily", "often"})
     assert not reload(config, HANDLERS + "job.schedule('wrong', every=1, args={'day': 'x'})")
     assert listed()["daily"].next_times == times
     assert reload(config | in_file, HANDLERS)
-    wait_until(lambda: set(listed()) == {"in file"}, timeout_s=30)
+    wait_until(lambda: set(listed()) == {"in file"})
     assert listed()["in file"].next_times == times
 
 
 def test_a_restart_with_a_slow_import_loses_and_repeats_nothing(daemon, redis, listed):
     one = daemon(config=CONFIG, handlers=HANDLERS + DAILY + OFTEN).start()
-    wait_until(lambda: triggers(one), timeout_s=30)
+    wait_until(lambda: triggers(one))
     times = listed()["daily"].next_times
     one.stop()
     assert one.run_command("run", "--burst").returncode == 0
@@ -104,10 +104,10 @@ def test_a_restart_with_a_slow_import_loses_and_repeats_nothing(daemon, redis, l
     (slow := one.directory / "slow import").touch()
     one.write_handlers(HANDLERS.replace("date.min", "date.min, new=True") + DAILY + OFTEN)
     one.start(wait=False)
-    wait_until(lambda: one.ledger.entries("importing") and one.ask("status"), timeout_s=60)
+    wait_until(lambda: one.ledger.entries("importing") and one.ask("status"))
     began = wait_seconds(redis, 3)
     slow.unlink()
-    wait_until(lambda: {began + 1, began + 2, began + 3} <= set(triggers(one)), timeout_s=60)
+    wait_until(lambda: {began + 1, began + 2, began + 3} <= set(triggers(one)))
     assert set(one.ledger.starts().values()) == {1}
     assert listed()["daily"].next_times == times
 
@@ -119,10 +119,10 @@ def test_daemons_of_two_pools_fire_each_occurrence_once(daemon, redis, namespace
         for pool in ("heavy", "default")
     )
     heavy.start()
-    wait_until(lambda: redis.xlen(f"{namespace}:{{default}}:stream"), timeout_s=30)
+    wait_until(lambda: redis.xlen(f"{namespace}:{{default}}:stream"))
     default.start()
     wait_seconds(redis, 2)
     heavy.stop()
     alone = redis.time()[0]
-    wait_until(lambda: max(triggers(default), default=0) > alone, timeout_s=30)
+    wait_until(lambda: max(triggers(default), default=0) > alone)
     assert set(default.ledger.starts().values()) == {1}

@@ -7,7 +7,7 @@ import pytest
 
 from chronosd import Client, Inspector, InvalidTask, ResultTimeout, State, TaskFailed, connect, handler
 from chronosd.inspector import Cancellation
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     from chronosd import Chain, default_client, handler
@@ -36,7 +36,7 @@ def renamed(): ...
 
 def test_status_finds_the_old_kind_by_the_clients_file(daemon):
     one = daemon(config={"handlers": [__name__, {"old": f"{__name__}:renamed"}]})
-    with Client.from_config(one.config_path) as client, connect(client):
+    with Client.from_config(one.config_path, timeout=LONG_S) as client, connect(client):
         old, other = client.enqueue("old"), client.enqueue("other")
         assert (renamed.status(old.id).state, renamed.status(other.id).state) == (State.PENDING, None)
 
@@ -44,12 +44,12 @@ def test_status_finds_the_old_kind_by_the_clients_file(daemon):
 def test_status_finds_the_old_kind_while_the_daemon_keeps_it(daemon, client):
     one = daemon(config={"handlers": ["handlers", {"old": "handlers:welcome"}]}, handlers=HANDLERS).start()
     old, new = (client.enqueue(kind, delay="1h") for kind in ("old", "welcome"))
-    wait_until(lambda: client.status(old, kind="welcome").state is State.SCHEDULED, timeout_s=60)
+    wait_until(lambda: client.status(old, kind="welcome").state is State.SCHEDULED)
     assert client.status(new, kind="old").state is State.SCHEDULED, "a producer that is not deployed yet"
     assert client.status(old, kind="parent").state is None
     one.stop()
     daemon(config={"handlers": ["handlers"]}, handlers=HANDLERS).start()
-    wait_until(lambda: client.status(old, kind="welcome").state is None, timeout_s=60)
+    wait_until(lambda: client.status(old, kind="welcome").state is None)
 
 
 def test_a_task_that_blocks_its_subtask_is_told_of_the_deadlock(daemon, client):
@@ -57,7 +57,7 @@ def test_a_task_that_blocks_its_subtask_is_told_of_the_deadlock(daemon, client):
     daemon(config=config, handlers=HANDLERS).start()
     for kind, in_chain in (("parent", False), ("parent", True), ("async parent", False)):
         with pytest.raises(TaskFailed, match=r"deadlock.*Chain.*own pool"):
-            client.result(client.enqueue(kind, {"in_chain": in_chain}, max_retry=0), timeout=60)
+            client.result(client.enqueue(kind, {"in_chain": in_chain}, max_retry=0), timeout=LONG_S)
     with pytest.raises(ResultTimeout, match=r"within 0s; it is waiting for a worker$"):
         client.result(client.enqueue("welcome", queue="unserved"), timeout=0)
 
@@ -89,4 +89,4 @@ def test_a_task_whose_duration_has_run_out_expires(daemon, client):
     daemon(config={"handlers": ["handlers"]}, handlers=HANDLERS).start()
     for left in (timedelta(seconds=-5), timedelta(0), -1e-9, timedelta.min):
         with pytest.raises(TaskFailed, match="expired"):
-            client.result(client.enqueue("welcome", expires=left), timeout=60)
+            client.result(client.enqueue("welcome", expires=left), timeout=LONG_S)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from chronosd import Client
 from tests.support.daemon import Daemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 POSTPONING = """
 import os
@@ -32,7 +32,7 @@ def test_starts_that_cost_no_retry_are_counted_as_attempts(
     config = {"handlers": {"free": "handlers:free"}}
     one = daemon(handlers=POSTPONING, env={"ATTEMPTS": seen}, config=config)
     one.start()
-    with Client(one.redis_url, namespace=one.namespace) as client:
+    with Client(one.redis_url, namespace=one.namespace, timeout=LONG_S) as client:
         client.enqueue("free", {})
     lines: list[str] = []
 
@@ -44,7 +44,7 @@ def test_starts_that_cost_no_retry_are_counted_as_attempts(
             return False
         return len(lines) >= 3
 
-    wait_until(is_over, timeout_s=20)
+    wait_until(is_over)
     assert lines == ["1 0", "2 0", "3 0"]
 
 
@@ -58,5 +58,5 @@ def test_the_first_cursor_on_a_new_server_reaches_the_retry(daemon, fresh_server
     """
     config = {"handlers": {"resume": "handlers:resume"}, "retry": {"base": "10ms", "cap": "10ms"}}
     one = daemon(handlers=source, config=config, redis_url=fresh_server.url).start()
-    with Client(fresh_server.url, namespace=one.namespace, timeout=30) as client:
-        assert client.result(client.enqueue("resume", retention="1h"), timeout=60) == 5
+    with Client(fresh_server.url, namespace=one.namespace, timeout=LONG_S) as client:
+        assert client.result(client.enqueue("resume", retention="1h"), timeout=LONG_S) == 5

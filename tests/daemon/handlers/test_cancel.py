@@ -14,7 +14,7 @@ from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.task import State
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 import asyncio, os, time
@@ -93,7 +93,7 @@ def test_each_state_has_its_end(
     kinds = {name: f"handlers:{name}" for name in ("stubborn", "held")}
     kinds["count"] = "tests.support.jobs:count"
     one = daemon(handlers=SOURCE, workers=1, concurrency=6, config={"handlers": kinds}).start()
-    sleeps = client.enqueue("count", {"sleep": 60}).id
+    sleeps = client.enqueue("count", {"sleep": 600}).id
     again, fails, ignores = (
         client.enqueue("stubborn", {"then": then}).id for then in ("again", "fail", "ignore")
     )
@@ -116,7 +116,7 @@ def test_each_state_has_its_end(
         assert client.cancel(task_id) is Cancellation.MARKED
 
     async def asynchronously() -> Cancellation:
-        async with AsyncClient(redis_url, namespace=namespace) as twin:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as twin:
             return await twin.cancel(fails)
 
     assert asyncio.run(asynchronously()) is Cancellation.MARKED
@@ -166,7 +166,7 @@ def test_a_worker_or_a_daemon_that_dies_in_between_does_not_bring_it_back(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:
     one = daemon(workers=1, concurrency=3).start()
-    first = client.enqueue("count", {"sleep": 60}).id
+    first = client.enqueue("count", {"sleep": 600}).id
     started(one, first)
     # stopped, so that nobody can act on the mark before the worker dies
     os.kill(one.pid, signal.SIGSTOP)
@@ -175,7 +175,7 @@ def test_a_worker_or_a_daemon_that_dies_in_between_does_not_bring_it_back(
     os.kill(one.pid, signal.SIGCONT)
     assert last_error(queue, first) == "cancelled"
 
-    second = client.enqueue("count", {"sleep": 60}).id
+    second = client.enqueue("count", {"sleep": 600}).id
     started(one, second)
     os.kill(one.pid, signal.SIGSTOP)
     client.cancel(second)

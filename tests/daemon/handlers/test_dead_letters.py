@@ -50,7 +50,7 @@ def test_every_way_into_the_dead_letters_is_followed_and_a_reload_changes_by_wha
     queue.redis.hset(queue.keys.task(ids["undecodable"]), "msg", "{")
     queue.redis.xadd(queue.keys.stream, {"foo": "bar"})
     one.start()
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     found = {args["id"]: args for args in told("alert:dead")}
     assert set(found) == queue.ids(State.ARCHIVED)
     assert Counter(map(len, (found, ids))) == Counter([8, 7]), "and the entry that names no task"

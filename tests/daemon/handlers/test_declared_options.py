@@ -4,7 +4,7 @@ import signal
 
 from chronosd import Group, Inspector
 from chronosd.broker.message import decode
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     from chronosd import Kind
@@ -46,7 +46,7 @@ def test_schedules_follow_their_kind_unless_the_file_overrides_it(daemon, redis,
 
     one.write_handlers(HANDLERS.replace('max_retry=0, unique="1h"', "max_retry=2"))
     one.send(signal.SIGHUP)
-    wait_until(lambda: len(messages(redis, namespace, "default")) > 1, timeout_s=30)
+    wait_until(lambda: len(messages(redis, namespace, "default")) > 1)
     assert options(messages(redis, namespace, "default")[1]) == (2, 7200, True, False)
 
 
@@ -63,8 +63,8 @@ def test_on_dead_letter_follows_a_callback_whoever_removes_the_member(
 
     group = Group().add("fail", queue="unserved").on_complete("fail")
     with (
-        Inspector(redis_url, namespace=namespace) as bare,
-        Inspector.from_config(one.config_path) as configured,
+        Inspector(redis_url, namespace=namespace, timeout=LONG_S) as bare,
+        Inspector.from_config(one.config_path, timeout=LONG_S) as configured,
     ):
         for remove in (client.cancel, bare.delete_task, configured.cancel, lambda _: bare.purge("unserved")):
             info = client.enqueue_group(group)

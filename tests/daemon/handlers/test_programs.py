@@ -8,6 +8,7 @@ import pytest
 
 from chronosd import Client
 from tests.support.daemon import Daemon
+from tests.support.waiting import LONG_S
 
 HANDLERS = """
     import asyncio
@@ -35,7 +36,7 @@ def test_a_program_that_a_handler_starts_can_be_interrupted(
     """Workers ignored SIGINT, SIGHUP and others, and what is ignored stays so in a program that is started:
     ``timeout -s INT``, or a server that reads its configuration again on SIGHUP, did nothing."""
     daemon(handlers=HANDLERS, config={"handlers": {kind: f"handlers:{kind}"}}).start()
-    status = client.result(client.enqueue(kind, retention="1m"), timeout="30s")
+    status = client.result(client.enqueue(kind, retention="1m"), timeout=LONG_S)
     masks = dict(line.split(":\t", 1) for line in status.splitlines())
     assert int(masks["SigBlk"], 16) == 0
     assert int(masks["SigIgn"], 16) & (1 << 31) - 1 == 0  # higher ones are the C library's own

@@ -11,7 +11,7 @@ from chronosd import Client
 from chronosd.task import State
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def test_graceful_restarts_cost_a_task_without_retries_nothing(
@@ -90,7 +90,7 @@ def test_no_delay_that_a_handler_asks_for_becomes_a_tight_loop(
         client.enqueue("again", {"delay": name}, max_retry=3).id
         for name in ("negative", "zero", "tiny", "none", "nan")
     ]
-    wait_until(lambda: queue.ids(State.ARCHIVED) == set(ids), timeout_s=20, what="retries spent")
+    wait_until(lambda: queue.ids(State.ARCHIVED) == set(ids), what="retries spent")
     assert one.ledger.starts() == Counter(dict.fromkeys(ids, 4))
     for task_id in ids:
         marks = [e.at_ns for e in one.ledger.entries("start") if e.id == task_id]
@@ -109,7 +109,7 @@ def test_what_is_not_to_be_archived_is_not_when_it_crashes(
         client.enqueue("count", {"fail": 9}, discard=True, max_retry=1).id,
     ]
     kept = client.enqueue("die", {}).id
-    wait_until(lambda: queue.ids(State.ARCHIVED) == {kept}, timeout_s=30, what="the one that is kept")
+    wait_until(lambda: queue.ids(State.ARCHIVED) == {kept}, what="the one that is kept")
     queue.wait_finished()
     assert queue.bodies() == {kept}
     # one dies beside the others, which may just have begun, or be about to say how they ended
@@ -143,11 +143,11 @@ def test_a_dead_letter_that_is_run_again_begins_anew_under_its_id(
         config={"handlers": {"work": "handlers:work"}, "retry": {"base": "50ms", "cap": "50ms"}},
     ).start()
     info = client.enqueue("work", {}, max_retry=5, unique="1h", retention="1h")
-    wait_until(lambda: queue.ids(State.ARCHIVED) == {info.id}, timeout_s=30, what="poison")
+    wait_until(lambda: queue.ids(State.ARCHIVED) == {info.id}, what="poison")
     mended.touch()
     done = one.run_command("task", "run", info.id, "-c", str(one.config_path))
     assert "(was archived)" in done.stdout, done.stderr
-    assert client.result(info, timeout=20) == "done"
+    assert client.result(info, timeout=LONG_S) == "done"
     assert [e.attempt for e in one.ledger.entries("start")] == [1, 2, 3, 1, 2]
     assert queue.field(info.id, "crashes") is None
     assert one.stop() == 0

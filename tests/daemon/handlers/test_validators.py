@@ -77,7 +77,7 @@ def test_what_never_ends_or_crashes_around_a_handler_harms_its_own_task_only(
     good = {info.id for info in client.enqueue_many(tasks)}
     harmful = {client.enqueue(kind, {"how": how}, retention="1h").id for kind in KINDS}
     good |= {info.id for info in client.enqueue_many(tasks)}
-    queue.wait_finished(timeout_s=60, what=f"of all:\n{one.log_tail()}")
+    queue.wait_finished(what=f"of all:\n{one.log_tail()}")
     assert set(one.ledger.ends()) == good
     assert queue.ids(State.ARCHIVED) == harmful
     deaths = one.log_records("worker died")

@@ -12,7 +12,7 @@ import pytest
 
 from chronosd.ipc.board import WorkerState
 from chronosd.task import State
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
 
 
@@ -141,7 +141,7 @@ def test_a_lifespan_that_hangs_at_its_start_does_not_keep_the_worker_from_ending
     one = worker(LIFESPAN, lifespan="{module}:_hangs_at_start").start(go=False)
     wait_until(lambda: one.ledger.entries("enter"))
     os.kill(one.pid, signal.SIGTERM)
-    assert one.wait(5) == 0
+    assert one.wait(PROMPT_S) == 0
 
 
 @pytest.mark.parametrize("name", ["_raises_at_end", "_exits_at_end", "_cancels_at_end"])
@@ -166,7 +166,7 @@ def test_a_lifespan_that_hangs_at_its_end_does_not_hold_the_process(
     one.wait_settled()
     began = time.monotonic()
     assert one.drain(timeout) == 0
-    assert time.monotonic() - began < at_most(4)
+    assert time.monotonic() - began < PROMPT_S
 
 
 def test_a_module_that_cannot_be_imported_is_refused_with_the_reason(worker: MakeWorker) -> None:

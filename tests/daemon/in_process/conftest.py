@@ -14,6 +14,7 @@ import pytest
 
 from chronosd import Worker, log
 from tests.support.daemon import ROOT
+from tests.support.waiting import LONG_S
 
 MakeWorker = Callable[..., Worker]
 StartProgram = Callable[..., "subprocess.Popen[str]"]
@@ -59,7 +60,7 @@ def program(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[StartPro
 
 def output_of(process: subprocess.Popen[str]) -> str:
     """Waits for a program, which must succeed without a warning or an exception."""
-    output, errors = process.communicate(timeout=180)
+    output, errors = process.communicate(timeout=LONG_S)
     assert process.returncode == 0, errors
     assert "Warning" not in errors, errors
     assert "Traceback" not in errors, errors

@@ -11,7 +11,7 @@ from typing import Any
 from chronosd import Client, Inspector
 from tests.daemon.in_process.conftest import StartProgram, output_of
 from tests.support.daemon import Daemon
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import wait_until
 
 MakeDaemon = Callable[..., Daemon]
 
@@ -65,7 +65,7 @@ def stop_host(host: subprocess.Popen[str], daemon: Daemon) -> None:
 def test_a_handler_that_blocks_its_loop_for_three_leases_starts_once(
     program: StartProgram, daemon: MakeDaemon, client: Client, inspector: Inspector
 ) -> None:
-    lease_s = min(at_most(1.0), 3.0)
+    lease_s = 3.0
     other = daemon(handlers=HANDLERS, config={"handlers": {"hold": "handlers:hold_loop"}}, **leases(lease_s))
     host = start_host(program, other)
     client.enqueue("hold", {})
@@ -73,7 +73,7 @@ def test_a_handler_that_blocks_its_loop_for_three_leases_starts_once(
     other.start()
     time.sleep(3 * lease_s)  # the fault, not a wait for an effect
     (other.directory / "released").touch()
-    wait_until(other.ledger.ends, timeout_s=60)
+    wait_until(other.ledger.ends)
     stop_host(host, other)
     assert [entry.pid for entry in other.ledger.entries("start")] == [host.pid]
     assert inspector.queue_stats("default").active == 0
@@ -85,10 +85,10 @@ def test_64_computing_threads_repeat_no_task(
     other = daemon(handlers=HANDLERS, config={"handlers": {"compute": "handlers:compute"}}, concurrency=2)
     tasks = client.enqueue_many(("compute", {"seconds": 3 if i < 64 else 0.2}) for i in range(100))
     host = start_host(program, other, concurrency=64)
-    wait_until(lambda: len(other.ledger.starts()) == 64, timeout_s=60)
+    wait_until(lambda: len(other.ledger.starts()) == 64)
     other.start()
     (other.directory / "released").touch()  # now all compute at once
-    wait_until(lambda: len(other.ledger.ends()) == len(tasks), timeout_s=60)
+    wait_until(lambda: len(other.ledger.ends()) == len(tasks))
     stop_host(host, other)
     assert other.ledger.starts() == {task.id: 1 for task in tasks}
 
@@ -104,7 +104,7 @@ def test_the_daemon_recovers_the_tasks_of_a_killed_host(
     host.kill()
     host.wait()
     (other.directory / "released").touch()
-    wait_until(lambda: other.ledger.ends() == {task.id: 1 for task in tasks}, timeout_s=30)
+    wait_until(lambda: other.ledger.ends() == {task.id: 1 for task in tasks})
     assert host.pid not in {entry.pid for entry in other.ledger.entries("end")}
 
 

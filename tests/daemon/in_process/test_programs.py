@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 from tests.support.daemon import ROOT
 from tests.support.django_project import write_project
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 TOUR = """
 import sys
@@ -297,7 +297,7 @@ with Worker([tasks.order], **KEYS):
 connections.close_all()
 """
     process = program(IN_DJANGO + body)
-    output, errors = process.communicate(timeout=180)
+    output, errors = process.communicate(timeout=LONG_S)
     assert (process.returncode, output) == (0, "['async', 'sync']\n"), errors
     assert errors.count("database connections are not closed between tasks") == 1
     assert "Warning" not in errors

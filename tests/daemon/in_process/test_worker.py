@@ -37,7 +37,7 @@ from tests.daemon.in_process.conftest import MakeWorker
 from tests.daemon.outbox.test_outbox import Shop
 from tests.support.proxy import Proxy
 from tests.support.sentinels import Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 events: list[Any] = []
 released = threading.Event()
@@ -61,14 +61,14 @@ def relay() -> None:
 @handler("guest:held", retention="1m")
 def held() -> None:
     events.append("started")
-    released.wait(120)
+    released.wait(LONG_S)
     current_task().step("late", events.append, "step")
     events.append("finished")
 
 
 @handler("guest:overdue", timeout="50ms", max_retry=0)
 def overdue() -> None:
-    released.wait(120)
+    released.wait(LONG_S)
     raise ValueError("late")
 
 
@@ -80,7 +80,7 @@ async def waiting() -> None:
 
 @handler("guest:threaded")
 async def threaded() -> None:
-    await asyncio.to_thread(lambda: events.append("threaded") or released.wait(120))
+    await asyncio.to_thread(lambda: events.append("threaded") or released.wait(LONG_S))
 
 
 @handler("guest:failing", max_retry=0)
@@ -360,7 +360,7 @@ def test_a_worker_that_fails_is_replaced(guest: MakeWorker, monkeypatch: pytest.
         wait_until(lambda: events)
         monkeypatch.setattr(worker_loop, "compose", fail_once)
         note.enqueue("after")
-        wait_until(lambda: "after" in events and events.count("waiting") == 2, timeout_s=30)
+        wait_until(lambda: "after" in events and events.count("waiting") == 2)
         worker.client.cancel(task.id)
         worker.wait_idle()
 
@@ -378,7 +378,7 @@ def test_a_handler_whose_step_was_being_written_does_not_block_the_replacement(
     monkeypatch.setattr(worker_loop, "apply", fail_at_a_step)
     released.set()
     with guest(held, shutdown_timeout=0):
-        held.enqueue().result(timeout=30)
+        held.enqueue().result(timeout=LONG_S)
     assert events == ["started", "step", "started", "finished"]
 
 
@@ -453,6 +453,6 @@ def test_the_worker_follows_a_failover_of_sentinel(guest: MakeWorker, tmp_path: 
         old = sentinels.servers[sentinels.primary]
         sentinels.fail_over()
         old.kill()
-        with Client(sentinels.url, namespace=worker.client.namespace, timeout=60) as client:
+        with Client(sentinels.url, namespace=worker.client.namespace, timeout=LONG_S) as client:
             client.enqueue(note.bind("after"), delay="100ms")  # needs the supervisor too
-        wait_until(lambda: "after" in events, timeout_s=30)
+        wait_until(lambda: "after" in events)

@@ -12,7 +12,7 @@ from typing import Any
 
 from chronosd import Chain, Group, Worker, current_task, handler
 from tests.daemon.in_process import footprint
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 events: list[str] = []
 running_keys: set[str] = set()
@@ -70,11 +70,11 @@ def enqueue_all(worker: Worker) -> Any:
 
 
 def check_events(task: Any) -> None:
-    wait_until(lambda: "tick" in events, timeout_s=30)
+    wait_until(lambda: "tick" in events)
     expected = ["delayed", "first", "group", "keyed", "keyed", "keyed", "last", "retried", "slept", "step"]
     assert sorted(event for event in events if event != "tick") == expected, events
     assert events.index("first") < events.index("last")
-    assert task.result(timeout=30) == 42
+    assert task.result(timeout=LONG_S) == 42
     events.clear()
 
 

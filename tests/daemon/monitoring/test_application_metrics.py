@@ -9,6 +9,7 @@ from tests.daemon.applications.conftest import Application
 from tests.support.documents import blocks
 from tests.support.ports import free_ports
 from tests.support.processes import wait_gone
+from tests.support.waiting import LONG_S
 
 HANDLERS = """
     from monitoring import ORDERS
@@ -28,15 +29,15 @@ def test_the_recipe_adds_up_all_workers_across_a_reload(daemon, client, tmp_path
         handlers=HANDLERS, config=keys, workers=2, env={"PROMETHEUS_MULTIPROC_DIR": str(tmp_path / "counts")}
     )
     (one.directory / "monitoring.py").write_text(recipe.replace("9981", str(port)))
-    app = Application(one.start(timeout_s=60), client)
+    app = Application(one.start(), client)
     for total in (20, 40):
         for info in app.backlog(["order"], 20):
             app.result(info)
         old = one.worker_pids()
         assert one.ask("restart" if total == 20 else "reload", wait=True)["ok"]
-        wait_gone(old, timeout_s=60)
+        wait_gone(old)
         for _ in range(5):
-            page = httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False, timeout=60).text
+            page = httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False, timeout=LONG_S).text
             assert f"shop_orders_total {total}.0" in page
     assert one.stop() == 0
 

@@ -106,7 +106,7 @@ def test_counters_never_go_down_and_add_up_to_what_redis_has(
             for child in one.children("web"):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(child.pid, signal.SIGKILL)
-    wait_until(lambda: queue.unfinished() + low.unfinished() == 0, timeout_s=60, what="all tasks ended")
+    wait_until(lambda: queue.unfinished() + low.unfinished() == 0, what="all tasks ended")
     in_redis = {
         "succeeded": queue.size(State.COMPLETED),
         "noop": sent["noop"],
@@ -130,7 +130,7 @@ def test_counters_never_go_down_and_add_up_to_what_redis_has(
         return counted == in_redis
 
     try:
-        wait_until(settled, timeout_s=10, what="counters that say what Redis says")
+        wait_until(settled, what="counters that say what Redis says")
     except AssertionError:
         raise AssertionError(f"{counted} but {in_redis}, after {kills} kills") from None
     scraper.stop()

@@ -16,7 +16,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.queue_view import QueueView
 from tests.support.scrape import address, get
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
 PARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"
@@ -44,7 +44,7 @@ PRODUCER = """
 import sys
 from chronosd import Client, log
 log.configure("debug", "json")
-with Client(sys.argv[1], namespace=sys.argv[2]) as client:
+with Client(sys.argv[1], namespace=sys.argv[2], timeout=60) as client:
     client.enqueue("life", {}, task_id="t1", max_retry=2, trace=sys.argv[3])
 """
 
@@ -83,13 +83,13 @@ def test_a_tasks_whole_life_can_be_read_by_its_id_and_has_one_trace(
     ).start()
     with one.log_path.open("ab") as log:
         words = [sys.executable, "-c", PRODUCER, redis_url, namespace, PARENT]
-        subprocess.run(words, stderr=log, env=one.environment, check=True, timeout=30)
+        subprocess.run(words, stderr=log, env=one.environment, check=True, timeout=LONG_S)
     wait_until(lambda: queue.ids(State.ARCHIVED) == {"t1"}, what="archived")
     assert queue.field("t1", "traceparent") == PARENT.encode()
     shown = one.run_command("task", "show", "t1", "-c", str(one.config_path)).stdout
     assert re.search(rf"^trace +{PARENT}$", shown, re.MULTILINE), shown
     (one.directory / "mended").touch()
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         assert inspector.run_task("t1")
     wait_until(lambda: len(lines_of(one, "child")) == 3, what="its child")
     wait_until(lambda: len(lines_of(one, "t1")) >= len(LIFE), what="the last line")
@@ -121,7 +121,7 @@ def test_a_tasks_whole_life_can_be_read_by_its_id_and_has_one_trace(
 
 def test_lines_that_are_not_wanted_are_not_there(daemon: Callable[..., Daemon], queue: QueueView) -> None:
     one = daemon(log={"level": "info", "format": "json"}).start()
-    with Client(one.redis_url, namespace=one.namespace) as client:
+    with Client(one.redis_url, namespace=one.namespace, timeout=LONG_S) as client:
         client.enqueue_many([("noop", {})] * 20)
     queue.wait_finished()
     assert one.stop() == 0

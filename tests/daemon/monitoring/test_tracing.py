@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from chronosd import Client, trace
 from tests.support.daemon import Daemon
+from tests.support.waiting import LONG_S
 
 HANDLERS = """
     import asyncio
@@ -66,7 +67,7 @@ def test_a_request_its_task_and_what_that_enqueues_are_one_trace(
     provider = TracerProvider()
     monkeypatch.setattr(api, "_TRACER_PROVIDER", provider)
     started = provider.get_tracer("app").start_as_current_span("request")
-    with Client(redis_url, namespace=namespace) as client, started as request:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client, started as request:
         client.enqueue("order")
         client.enqueue("slow", max_retry=0)
     trace._tracer_of.cache_clear()
@@ -112,7 +113,7 @@ def test_a_collector_that_does_not_answer_does_not_hold_a_worker(
 ) -> None:
     """The daemon stopped only when `shutdown_timeout` was over, although no task was running."""
     keys = {"setup": "handlers:configure", "handlers": {"work": "handlers:work"}, "shutdown_timeout": "20s"}
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("work")
     one = daemon(handlers=BLOCKED, config=keys, args=("--burst",)).start(wait=False)
     assert one.wait() == 0

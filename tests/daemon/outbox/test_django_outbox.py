@@ -35,7 +35,7 @@ from chronosd import Client
 from chronosd.contrib.django import enqueue_on_commit
 from chronosd.contrib.django.models import OutboxTask
 
-client = Client(sys.argv[1], namespace=sys.argv[2])
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
 for number in range(20):
     using = "archive" if number % 2 else "default"
     with transaction.atomic(using):
@@ -84,7 +84,7 @@ def test_twenty_rows_saved_without_redis_have_their_tasks_when_it_is_back(
     assert "to Redis; a daemon will" in printed
     ids = [line for line in printed.splitlines() if len(line) == 36]
     fresh_server.start()
-    wait_until(lambda: len(one.ledger.ends()) == 20, timeout_s=30)
+    wait_until(lambda: len(one.ledger.ends()) == 20)
     assert one.ledger.ends() == dict.fromkeys(ids, 1)
 
 

@@ -21,7 +21,7 @@ from tests.support.processes import paused
 from tests.support.queue_view import QueueView
 from tests.support.replication import replicated
 from tests.support.scrape import address, scrape, total
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import os, sqlite3, pathlib
@@ -116,7 +116,7 @@ def test_a_database_that_does_not_answer_delays_neither_tasks_nor_the_end(
     wait_until(lambda: one.ledger.ends() == {task.id: 1})
     assert "the database has not responded yet" in one.run_command("doctor").stdout
     one.send(signal.SIGTERM)
-    assert one.wait(timeout_s=15) == 0
+    assert one.wait() == 0
     assert "worker did not stop in time" not in one.log_tail(1000)
 
 
@@ -133,11 +133,10 @@ def test_the_age_of_the_oldest_row_is_exported_also_while_redis_is_down(daemon, 
         shop.add("count", {}, task_id="nightly", delay="1h")
     wait_until(
         lambda: (gauge("up"), gauge("refused_rows"), gauge("oldest_row_age_seconds")) == (1, 1, 0),
-        timeout_s=30,
     )
     fresh_server.kill()
     shop.add("count", {}, age_s=600)
-    wait_until(lambda: 600 <= gauge("oldest_row_age_seconds") < 700 and not gauge("up"), timeout_s=30)
+    wait_until(lambda: 600 <= gauge("oldest_row_age_seconds") < 700 and not gauge("up"))
     shop.close()
 
 
@@ -147,7 +146,7 @@ def test_with_confirm_a_row_stays_until_the_replica_has_the_task_that_the_applic
     """The relay finds a receipt and stores nothing, and WAIT covers only the writes of its own connection."""
     with (
         replicated(tmp_path) as (primary, replica),
-        Client(primary.url, namespace=namespace, timeout=30) as client,
+        Client(primary.url, namespace=namespace, timeout=LONG_S) as client,
     ):
         one = daemon(
             handlers=HANDLERS,
@@ -163,9 +162,9 @@ def test_with_confirm_a_row_stays_until_the_replica_has_the_task_that_the_applic
             connection.execute("UPDATE chronosd_outbox SET created_at = created_at - 11")
             outbox.send([task])  # before the commit, so that the relay is second
             connection.commit()
-            wait_until(lambda: one.log_records("outbox failed"), timeout_s=30, what="an unconfirmed pass")
+            wait_until(lambda: one.log_records("outbox failed"), what="an unconfirmed pass")
             assert shop.task_ids() == [task.id]
-        wait_until(lambda: not shop.task_ids(), timeout_s=30, what="the confirmed pass")
+        wait_until(lambda: not shop.task_ids(), what="the confirmed pass")
         with connect(replica.url) as redis:
             assert redis.zscore(f"{namespace}:{{default}}:scheduled", task.id)
         shop.close()

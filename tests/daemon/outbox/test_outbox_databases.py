@@ -20,7 +20,7 @@ from tests.conftest import connect as connect_redis
 from tests.support.daemon import ROOT
 from tests.support.databases import Database, database
 from tests.support.processes import OF_THE_SESSION
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SERVERS = [pytest.param(kind, marks=pytest.mark.databases) for kind in ("postgresql", "mysql")]
 
@@ -43,7 +43,7 @@ def test_relays_that_work_at_the_same_time_do_not_wait_for_each_other(
 ) -> None:
     """On MariaDB one waited for the rows of the other, until an error after 50 s: to delete 500 rows it read
     the whole table."""
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         outbox, connection = Outbox(client), shop.connect()
         cursor = connection.cursor()
         for number in range(1000):
@@ -128,7 +128,7 @@ def test_each_order_has_its_task_once_while_writers_relays_and_redis_are_killed(
         text=True,
     )
     with connect_redis(fresh_server.url) as redis:
-        wait_until(lambda: redis.dbsize() or process.poll(), timeout_s=30, what="the first task")
+        wait_until(lambda: redis.dbsize() or process.poll(), what="the first task")
     for _ in range(2):
         time.sleep(outbox_seconds / 3)
         fresh_server.kill()

@@ -19,7 +19,7 @@ from chronosd.client.outbox_table import DDL
 from chronosd.client.relay import Relay
 from chronosd.contrib.outbox import Outbox
 from tests.support.databases import database
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 ARGS = {"note": "100 %s ? :p1 $1 '; -- Zoë"}
 ASYNC = ("aiosqlite", "asyncpg", "psycopg_async")
@@ -90,7 +90,7 @@ def check(shop, driver, client, redis_url, namespace):
         assert (first.sent, second.sent, second.refused, rows(shop)) == (2, 0, 1, ["a"])
         assert "task id 'a' is in use" in second.refusal
         assert relay._can_skip_locked is (shop.kind == "postgresql")
-        with Inspector(redis_url, namespace=namespace) as inspector:
+        with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
             tasks = inspector.list_tasks("default", "pending").tasks
         assert [(task.id, task.args) for task in tasks] == [("a", ARGS), ("b", ARGS)]
 
@@ -247,6 +247,6 @@ def test_a_daemon_relays_with_the_async_engine_of_its_handlers(shop, driver, dae
         config={"handlers": {"order": "handlers:order", "count": "tests.support.jobs:count"}},
     ).start()
     client.enqueue("order")
-    wait_until(lambda: one.ledger.ends() and not rows(shop), timeout_s=30, what="the relayed task")
+    wait_until(lambda: one.ledger.ends() and not rows(shop), what="the relayed task")
     assert one.stop() == 0
     assert one.log_records("outbox failed") == []

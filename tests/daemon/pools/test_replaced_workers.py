@@ -25,7 +25,7 @@ def test_max_memory_still_applies_in_another_pool(daemon, client):
     assert one.ask("scale", count=1, pool="heavy")["ok"]
     pid = wait_for(one, "end", client.enqueue("sync", {})).pid
     client.enqueue("leak", {})
-    wait_until(lambda: gone(pid), timeout_s=20)
+    wait_until(lambda: gone(pid))
 
 
 def test_a_worker_number_that_moves_to_another_pool_has_all_its_task_slots(daemon, client):

@@ -10,7 +10,7 @@ from chronosd import Inspector
 from tests.support.daemon import Daemon
 from tests.support.documents import DOCUMENTS
 from tests.support.pools import TWO_POOLS, wait_for
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def answer(one, *words):
@@ -63,7 +63,7 @@ def test_a_second_daemon_of_the_same_pools_prints_the_command_that_stops_the_fir
 def test_schedules_fire_for_a_pool_that_does_not_run_and_doctor_names_it(daemon, redis_url, namespace):
     schedules = {"scan": {"kind": "sync", "every": "1s", "queue": "ocr", "misfire": "fire_once"}}
     one = daemon(**TWO_POOLS, schedules=schedules, args=["--pool", "default"]).start()
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         wait_until(lambda: inspector.stats_of(["ocr"])[0].pending)
     assert diagnosis(one, "pool-not-running") == ["no running daemon serves ocr of pool heavy"]
     assert not one.ledger.entries()

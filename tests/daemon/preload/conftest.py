@@ -29,7 +29,7 @@ class Preloaded(Application):
             found = self.daemon.ask("status")["templates"]
             return [one["state"] for one in found] == ["ready"] and {found[0]["pid"]} - {other_than}
 
-        return wait_until(only, timeout_s=30, what="one ready template").pop()
+        return wait_until(only, what="one ready template").pop()
 
 
 @pytest.fixture

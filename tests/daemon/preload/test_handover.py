@@ -16,22 +16,22 @@ def most_at_once(ledger):
 
 def hold(app, until):
     task = app.enqueue("count", {"until": until})
-    wait_until(lambda: task.id in app.daemon.ledger.starts(), timeout_s=30)
+    wait_until(lambda: task.id in app.daemon.ledger.starts())
     return task
 
 
 def wait_for_successor(one):
-    wait_until(lambda: [worker["phase"] for worker in one.ask("status")["coming"]] == ["ready"], timeout_s=30)
+    wait_until(lambda: [worker["phase"] for worker in one.ask("status")["coming"]] == ["ready"])
 
 
 def test_a_process_for_each_task_leaves_nothing_behind(preloaded, queue):
     app = preloaded(workers=2, recycle={"max_tasks": 1}, log={"format": "json"}, recover_min_idle="1h")
     one = app.daemon.start()
-    wait_until(lambda: one.ask("status")["tracking"]["asleep"], timeout_s=60, what="the last connection")
+    wait_until(lambda: one.ask("status")["tracking"]["asleep"], what="the last connection")
     processes = [psutil.Process(pid) for pid in (one.pid, app.template())]
     descriptors = sum(process.num_fds() for process in processes)
     app.client.enqueue_many([("sync", {})] * 60)
-    wait_until(lambda: one.ask("status")["recycled"] == {"recycle": 60}, timeout_s=60)
+    wait_until(lambda: one.ask("status")["recycled"] == {"recycle": 60})
     assert len({entry.pid for entry in one.ledger.entries("end")}) == 60
     assert most_at_once(one.ledger) <= 2
     wait_until(lambda: len(list(one.runtime_dir.glob("*/*.board"))) == 2)

@@ -126,7 +126,7 @@ def test_a_connection_that_django_opened_at_import_is_not_shared(preloaded, post
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "shop"}
     database |= {"HOST": str(postgresql.folder), "CONN_MAX_AGE": None}
     write_project(app.daemon.directory, {}, f"\nINSTALLED_APPS = []\nDATABASES['default'] = {database}\n")
-    app.daemon.start(timeout_s=60)
+    app.daemon.start()
     assert len({*app.call("probe"), *app.call("probe")}) == 3
     assert not app.daemon.log_records("preload warning")
 
@@ -185,6 +185,6 @@ def test_threads_that_their_library_restarts_after_a_fork_get_no_warning(preload
     """
     app = preloaded(source)
     assert warnings_of_check(app.daemon) == []
-    app.daemon.start(timeout_s=60)
+    app.daemon.start()
     assert app.call("probe") == 300
     assert not app.daemon.log_records("preload warning")

@@ -97,7 +97,7 @@ def test_a_start_fails_as_it_does_without_a_template(preloaded, source, code, te
 def test_a_stop_does_not_wait_for_an_import(preloaded):
     app = preloaded("time.sleep(600)", startup_timeout="10m")
     one = app.daemon.start(wait=False)
-    wait_until(lambda: app.notes("import"), timeout_s=30)
+    wait_until(lambda: app.notes("import"))
     status = one.ask("status")
     assert (status["workers"], status["templates"][0]["state"]) == ([], "loading")
     assert one.stop() == 0

@@ -85,7 +85,7 @@ def test_whatever_blocks_the_loop_for_three_leases_costs_nobody_a_second_run(
     def ended() -> Counter[str]:
         return sum((one.ledger.ends() for one in everywhere), Counter())
 
-    wait_until(lambda: len(ended()) == 30, timeout_s=60, what="the end of all")
+    wait_until(lambda: len(ended()) == 30, what="the end of all")
     for kind, one in hosts.items():
         (end,) = [e for e in one.ledger.entries("end") if e.id == blockers[kind]]
         begin = [e for e in one.ledger.entries() if e.id == end.id and e.what in ("start", "begin")][-1]

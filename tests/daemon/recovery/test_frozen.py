@@ -15,7 +15,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.processes import paused
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 LEASE_S = 2.0
 LEASES = {"recover_min_idle": "2s", "heartbeat_interval": "300ms", "recover_interval": "300ms"}
@@ -81,7 +81,7 @@ def test_a_host_that_wakes_up_late_changes_nothing_that_another_one_has_taken_ov
     queue.wait_marked([*before, *during])
     with paused(first.pid, *first.worker_pids()):
         second.start()
-        wait_until(lambda: len(second.ledger.starts()) == 6, timeout_s=20, what="the runs on the second host")
+        wait_until(lambda: len(second.ledger.starts()) == 6, what="the runs on the second host")
         wait_until(lambda: set(second.ledger.ends()) == set(before), what="the end of the short ones there")
     # The first host wakes up: three of its tasks are finished elsewhere, three are running there.
     wait_until(lambda: first.log_records("leases lost"), what="the loss noticed")
@@ -91,7 +91,7 @@ def test_a_host_that_wakes_up_late_changes_nothing_that_another_one_has_taken_ov
     assert first.ledger.starts() == Counter([*before, *during]), "it started none again"
     assert queue.size(State.ARCHIVED) == 0
     assert queue.ids(State.COMPLETED) == {*before, *during}
-    with Inspector(first.redis_url, namespace=namespace) as look:
+    with Inspector(first.redis_url, namespace=namespace, timeout=LONG_S) as look:
         for task_id in (*before, *during):
             found = look.show_task("default", task_id)
             assert found.result == "second", "the new run is the only truth"
@@ -123,7 +123,7 @@ def test_a_server_that_stood_still_and_then_restarted_makes_no_task_run_twice(
     comes back first must not take what belongs to the other."""
     both = [daemon(redis_url=fresh_server.url, workers=2, concurrency=4, **LEASES).start() for _ in range(2)]
     long = {"sleep": outage_s + 4}
-    with Client(fresh_server.url, namespace=namespace) as client:
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
         tasks = [("count", long, {"max_retry": 0})] * 6 + [("sync", long, {"max_retry": 0})] * 6
         ids = Counter(info.id for info in client.enqueue_many(tasks))
     starts: Callable[[], Counter[str]] = lambda: sum((one.ledger.starts() for one in both), Counter())  # noqa: E731

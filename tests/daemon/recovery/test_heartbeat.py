@@ -53,7 +53,7 @@ def test_the_end_of_one_run_does_not_end_the_heartbeat_of_another_of_the_same_id
     wait_until(lambda: one.ledger.ends()[task_id] == 1, what="the end of the first")
     time.sleep(2 * LEASE_S)  # in which the rival would take over the second
     (one.directory / "later").touch()
-    wait_until(lambda: queue.entries() == 0, timeout_s=30, what="an empty stream")
+    wait_until(lambda: queue.entries() == 0, what="an empty stream")
     starts = one.ledger.starts() + rival.ledger.starts()
     assert starts == one.ledger.ends() + rival.ledger.ends()
     assert starts[task_id] == 2, "once for each time it was enqueued"

@@ -15,7 +15,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 ROUNDS = int(os.environ.get("CHRONOSD_TEST_ROUNDS", "4"))
 HARDENED = {"max_crashes": 1000, "retry": {"base": "100ms", "cap": "1s"}}
@@ -35,7 +35,7 @@ def test_workers_die_with_their_supervisor_and_the_next_start_recovers_what_they
     wait_until(lambda: started(one) >= 32, what="running tasks")
     killed_at = time.monotonic()
     one.send(signal.SIGKILL)
-    wait_until(lambda: all(map(gone, workers)), timeout_s=1.0, what="no worker a second later")
+    wait_until(lambda: all(map(gone, workers)), timeout_s=PROMPT_S, what="the end of all workers")
     print(f"workers gone after {(time.monotonic() - killed_at) * 1000:.0f} ms")
     one.wait()
     held = set(one.ledger.starts()) - set(one.ledger.ends())
@@ -49,7 +49,7 @@ def test_workers_die_with_their_supervisor_and_the_next_start_recovers_what_they
     wait_until(lambda: sum(queue.owners().get(name, 0) for name in dead) == 0, what="nothing left pending")
     recovered_s = time.monotonic() - started_at
     print(f"orphans recovered {recovered_s * 1000:.0f} ms after exec")
-    assert recovered_s < at_most(6), "the budget is 2 s; this allows for a busy machine"
+    assert recovered_s < PROMPT_S, "it has waited for the leases to expire"
     queue.wait_finished()
     starts, ends = one.ledger.starts(), one.ledger.ends()
     assert ends == Counter(ids)
@@ -88,7 +88,7 @@ def test_a_kill_during_the_hand_back_neither_loses_nor_multiplies_tasks(
         assert double == {}, "in two places"
     one.write_config({"workers": 2, "concurrency": 8, **HARDENED})  # the last stop has time to tidy up
     one.start()
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     assert set(one.ledger.ends()) == set(ids)
     assert queue.size(State.ARCHIVED) == 0
     assert queue.bodies() == set()
@@ -117,7 +117,7 @@ def test_kills_stops_and_restarts_in_any_order_lose_and_archive_nothing(
         one.wait()
     one.write_config({"workers": 2, "concurrency": 8, **HARDENED})  # the last stop has time to tidy up
     one.start()
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     assert set(one.ledger.ends()) == set(ids)
     assert queue.size(State.ARCHIVED) == 0
     assert queue.bodies() == set()

@@ -16,7 +16,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.processes import busy_workers
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 
 def zombies(daemon: Daemon) -> list[psutil.Process]:
@@ -73,4 +73,4 @@ def test_twenty_thousand_tasks_survive_a_worker_killed_every_300_ms(
     print(f"{kills} kills, {repeats} repeated starts")
     asked_at = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - asked_at < at_most(5)
+    assert time.monotonic() - asked_at < PROMPT_S

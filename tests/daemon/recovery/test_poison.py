@@ -83,7 +83,7 @@ def test_a_segfault_is_archived_with_its_signals_and_every_task_beside_it_succee
         head = [info.id for info in client.enqueue_many(tasks[: good // 2])]
         poison = client.enqueue("segfault", {}).id
         ids = {*head, *(info.id for info in client.enqueue_many(tasks[good // 2 :]))}
-        queue.wait_finished(timeout_s=60, what=f"in round {number}:\n{one.log_tail(20)}")
+        queue.wait_finished(what=f"in round {number}:\n{one.log_tail(20)}")
         assert ids <= set(one.ledger.ends())
         assert poison in queue.ids(State.ARCHIVED)
         assert queue.size(State.ARCHIVED) == number, "a good task was archived"
@@ -109,7 +109,7 @@ def test_where_nothing_tells_who_crashed_all_are_suspected_and_only_the_guilty_i
     sleepers = {info.id for info in client.enqueue_many([("count", {"sleep": 0.3})] * 19)}
     wait_until(lambda: len(one.ledger.starts()) == 19, what="the sleepers")
     poison = client.enqueue("oom", {}).id
-    queue.wait_finished(timeout_s=60, what=f"of all:\n{one.log_tail()}")
+    queue.wait_finished(what=f"of all:\n{one.log_tail()}")
     assert set(one.ledger.ends()) == sleepers
     assert queue.ids(State.ARCHIVED) == {poison}
     assert ends_of(queue, poison) == [("interrupted", RAN)] * 3
@@ -128,7 +128,7 @@ def test_a_coroutine_that_a_crashing_thread_interrupts_is_not_taken_for_the_culp
     poison = client.enqueue("in_thread_later", {}).id
     wait_until(lambda: one.ledger.starts()[poison] == 1, what="the thread")
     innocent = client.enqueue("block", {"sleep": 1.5}, max_retry=0).id
-    queue.wait_finished(timeout_s=30)
+    queue.wait_finished()
     assert queue.ids(State.ARCHIVED) == {poison}
     assert one.ledger.ends()[innocent] == 1
     assert one.ledger.starts()[poison] == 3, "every crash was charged to it"
@@ -161,7 +161,7 @@ def test_a_task_that_is_to_run_alone_is_put_off_beside_one_that_lasts_and_keeps_
     assert {(line["task_id"], line["attempt"], line["crashes"]) for line in lines} == {(poison, 3, 2)}
     assert [line["delay_s"] for line in lines[:3]] == [0.2, 0.4, 0.8]
     (one.directory / "ended").touch()
-    queue.wait_finished(timeout_s=60, what=f"of all:\n{one.log_tail()}")
+    queue.wait_finished(what=f"of all:\n{one.log_tail()}")
     assert queue.ids(State.ARCHIVED) == {poison}
     assert one.ledger.starts()[poison] == 3
     assert [e.attempt for e in one.ledger.entries("start") if e.id == poison] == [1, 2, 3]

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.waiting import LONG_S
+
 _CODE = """
 import sys, time
 from chronosd.config.load import load
@@ -35,7 +37,7 @@ def test_a_supervisor_that_fails_leaves_the_boards_of_its_workers(tmp_path: Path
         env={**os.environ, "RUNTIME_DIRECTORY": str(runtime)},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=LONG_S,
         check=False,
     )
     assert done.returncode == 1

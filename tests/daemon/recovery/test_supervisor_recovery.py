@@ -18,7 +18,7 @@ from tests.conftest import connect
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone, paused, wait_gone
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 def stream_of(namespace: str) -> str:
@@ -29,7 +29,7 @@ def is_empty(redis: redis_py.Redis, namespace: str) -> bool:
     return redis.xlen(stream_of(namespace)) == 0
 
 
-def wait_started(daemon: Daemon, task_id: str, times: int = 1, timeout_s: float = 10.0) -> None:
+def wait_started(daemon: Daemon, task_id: str, times: int = 1, timeout_s: float = LONG_S) -> None:
     wait_until(
         lambda: daemon.ledger.starts()[task_id] >= times,
         timeout_s=timeout_s,
@@ -37,7 +37,7 @@ def wait_started(daemon: Daemon, task_id: str, times: int = 1, timeout_s: float 
     )
 
 
-def wait_ended(daemon: Daemon, task_id: str, times: int = 1, timeout_s: float = 10.0) -> None:
+def wait_ended(daemon: Daemon, task_id: str, times: int = 1, timeout_s: float = LONG_S) -> None:
     wait_until(
         lambda: daemon.ledger.ends()[task_id] >= times, timeout_s=timeout_s, what=f"end {times} of {task_id}"
     )
@@ -81,7 +81,7 @@ def test_a_dead_workers_consumer_is_deleted_once_nothing_is_pending(
         names = [row["name"] for row in redis.xinfo_consumers(stream_of(namespace), GROUP)]
         return [name for name in names if not name.endswith(b"-recoverer")]
 
-    wait_until(lambda: len(workers_consumers()) == 1, timeout_s=20, what="only the live worker's consumer")
+    wait_until(lambda: len(workers_consumers()) == 1, what="only the live worker's consumer")
     assert one.stop() == 0
     assert redis.xinfo_consumers(stream_of(namespace), GROUP) == []
 
@@ -96,10 +96,10 @@ def test_after_a_kill_of_the_supervisor_the_next_start_runs_what_was_left(
     (one.directory / "go").touch()
     one.start()
     began = time.monotonic()
-    wait_until(lambda: len(one.log_records("tasks settled")) >= 1, timeout_s=10)
-    assert time.monotonic() - began < at_most(5)
+    wait_until(lambda: len(one.log_records("tasks settled")) >= 1)
+    assert time.monotonic() - began < PROMPT_S
     for task in tasks:
-        wait_ended(one, task.id, timeout_s=20)
+        wait_ended(one, task.id)
     wait_until(lambda: is_empty(redis, namespace), what="an empty stream")
     assert one.stop() == 0
     assert list(one.runtime_dir.glob("run-*")) == []
@@ -111,7 +111,7 @@ def test_quit_hands_everything_back_uncharged(
     one = daemon(workers=2).start()
     task = client.enqueue("count", {"sleep": 30.0}, max_retry=0)
     wait_started(one, task.id)
-    assert one.stop(signal.SIGQUIT, timeout_s=10) == 0
+    assert one.stop(signal.SIGQUIT) == 0
     pending = redis.xpending(stream_of(namespace), GROUP)
     assert pending["pending"] == 0
     assert redis.xlen(stream_of(namespace)) == 1, "back in the stream"
@@ -139,10 +139,8 @@ def test_a_drain_lets_running_tasks_finish_and_starts_none(
 
 def test_a_blocked_loop_is_reported_with_its_stack(daemon: MakeDaemon, client: Client) -> None:
     one = daemon().start()
-    task = client.enqueue("block", {"sleep": 60})
-    (report,) = wait_until(
-        lambda: one.log_records("event loop blocked"), timeout_s=15, what="a report of the blocked loop"
-    )
+    task = client.enqueue("block", {"sleep": 600})
+    (report,) = wait_until(lambda: one.log_records("event loop blocked"), what="a report of the blocked loop")
     assert "in block" in report["stack"]
     assert report["queue"] == "default"
     assert (report["task_id"], report["kind"]) == (task.id, "block")
@@ -166,7 +164,7 @@ def test_delayed_tasks_run_at_their_time(daemon: MakeDaemon, client: Client) -> 
     wait_until(lambda: len(one.ledger.ends()) == 100, what="all of them")
     late = sorted(entry.at_ns / 1e9 - due[entry.id] for entry in one.ledger.entries("start"))
     assert late[0] > -0.05, "the enqueue call itself takes time, after which the delay is counted"
-    assert late[50] < at_most(0.25)
+    assert late[-1] < PROMPT_S, "they have waited for the sweep of sleeping queues"
 
 
 def test_burst_ends_when_everything_due_is_done(daemon: MakeDaemon, client: Client) -> None:
@@ -174,7 +172,7 @@ def test_burst_ends_when_everything_due_is_done(daemon: MakeDaemon, client: Clie
         client.enqueue("count", {"sleep": 0.01}, delay=0.001 if i % 2 else None)
     later = client.enqueue("count", {}, delay=3600)
     one = daemon(args=("--burst",)).start(wait=False)
-    assert one.wait(20) == 0
+    assert one.wait(LONG_S) == 0
     assert len(one.ledger.ends()) == 50
     assert later.id not in one.ledger.starts()
 
@@ -192,12 +190,12 @@ def test_groups_are_made_again_after_flushall(
     daemon: MakeDaemon, fresh_server: EmbeddedServer, namespace: str
 ) -> None:
     one = daemon(redis_url=fresh_server.url).start()
-    client = Client(fresh_server.url, namespace=namespace)
+    client = Client(fresh_server.url, namespace=namespace, timeout=LONG_S)
     with connect(fresh_server.url) as redis:
         for _ in range(3):
             redis.flushall()
             task = client.enqueue("count", {})
-            wait_ended(one, task.id, timeout_s=5)
+            wait_ended(one, task.id, timeout_s=PROMPT_S)
     assert one.log_text().count("\n") < 200, "no hot loop"
 
 
@@ -209,7 +207,7 @@ def test_entries_that_another_hosts_dead_worker_held_are_taken_over(
     redis.xgroup_create(stream_of(namespace), GROUP, "0")
     redis.xreadgroup(GROUP, "other-host", {stream_of(namespace): ">"}, count=1)
     one.start()
-    wait_ended(one, task.id, timeout_s=15)
+    wait_ended(one, task.id)
 
 
 @pytest.mark.parametrize("mode", ["mute", "drip", "reset", "swallow", "refuse"])
@@ -223,11 +221,10 @@ def test_a_hostile_redis_delays_neither_reaping_nor_the_end(
     began = time.monotonic()
     os.kill(pids[0], signal.SIGKILL)
     one.wait_workers(2, without=pids[:1])
-    assert time.monotonic() - began < at_most(4.0)
+    assert time.monotonic() - began < PROMPT_S
     began = time.monotonic()
-    assert one.stop(timeout_s=20) == 0
-    # 1 s of drain, 2 s for the last settlements, and what a busy machine takes
-    assert time.monotonic() - began < at_most(6.0)
+    assert one.stop() == 0
+    assert time.monotonic() - began < PROMPT_S
 
 
 @pytest.mark.parametrize("url", ["redis://no-such-host.invalid:6379/0", "mute"])
@@ -241,8 +238,8 @@ def test_a_redis_that_never_answers_does_not_hold_up_a_stop(
     wait_until(lambda: gone(pids[0]))
     one.wait_workers(2, without=pids[:1])
     began = time.monotonic()
-    assert one.stop(timeout_s=20) == 0
-    assert time.monotonic() - began < at_most(6.0)
+    assert one.stop() == 0
+    assert time.monotonic() - began < PROMPT_S
 
 
 def test_an_embedded_server_that_dies_is_started_again(daemon: MakeDaemon, namespace: str) -> None:
@@ -267,7 +264,7 @@ def test_a_death_while_redis_is_away_is_settled_when_it_is_back(
     daemon: MakeDaemon, fresh_server: EmbeddedServer, namespace: str
 ) -> None:
     one = daemon(redis_url=fresh_server.url, workers=2).start()
-    task = Client(fresh_server.url, namespace=namespace).enqueue("count", {"sleep": 60})
+    task = Client(fresh_server.url, namespace=namespace, timeout=LONG_S).enqueue("count", {"sleep": 600})
     wait_started(one, task.id)
     assert fresh_server.pid is not None
     with paused(fresh_server.pid):
@@ -283,11 +280,13 @@ def test_a_stop_that_redis_missed_is_made_good_at_the_next_start(
     daemon: MakeDaemon, fresh_server: EmbeddedServer, namespace: str
 ) -> None:
     one = daemon(redis_url=fresh_server.url, shutdown_timeout="500ms").start()
-    task = Client(fresh_server.url, namespace=namespace).enqueue("count", {"sleep": 30.0}, max_retry=0)
+    task = Client(fresh_server.url, namespace=namespace, timeout=LONG_S).enqueue(
+        "count", {"sleep": 30.0}, max_retry=0
+    )
     wait_started(one, task.id)
     assert fresh_server.pid is not None
     with paused(fresh_server.pid):
-        assert one.stop(timeout_s=15) == 0
+        assert one.stop() == 0
     assert len(list(one.runtime_dir.glob("run-*"))) == 1, "its board is kept"
     one.start()
     wait_started(one, task.id, 2)

@@ -76,11 +76,11 @@ def test_a_daemon_that_vanished_with_all_it_knew_is_succeeded_by_the_other_one(
     wait_gone(workers)
     killed_at = time.monotonic()
     shutil.rmtree(doomed.runtime_dir)
-    wait_until(lambda: set(other.ledger.starts()) == own | theirs, timeout_s=30, what="a take-over")
+    wait_until(lambda: set(other.ledger.starts()) == own | theirs, what="a take-over")
     print(f"taken over after {time.monotonic() - killed_at:.1f} s")
     time.sleep(1)  # two more passes of the recoverer, with tasks that are much older than its limit
     released.touch()
-    queue.wait_finished(timeout_s=20)
+    queue.wait_finished()
     assert other.ledger.starts() == Counter(own | theirs), "its own live ones were not taken for dead"
     assert other.ledger.ends() == other.ledger.starts()
     recovered = other.log_records("tasks recovered from another host")

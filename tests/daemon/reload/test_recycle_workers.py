@@ -13,7 +13,7 @@ from tests.support.daemon import MakeDaemon
 from tests.support.kinds import KINDS
 from tests.support.queue_view import QueueView
 from tests.support.reloading import dummy, plan, watched
-from tests.support.waiting import wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 LEAKING = """
     import asyncio
@@ -49,7 +49,7 @@ def test_four_that_leak_to_the_limit_together_are_recycled_one_by_one(
             most = max(most, len(now))
             return len(now) == 4 and not set(now) & set(before)
 
-        wait_until(replaced, timeout_s=40, what="four fresh workers")
+        wait_until(replaced, what="four fresh workers")
     queue.wait_finished()
     print(f"ready {min(ready)} to {max(ready)} in {len(ready)} looks, at most {most} processes")
     assert min(ready) == 4, "never fewer than four ready"
@@ -88,7 +88,7 @@ def test_a_worker_is_not_recycled_while_as_many_replaced_ones_still_run_tasks(
     time.sleep(2)
     assert not one.log_records("replacing worker"), "not before the previous one has ended"
     (one.directory / "go").touch()
-    wait_until(lambda: one.log_records("replacing worker"), timeout_s=30, what="a recycled worker")
+    wait_until(lambda: one.log_records("replacing worker"), what="a recycled worker")
 
 
 def test_a_successor_that_cannot_load_leaves_the_old_worker_at_work(
@@ -102,7 +102,7 @@ def test_a_successor_that_cannot_load_leaves_the_old_worker_at_work(
         assert one.ask("status")["ready"] == 1
         one.wait_workers(1)
         plan(one, "ok")
-        one.wait_workers(1, without=[pid], timeout_s=20)
+        one.wait_workers(1, without=[pid])
 
 
 def test_a_limit_below_what_a_fresh_worker_has_is_said_and_not_a_fork_loop(
@@ -137,4 +137,4 @@ def test_a_stop_while_one_is_being_replaced_ends_both(tmp_path: Path, redis_url:
         plan(one, "hang")
         one.send(signal.SIGUSR2)
         one.wait_workers(2)
-        assert one.stop(timeout_s=5) == 0
+        assert one.stop(timeout_s=PROMPT_S) == 0

@@ -16,7 +16,7 @@ from tests.support.daemon import MakeDaemon
 from tests.support.processes import wait_gone
 from tests.support.queue_view import QueueView
 from tests.support.reloading import KIND, QUIET, Load, dummy, last_reload, pairs, plan, watched, write_version
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 BROKEN = {
     # what is added to the file or put before the module, the exit code, and what is said of it
@@ -45,7 +45,7 @@ def test_broken_files_change_nothing_under_load(daemon: MakeDaemon, client: Clie
                 (one.directory / "handlers.py").write_text(text + module)
             began_at = time.monotonic()
             done = one.run_command("reload", "--wait", "-c", str(one.config_path))
-            assert time.monotonic() - began_at < at_most(6), name
+            assert time.monotonic() - began_at < PROMPT_S, name
             assert done.returncode == code, (name, done.stderr)
             assert said in done.stderr, name
             assert "Traceback" not in done.stderr
@@ -136,7 +136,7 @@ def test_a_new_generation_that_ends_while_it_loads_is_taken_back(
             (one.directory / stage).write_text(how)
             done = one.ask("reload", wait=True)
             assert not done["ok"], how
-            assert done["took_s"] < at_most(4), how
+            assert done["took_s"] < PROMPT_S, how
             # a slow machine may need all of the time before that stage
             assert any(
                 text in done["error"]
@@ -247,7 +247,7 @@ def test_term_during_a_reload_is_obeyed_at_once(daemon: MakeDaemon) -> None:
         everyone = [child.pid for child in one.children()]
         began_at = time.monotonic()
         assert one.stop() == 0
-        assert time.monotonic() - began_at < at_most(2)
+        assert time.monotonic() - began_at < PROMPT_S
         asking.join()
         assert answers[0]["error"] == "the daemon is stopping"
         wait_gone(everyone)

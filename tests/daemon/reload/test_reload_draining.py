@@ -7,7 +7,7 @@ import time
 from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.reloading import last_reload
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 
 def start_long(one: Daemon, client: Client, until: str = "never") -> str:
@@ -51,7 +51,7 @@ def test_a_reload_without_room_for_more_processes_is_refused_with_the_tasks_in_t
         f"cannot reload yet: 3 replaced workers are still running 3 tasks: count {first} (queue default, for "
     )
     assert all(f"count {task_id}" in refused["error"] for task_id in others)
-    assert refused["took_s"] < at_most(10), "at once, not when reload_timeout is over"
+    assert refused["took_s"] < PROMPT_S, "at once, not when reload_timeout is over"
     assert one.worker_pids() == pids, "what runs goes on"
     (one.directory / "go").touch()
     wait_until(lambda: first in one.ledger.ends(), what="the end of the first task")
@@ -103,4 +103,4 @@ def test_a_term_while_workers_of_several_reloads_drain_is_bounded_by_shutdown_ti
     one.wait_workers(3)
     began_at = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - began_at < at_most(4)
+    assert time.monotonic() - began_at < PROMPT_S

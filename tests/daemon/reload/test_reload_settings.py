@@ -15,7 +15,7 @@ from chronosd.broker.keys import GROUP
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
 from tests.support.reloading import dummy, last_reload
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 
 def test_a_new_queue_has_its_group_and_is_served_when_the_reload_is_over(
@@ -186,15 +186,15 @@ def test_the_supervisor_goes_by_the_new_limits_too(daemon: MakeDaemon, client: C
     began_at = time.monotonic()
     delayed = client.enqueue("count", {}, delay=0.3).id
     wait_until(lambda: delayed in one.ledger.ends(), what="the delayed task")
-    assert time.monotonic() - began_at < at_most(10), "the forwarder has the new interval"
+    assert time.monotonic() - began_at < PROMPT_S, "the forwarder has the new interval"
     deadly = client.enqueue("die", {}).id
     wait_until(lambda: one.log_records("task archived"), what="archived at its first crash")
     assert deadly in str(one.log_records("task archived"))
-    client.enqueue("count", {"sleep": 60})
+    client.enqueue("count", {"sleep": 600})
     wait_until(lambda: len(one.ledger.starts()) == 3, what="a running task")
     began_at = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - began_at < at_most(5), "the stop has the new limit"
+    assert time.monotonic() - began_at < PROMPT_S, "the stop has the new limit"
 
 
 def test_the_number_of_workers_set_by_hand_holds_until_the_file_says_another(
@@ -221,7 +221,7 @@ def test_a_reload_while_redis_is_away_succeeds_unless_it_needs_it(
     wait_until(lambda: one.ask("status")["redis"]["error"], what="redis away")
     before = one.worker_pids()
     assert one.ask("reload", wait=True)["ok"]
-    one.wait_workers(1, without=before, timeout_s=15)
+    one.wait_workers(1, without=before)
     one.write_config({"queues": {"default": 1, "more": 1}, "reload_timeout": "5s"})
     refused = one.ask("reload", wait=True)
     assert "the new queues were not created in Redis in time" in refused["error"]

@@ -167,7 +167,6 @@ def test_kills_resizes_and_reloads_together_leave_the_right_number_and_no_zombie
                 and s["state"] == "running"
                 and not (s["leaving"] or s["coming"] or s["restarting"] or s["reload"]["asked"])
             ),
-            timeout_s=40,
             what="six workers at rest",
         )
         assert len(one.worker_pids()) == 6

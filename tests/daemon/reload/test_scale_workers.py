@@ -15,7 +15,7 @@ from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.queue_view import QueueView
 from tests.support.reloading import dummy, plan
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def by_signal(one: Daemon, count: int, target: int) -> None:
@@ -47,9 +47,9 @@ def test_from_one_to_five_to_two_to_five_every_200_ms_with_tasks_of_3_s(
         count = target
         if how != "reload":
             assert one.ask("status")["target"] == target
-    wait_until(lambda: one.ask("status")["ready"] == 5, timeout_s=30, what="five")
+    wait_until(lambda: one.ask("status")["ready"] == 5, what="five")
     queue.wait_finished()
-    wait_until(lambda: (s := one.ask("status"))["state"] == "running" and not s["leaving"], timeout_s=30)
+    wait_until(lambda: (s := one.ask("status"))["state"] == "running" and not s["leaving"])
     assert len(one.worker_pids()) == 5
     assert one.ledger.starts() == one.ledger.ends() == Counter(ids), "none cut, none repeated"
     ended = one.log_records("worker ended")
@@ -72,7 +72,7 @@ def test_there_is_never_less_than_one_and_a_stop_ends_all_of_it(
         one.send(signal.SIGTERM)
         os.kill(one.pid, signal.SIGTTIN)  # it may have ended already
         os.kill(one.pid, signal.SIGHUP)
-        assert one.wait(10) == 0
+        assert one.wait(LONG_S) == 0
 
 
 def test_a_worker_that_loads_when_it_is_one_too_many_is_ended_at_once(
@@ -100,7 +100,7 @@ def test_an_order_that_the_link_has_no_room_for_is_given_later(
         one.ask("resume")
     assert one.ask("scale", count=1)["ok"]
     queue.wait_finished()
-    one.wait_workers(1, timeout_s=20)
+    one.wait_workers(1)
     assert one.ledger.starts() == one.ledger.ends() == Counter(ids)
     assert one.log_records("worker died") == []
     more = client.enqueue("count", {}).id

@@ -17,7 +17,7 @@ from tests.support.clocks import Clock
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
 from tests.support.schedules import fired, keys, last, make, once, scheduler, server_now
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANG = """
     import asyncio
@@ -99,13 +99,15 @@ def test_entry_ids_that_are_ahead_of_the_clock_make_no_age_negative_or_huge(
     bench.add("a")
     ((entry, _),) = bench.redis.xrange(bench.queue.stream)  # type: ignore[misc, union-attr] # synchronous
     assert entry == f"{ahead_ms}-1".encode()
-    with Inspector(bench_url, namespace=bench.namespace.prefix) as inspector:
+    with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
         stats = inspector.queue_stats("q")
         shown = inspector.show_task("q", "a")
         assert stats.oldest_pending_s is not None
-        assert 0 <= stats.oldest_pending_s < 5
+        assert 0 <= stats.oldest_pending_s < LONG_S
         assert shown.enqueued_at is not None
-        assert abs(inspector.server_time() - shown.enqueued_at) < 5, "a field of its own, not the entry's id"
+        assert abs(inspector.server_time() - shown.enqueued_at) < LONG_S, (
+            "a field of its own, not the entry's id"
+        )
         (run,) = bench.fetch()
         assert bench.done(run) == []
         assert inspector.queue_stats("q").oldest_pending_s is None

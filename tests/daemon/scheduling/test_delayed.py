@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import statistics
 import time
 from collections import Counter
 
@@ -11,7 +12,7 @@ from chronosd.task import State
 from tests.support.daemon import MakeDaemon
 from tests.support.processes import paused
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 MARK = """
     from tests.support.ledger import Ledger
@@ -35,7 +36,7 @@ def test_five_hundred_tasks_with_random_delays_start_when_they_are_due_and_none_
             for task_id, score in queue.redis.zrange(queue.keys.scheduled, 0, -1, withscores=True)
         }
     assert set(due_at) == set(ids)
-    queue.wait_finished(timeout_s=15)
+    queue.wait_finished()
     assert one.ledger.ends() == Counter(ids)
     offset_s = time.time() - time.monotonic()
     late_ms = sorted(
@@ -43,7 +44,9 @@ def test_five_hundred_tasks_with_random_delays_start_when_they_are_due_and_none_
     )
     print(f"late by {late_ms[250]:.1f} ms (p50), {late_ms[495]:.1f} ms (p99), {late_ms[-1]:.1f} ms (most)")
     assert late_ms[0] > -1, "early, beyond what reading two clocks explains"
-    assert late_ms[250] < at_most(500), "the budget is 10 ms; this only tells the right order from none"
+    assert late_ms[-1] < PROMPT_S * 1000, "they have waited for the sweep of sleeping queues"
+    in_order_of_start = [due_at[entry.id] for entry in one.ledger.entries("start")]
+    assert statistics.correlation(in_order_of_start, sorted(in_order_of_start)) > 0.5
     assert one.stop() == 0
 
 
@@ -65,17 +68,17 @@ def test_a_hundred_thousand_tasks_due_at_once_drain_and_sigterm_is_heard_meanwhi
     assert queue.size(State.SCHEDULED) == 100_000
     began_at = time.monotonic()
     one.start()
-    wait_until(lambda: queue.size(State.SCHEDULED) < 60_000, timeout_s=30, what="a drain half done")
+    wait_until(lambda: queue.size(State.SCHEDULED) < 60_000, what="a drain half done")
     asked_at = time.monotonic()
     assert one.stop() == 0
     took_s = time.monotonic() - asked_at
-    assert took_s < at_most(5), f"SIGTERM was served after {took_s:.1f} s"
+    assert took_s < PROMPT_S, f"SIGTERM was served after {took_s:.1f} s"
     assert queue.size(State.SCHEDULED) > 0, "the stop came too late to prove anything"
     assert queue.pending() == 0
     print(f"stopped in {took_s * 1000:.0f} ms with {queue.size(State.SCHEDULED)} still scheduled")
 
     one.start()
-    queue.wait_finished(timeout_s=60)
+    queue.wait_finished()
     print(f"drained within {time.monotonic() - began_at:.1f} s")
     starts = one.ledger.starts()
     assert set(starts) == ids

@@ -33,7 +33,6 @@ def test_a_forwarder_killed_at_any_moment_neither_loses_nor_multiplies_what_is_d
         one.start(wait=False)
         wait_until(
             lambda before=moved: queue.entries() > before or not queue.size(State.SCHEDULED),  # type: ignore[misc] # bound
-            timeout_s=40,
         )
         time.sleep(random.uniform(0, 0.02))
         one.kill()

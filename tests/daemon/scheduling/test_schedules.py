@@ -17,7 +17,7 @@ from chronosd import Client
 from tests.support.clocks import Clock
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SECONDS = float(os.environ.get("CHRONOSD_TEST_SCHEDULE_S", "10"))
 """How long leaders are killed; 300 is what is promised."""
@@ -90,7 +90,7 @@ def test_with_leaders_killed_and_a_clock_that_is_wrong_every_second_fires_once(
             victim.kill()
             # The others are there meanwhile: on a slow machine a start takes longer than the time between
             # kills, and with all of them away at once times are missed by right.
-            victim.start(timeout_s=60)
+            victim.start()
             kills, next_at = kills + 1, max(next_at + KILL_EVERY_S, time.monotonic() + 1)
         time.sleep(0.05)
     mark = int(only(redis, f"{namespace}:sched:*:last"))
@@ -122,7 +122,7 @@ def test_reloads_change_rename_and_remove_schedules_and_none_of_that_fires(
 ) -> None:
     keys: dict[str, Any] = {"handlers": HANDLERS, "log": {"level": "debug", "format": "json"}}
     one = daemon(handlers=TICK, config=keys, schedules={"s": every()}).start()
-    wait_until(lambda: ticks(one), timeout_s=30)
+    wait_until(lambda: ticks(one))
 
     def reload(**schedules: dict[str, Any]) -> dict[str, dict[str, Any]]:
         one.write_config({**keys, "schedules": schedules})
@@ -177,7 +177,7 @@ def test_a_burst_fires_no_schedule_for_it_would_have_no_end(
     one = daemon(handlers=TICK, config={"handlers": HANDLERS}, schedules={"s": every()}, args=["--burst"])
     client.enqueue("tick")
     one.start()
-    assert one.wait(20) == 0
+    assert one.wait(LONG_S) == 0
     assert list(redis.scan_iter(match=f"{namespace}:sched*")) == []
 
 
@@ -190,7 +190,7 @@ def test_the_schedules_of_a_daemon_are_listed(daemon: MakeDaemon) -> None:
             "nightly": {"cron": "0 3 * * *", "timezone": "Europe/Berlin", "kind": "tick"},
         },
     ).start()
-    wait_until(lambda: ticks(one), timeout_s=30)
+    wait_until(lambda: ticks(one))
     listed = one.run_command("schedule", "ls", "--json")
     assert listed.returncode == 0, listed.stderr
     nightly, often = json.loads(listed.stdout)

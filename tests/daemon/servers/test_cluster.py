@@ -14,13 +14,14 @@ import pytest
 
 from chronosd import Client, DuplicateTask, Inspector, State, TaskFailed
 from chronosd.broker.keys import Namespace
+from chronosd.worker.state import CYCLE_TIMEOUT_S
 from tests.support.cluster import Cluster
 from tests.support.daemon import Daemon
 from tests.support.five_steps import HANDLERS, KINDS, PARTS, five_steps
 from tests.support.limits import most_at_once
 from tests.support.processes import paused
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.fixture
@@ -118,7 +119,7 @@ def test_a_slot_that_moves_under_load_loses_no_task(
     finally:
         is_over.set()
         producer.join()
-    wait_until(lambda: host.ledger.ends().keys() >= set(ids), timeout_s=30, what="the end of every task")
+    wait_until(lambda: host.ledger.ends().keys() >= set(ids), what="the end of every task")
     wait_until(
         lambda: not any(one.active for one in inspector.stats_of(queues)), what="their acknowledgement"
     )
@@ -137,11 +138,11 @@ def test_a_silent_node_stalls_no_queue_of_the_others(
     kept = client.enqueue("count", {"sleep": 0.5}, queue=silent, retention="1h")
     wait_until(lambda: host.ledger.starts()[kept.id], what="its start")
     with paused(node.server.pid):
+        begun = time.monotonic()
         for queue in others * 5:
-            begun = time.monotonic()
             info = client.enqueue("count", {}, queue=queue)
             wait_until(lambda: host.ledger.ends()[info.id], what="its end")  # noqa: B023
-            assert time.monotonic() - begun < at_most(2.0)
+        assert time.monotonic() - begun < 5 * CYCLE_TIMEOUT_S, "the ten tasks have waited for the node"
     assert client.result(kept) is None
     assert client.result(client.enqueue("count", {}, queue=silent, retention="1h")) is None
     assert host.ledger.starts()[kept.id] == 1
@@ -167,10 +168,10 @@ def test_chains_and_groups_go_over_all_nodes_though_workers_are_killed(
     host = daemon(redis_url=cluster.url, handlers=HANDLERS, config=settings).start()
     ids = [client.enqueue_chain(five_steps(n, (queues[n % 3], *queues[:2]))).id for n in range(20)]
     for kill in range(3):
-        wait_until(lambda: host.ledger.ends().total() > 30 * (kill + 1), timeout_s=30, what="work")  # noqa: B023
+        wait_until(lambda: host.ledger.ends().total() > 30 * (kill + 1), what="work")  # noqa: B023
         os.kill(host.wait_workers(2)[0], signal.SIGKILL)
     expected = {f"{chain}:{part}" for chain in ids for part in PARTS}
-    wait_until(lambda: host.ledger.ends().keys() == expected, timeout_s=60, what="the end of every chain")
+    wait_until(lambda: host.ledger.ends().keys() == expected, what="the end of every chain")
     values = {entry.id: int(entry.note) for entry in host.ledger.entries("value")}
     assert values == {f"{chain}:4": 100 * number + 3 for number, chain in enumerate(ids)}
     assert not any(one.archived for one in inspector.stats_of(queues))
@@ -211,7 +212,7 @@ def test_schedules_fire_once_with_a_queue_on_each_node(
     def fired() -> list[str]:
         return [id_ for host in hosts for id_ in host.ledger.starts().elements()]
 
-    wait_until(lambda: len(fired()) >= 9, timeout_s=20, what="three triggers of each")
+    wait_until(lambda: len(fired()) >= 9, what="three triggers of each")
     so_far = fired()
     assert len(set(so_far)) == len(so_far)
     listed = inspector.schedules()
@@ -228,7 +229,7 @@ def test_the_queues_of_a_killed_primary_go_on_at_its_replica(
     killed, other, _ = fresh_cluster.primaries
     queues = [fresh_cluster.queue_on(killed), fresh_cluster.queue_on(other)]
     host = daemon(redis_url=fresh_cluster.url, queues=dict.fromkeys(queues, 1), workers=2).start()
-    with Client(fresh_cluster.url, namespace=namespace, timeout="60s") as client:
+    with Client(fresh_cluster.url, namespace=namespace, timeout=LONG_S) as client:
         ids = [client.enqueue("count", {}, queue=queues[0], delay="1s").id for _ in range(20)]
         ids.append(client.enqueue("count", {"sleep": 1}, queue=queues[0]).id)
         wait_until(lambda: host.ledger.starts()[ids[-1]], what="a start")
@@ -238,7 +239,7 @@ def test_the_queues_of_a_killed_primary_go_on_at_its_replica(
         wait_until(lambda: killed.redis.wait(1, 1000) == 1, what="the replica to have all of it")
         killed.server.kill()
         ids += [client.enqueue("count", {}, queue=queue).id for queue in queues]
-    wait_until(lambda: host.ledger.ends().keys() == set(ids), timeout_s=60, what="the end of every task")
+    wait_until(lambda: host.ledger.ends().keys() == set(ids), what="the end of every task")
     assert host.stop() == 0
 
 
@@ -256,7 +257,7 @@ def test_what_a_lost_reply_of_one_node_delivered_is_found(
         queues = [cluster.queue_on(node) for node in cluster.primaries]
         url = f"redis+cluster://127.0.0.1:{proxies[1].port}"
         host = daemon(redis_url=url, queues=dict.fromkeys(queues, 1), concurrency=2).start()
-        with Client(cluster.url, namespace=namespace) as client:
+        with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
             work = [("count", {"sleep": 0.01}, {"queue": queue}) for queue in queues] * 20
             ids: set[str] = set()
             for lost in range(1, 6):
@@ -265,6 +266,6 @@ def test_what_a_lost_reply_of_one_node_delivered_is_found(
                 wait_until(lambda: host.ledger.ends().total() > ended, what="some work")  # noqa: B023
                 proxies[0].lose_reply(lambda: True)
                 wait_until(lambda: proxies[0].lost == lost, what="the loss of a reply")  # noqa: B023
-        wait_until(lambda: host.ledger.ends().keys() == ids, timeout_s=60, what="the end of every task")
+        wait_until(lambda: host.ledger.ends().keys() == ids, what="the end of every task")
         assert host.stop() == 0
         assert host.log_records("tasks requeued that a worker would not start") == []

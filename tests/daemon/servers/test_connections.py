@@ -16,7 +16,7 @@ from tests.support.bench import Bench
 from tests.support.daemon import MakeDaemon
 from tests.support.proxy import Proxy
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.mark.parametrize("protocol", ["", "?protocol=2", "?protocol=3"])
@@ -26,7 +26,7 @@ def test_replies_mean_the_same_whatever_protocol_the_url_asks_for(
     """A stream read answers with a list of pairs or with a map, with nothing or with an empty one, by
     protocol and by what there is; parsers broke when the protocol changed under them."""
     separator = "&" if "?" in bench_url else "?"
-    runner = SyncRunner(bench_url + protocol.replace("?", separator), timeout_s=5)
+    runner = SyncRunner(bench_url + protocol.replace("?", separator), timeout_s=LONG_S)
     bench.group()
     queue = bench.queue
     assert runner.run(consume.block([queue], "c", 1)) == []

@@ -39,11 +39,11 @@ def test_the_daemon_gets_a_new_token_when_the_old_one_expires(daemon, fresh_serv
                 redis.execute_command("CLIENT KILL", "USER", "app")
 
         issue("first" * 1000)
-        one.start(timeout_s=60)
+        one.start()
         issue("second")
         done = one.run_command("enqueue", "count", "--delay", "50ms", "-c", str(one.config_path))
         assert done.returncode == 0, done.stderr
-        wait_until(one.ledger.ends, timeout_s=40, what="the delayed task")
+        wait_until(one.ledger.ends, what="the delayed task")
         assert not (folder / f"imported-by-{one.pid}").exists()
         assert one.stop() == 0
 

@@ -57,7 +57,7 @@ def enqueue_once_it_is_back(client: Client) -> None:
             return False
         return True
 
-    wait_until(accepted, timeout_s=20, what="a server that accepts a task")
+    wait_until(accepted, what="a server that accepts a task")
 
 
 def test_tasks_run_on_the_daemons_own_server_and_it_ends_with_the_daemon(
@@ -94,7 +94,7 @@ def test_a_server_that_dies_is_started_again_and_running_tasks_go_on(
     wait_until(lambda: ends(one) == 1)
 
     enqueue_once_it_is_back(client)
-    wait_until(lambda: ends(one) >= 2, timeout_s=20)
+    wait_until(lambda: ends(one) >= 2)
     assert one.worker_pids() == workers
     assert one.stop() == 0
 
@@ -128,7 +128,7 @@ def test_a_killed_supervisor_takes_its_server_along_and_the_next_one_finds_the_t
     wait_gone([server])
     (one.directory / "go").touch()
     one.start()
-    wait_until(lambda: ends(one) == 1, timeout_s=20)
+    wait_until(lambda: ends(one) == 1)
     assert one.stop() == 0
 
 
@@ -140,10 +140,10 @@ def test_daemons_on_one_state_directory_share_a_server_and_the_other_takes_over(
     server = server_of(first)
     assert not [child for child in psutil.Process(second.pid).children() if child.pid == server]
     assert first.stop() == 0
-    wait_until(lambda: server_of(second), timeout_s=20)
+    wait_until(lambda: server_of(second))
 
     enqueue_once_it_is_back(client)
-    wait_until(lambda: ends(second) >= 1, timeout_s=20)
+    wait_until(lambda: ends(second) >= 1)
     assert second.stop() == 0
 
 

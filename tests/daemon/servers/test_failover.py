@@ -6,13 +6,13 @@ from chronosd import Client
 from tests.conftest import connect
 from tests.support.cluster import PRIMARIES, Cluster
 from tests.support.sentinels import Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 def run_delayed_task(client, daemon, queue="default"):
     """It needs client, supervisor and worker on the same server."""
     task = client.enqueue("count", {}, queue=queue, delay="50ms")
-    wait_until(lambda: task.id in daemon.ledger.ends(), timeout_s=40, what="the task")
+    wait_until(lambda: task.id in daemon.ledger.ends(), what="the task")
 
 
 def test_all_follow_the_sentinels(daemon, tmp_path):
@@ -22,8 +22,8 @@ def test_all_follow_the_sentinels(daemon, tmp_path):
             redis.execute_command("ACL SETUSER", "default", "-replicaof", "-slaveof")
         one = daemon(redis_url=sentinels.url).start()
         sentinels.begin_failover()
-        wait_until(lambda: sentinels.agree_on(new), timeout_s=30, what="the new primary")
-        with Client(sentinels.url, namespace=one.namespace, timeout=30) as client:
+        wait_until(lambda: sentinels.agree_on(new), what="the new primary")
+        with Client(sentinels.url, namespace=one.namespace, timeout=LONG_S) as client:
             run_delayed_task(client, one)
         assert one.stop() == 0
 
@@ -35,7 +35,7 @@ def test_all_leave_a_node_that_says_the_cluster_is_down(daemon, tmp_path, how):
         old, new = cluster.nodes[0], cluster.nodes[PRIMARIES]
         queue, url = cluster.queue_on(old), f"redis+cluster://127.0.0.1:{old.port}"
         one = daemon(redis_url=url, queues={queue: {}}).start()
-        with Client(url, namespace=one.namespace, timeout=30) as client:
+        with Client(url, namespace=one.namespace, timeout=LONG_S) as client:
             run_delayed_task(client, one, queue)
             old.redis.execute_command("DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all of the cluster bus
             new.redis.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
@@ -43,7 +43,6 @@ def test_all_leave_a_node_that_says_the_cluster_is_down(daemon, tmp_path, how):
                 old.redis.pipeline().flushall().execute_command("CLUSTER", "RESET").execute()
             wait_until(
                 lambda: b"cluster_state:fail" in old.redis.execute_command("CLUSTER", "INFO"),
-                timeout_s=30,
                 what="CLUSTERDOWN",
             )
             run_delayed_task(client, one, queue)

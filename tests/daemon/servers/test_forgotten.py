@@ -129,7 +129,7 @@ def test_a_flushed_server_cancels_nothing_and_a_worker_that_dies_then_is_told_of
 ) -> None:
     """What its worker ran is in nobody's hands any more: the log has to say so, for Redis cannot."""
     one = daemon(redis_url=fresh_server.url, workers=1, concurrency=4, **LEASES).start()
-    ends, dies = client.enqueue("count", {"sleep": 3}).id, client.enqueue("count", {"sleep": 60}).id
+    ends, dies = client.enqueue("count", {"sleep": 3}).id, client.enqueue("count", {"sleep": 600}).id
     wait_until(lambda: len(one.ledger.starts()) == 2, what="both running")
     view.redis.flushall()
     wait_until(lambda: one.ledger.ends()[ends], what=one.log_tail())

@@ -14,13 +14,11 @@ from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.proxy import Mode, Proxy
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import TOLERANCE, wait_until
 
 MODES: tuple[Mode, ...] = ("mute", "drip", "reset")
 ALLOWED_S = 2.0
 """How much longer a reaping and a stop may take than with a healthy Redis."""
-SLACK_S = 1.0
-"""What a busy machine adds to either measurement."""
 
 
 def reaped_after(daemon: Daemon) -> float:
@@ -62,8 +60,8 @@ def test_under_load_a_hostile_redis_delays_neither_reaping_nor_the_end(
     for mode in MODES:
         hostile = under_load(one, client, proxy, mode)
         print(f"{mode}: reaped after {hostile[0]:.3f} s, drained after {hostile[1]:.2f} s")
-        assert hostile[0] < healthy[0] + at_most(ALLOWED_S + SLACK_S), mode
-        assert hostile[1] < healthy[1] + at_most(ALLOWED_S + SLACK_S), f"{mode}:\n{one.log_tail()}"
+        assert hostile[0] < healthy[0] + TOLERANCE * ALLOWED_S, mode
+        assert hostile[1] < healthy[1] + TOLERANCE * ALLOWED_S, f"{mode}:\n{one.log_tail()}"
         proxy.mode = "pass"
 
     one.start()
@@ -72,7 +70,7 @@ def test_under_load_a_hostile_redis_delays_neither_reaping_nor_the_end(
     assert len(ends) == 100 * (1 + len(MODES)), "lost"
     assert ends.total() == len(ends), "what had ended is acknowledged at the next start, not repeated"
     assert one.log_records("supervisor failed") == []
-    assert stopped_after(one) < at_most(ALLOWED_S + SLACK_S)
+    assert stopped_after(one) < TOLERANCE * ALLOWED_S
     assert queue.owners() == {}
 
 
@@ -85,5 +83,5 @@ def test_a_daemon_that_never_reached_redis_reaps_its_workers_and_ends_when_told(
     one = daemon(redis_url=url, workers=2).start(wait=False)
     reaped_s, stopped_s = reaped_after(one), stopped_after(one)
     print(f"{where}: reaped {reaped_s:.3f} s, stopped {stopped_s:.2f} s")
-    assert reaped_s < at_most(ALLOWED_S + SLACK_S)
-    assert stopped_s < at_most(ALLOWED_S + SLACK_S), one.log_tail()
+    assert reaped_s < TOLERANCE * ALLOWED_S
+    assert stopped_s < TOLERANCE * ALLOWED_S, one.log_tail()

@@ -14,7 +14,7 @@ from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from tests.support.cluster import Cluster
 from tests.support.visitor import Visitor
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SHARED = ("queues", "paused", "daemons", "actions")
 
@@ -30,7 +30,7 @@ class Outage:
         self.namespaces = {"shared": self.namespace(0, len(SHARED)), "spared": self.namespace(0, 0)}
         self.served = self.namespace(10_000, len(SHARED))
         for namespace in (*self.namespaces.values(), self.served):
-            with Client(cluster.url, namespace=namespace, timeout=30) as client:
+            with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
                 for queue in self.queues:
                     client.enqueue("count", {}, queue=queue, task_id=f"in-{queue}")
                 Inspector.sharing(client).pause(self.paused)
@@ -135,15 +135,15 @@ def check_start(outage, daemon):
     host.start()
     wait_until(lambda: host.ledger.ends()[f"in-{outage.healthy}"], what="the task of the healthy queue")
     assert outage.address in host.log_text()
-    with Client(outage.cluster.url, namespace=outage.served, timeout=30) as client:
+    with Client(outage.cluster.url, namespace=outage.served, timeout=LONG_S) as client:
         info = client.enqueue("count", {}, queue=outage.healthy)
     wait_until(lambda: host.ledger.ends()[info.id], what="a later task")
     assert not host.ledger.starts()[f"in-{outage.paused}"]
     outage.node.server.start()
-    with Client(outage.cluster.url, namespace=outage.served, timeout=30) as client:
+    with Client(outage.cluster.url, namespace=outage.served, timeout=LONG_S) as client:
         # the node has lost the set of paused queues, and the copy follows the set
         info = client.enqueue("count", {}, queue=outage.lost)
-        wait_until(lambda: host.ledger.ends()[info.id], what="a task of the node that is back", timeout_s=30)
+        wait_until(lambda: host.ledger.ends()[info.id], what="a task of the node that is back")
     copy = f"{outage.served}:{{{outage.paused}}}:paused"
     wait_until(
         lambda: not outage.cluster.primary_of(outage.paused).redis.exists(copy), what="the copy's deletion"

@@ -26,7 +26,7 @@ from chronosd.broker.keys import Namespace
 from tests.conftest import connect
 from tests.support.daemon import Daemon
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 LASTS_S = 0.8
 MOST_CPU = 0.4
@@ -151,7 +151,7 @@ def test_after_every_fault_of_redis_the_daemon_goes_on_by_itself(
             with fault(redis, proxy, Namespace(namespace)):
                 time.sleep(LASTS_S)
                 share = (cpu_s(one) - cpu) / (time.monotonic() - began_at)
-            with Client(fresh_server.url, namespace=namespace) as client:
+            with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
                 ids = {client.enqueue("count", {"fail": 1}, delay=delay).id for delay in (None, 0.1)}
             wait_until(
                 lambda ids=ids: set(one.ledger.ends()) >= ids,  # type: ignore[misc]

@@ -15,7 +15,7 @@ from chronosd.task import State
 from tests.conftest import connect
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import TOLERANCE, wait_until
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_after_flushall_the_groups_are_back_within_two_seconds_and_nothing_spins
     )
     took_s = time.monotonic() - flushed_at
     print(f"groups back after {took_s:.2f} s")
-    assert took_s < at_most(2)
+    assert took_s < TOLERANCE * 2
     assert all(len(queue.redis.xinfo_groups(queue.keys.stream)) == 1 for queue in queues)
 
     ids = {

@@ -20,7 +20,7 @@ from tests.conftest import connect
 from tests.support.daemon import Daemon
 from tests.support.documents import acl_rules
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {
     "workers": 2,
@@ -110,7 +110,7 @@ def test_a_daemon_and_every_command_need_no_more_rights_than_the_manual_grants(
     url = f"unix://chronosd:secret@{tmp_path}/server/server.sock"
     one = daemon(redis_url=url, namespace="chronos", config=CONFIG).start()
     queue = QueueView(admin, "chronos")
-    with Client(url) as client:
+    with Client(url, timeout=LONG_S) as client:
         use(client, url)
         wait_until(lambda: queue.size(State.ARCHIVED) >= 1, what=f"dead letters:\n{one.log_tail()}")
         workflow = client.enqueue_chain(Chain().then("noop", {}, delay="1h").then("noop", {}))
@@ -139,11 +139,11 @@ def use(client: Client, url: str) -> None:
     client.enqueue_many([("wrong", {}) for _ in range(6)])
     client.enqueue("die", {"times": 1})
     client.enqueue("count", {"fail": 1}, unique="1h", delay=0.1)
-    assert client.result(client.enqueue("noop", {}, retention="1h"), timeout=60) is None
+    assert client.result(client.enqueue("noop", {}, retention="1h"), timeout=LONG_S) is None
     client.cancel(client.enqueue("noop", {}, delay="1h").id)
 
     async def enqueue() -> None:
-        async with AsyncClient(url) as other:
+        async with AsyncClient(url, timeout=LONG_S) as other:
             await other.enqueue("noop", {})
             await other.enqueue_group(group)
 

@@ -12,7 +12,7 @@ from chronosd import Client
 from tests.conftest import connect
 from tests.support.daemon import Daemon
 from tests.support.sentinels import Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.mark.parametrize("how", ["command", "kill"])
@@ -23,7 +23,7 @@ def test_a_failover_loses_nothing_that_the_replica_has(
     is_over = threading.Event()
 
     def enqueue() -> None:
-        with Client(sentinels.url, namespace=one.namespace, timeout=60) as client:
+        with Client(sentinels.url, namespace=one.namespace, timeout=LONG_S) as client:
             while not is_over.wait(0.005):
                 accepted.append(client.enqueue("count", {}).id)
 
@@ -33,7 +33,7 @@ def test_a_failover_loses_nothing_that_the_replica_has(
         producer = threading.Thread(target=enqueue)
         producer.start()
         try:
-            wait_until(lambda: len(one.ledger.ends()) > 50, timeout_s=30, what="tasks that ran")
+            wait_until(lambda: len(one.ledger.ends()) > 50, what="tasks that ran")
             replicated = len(accepted)
             with connect(f"redis://127.0.0.1:{first}") as redis:
                 redis.set("last", "")
@@ -43,18 +43,16 @@ def test_a_failover_loses_nothing_that_the_replica_has(
             else:
                 sentinels.fail_over()
             after = len(accepted) + 1  # the call under way may have been answered before
-            wait_until(lambda: len(accepted) > after + 50, timeout_s=60, what="calls after the failover")
+            wait_until(lambda: len(accepted) > after + 50, what="calls after the failover")
         finally:
             is_over.set()
             producer.join()
 
         kept = {*accepted[:replicated], *accepted[after:]} if how == "kill" else set(accepted)
-        wait_until(lambda: set(one.ledger.ends()) >= kept, timeout_s=30, what=f"all:\n{one.log_tail()}")
-        wait_until(lambda: sentinels.primary != first, timeout_s=20, what="another primary")
+        wait_until(lambda: set(one.ledger.ends()) >= kept, what=f"all:\n{one.log_tail()}")
+        wait_until(lambda: sentinels.primary != first, what="another primary")
         server = f"127.0.0.1:{sentinels.primary}"
-        wait_until(
-            lambda: one.ask("status")["redis"]["server"] == server, timeout_s=20, what="its new server"
-        )
+        wait_until(lambda: one.ask("status")["redis"]["server"] == server, what="its new server")
         command, text = (
             ("status", f"connected to {server}") if how == "kill" else ("doctor", "daemon running")
         )

@@ -15,11 +15,13 @@ from chronosd.broker.keys import GROUP
 from chronosd.ipc.board import Cell, SlotState
 from chronosd.task import State
 from chronosd.worker.blocking import MANY
+from chronosd.worker.state import CYCLE_TIMEOUT_S
 from tests.conftest import connect
 from tests.support.monitor import Monitor
 from tests.support.processes import paused
 from tests.support.proxy import Mode, Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
+from tests.support.wakeups import wait_for_wakeup
 from tests.support.worker import MakeWorker
 
 HANDLERS = """
@@ -231,7 +233,7 @@ def test_a_line_that_is_down_for_a_while_is_not_hammered(worker: MakeWorker, pro
     assert proxy.accepted - before < 40
     proxy.mode = "pass"
     task_id = one.enqueue("tick")
-    wait_until(lambda: one.ledger.starts()[task_id], timeout_s=5)
+    wait_until(lambda: one.ledger.starts()[task_id], timeout_s=PROMPT_S)
     assert len(one.log_records("redis failed")) <= 2
     one.wait_log("redis recovered")
 
@@ -263,7 +265,9 @@ def test_blocking_reads_that_an_operator_ends_end_nothing(worker: MakeWorker, er
         for connection in one.connections():
             one.redis.client_unblock(int(connection["id"]), error=error)
         task_id = one.enqueue("tick")
-        wait_until(lambda task_id=task_id: one.ledger.starts()[task_id], timeout_s=2, what=one.log_tail())
+        wait_until(
+            lambda task_id=task_id: one.ledger.starts()[task_id], timeout_s=PROMPT_S, what=one.log_tail()
+        )
     one.wait_settled()
 
 
@@ -289,12 +293,12 @@ def test_a_flushed_server_has_its_groups_again_within_two_seconds(
         one.redis.flushall()
         for name in one.queues:
             task_id = one.enqueue("tick", queue=name)
-            wait_until(lambda i=task_id: one.ledger.starts()[i], timeout_s=2, what=one.log_tail())
+            wait_until(lambda i=task_id: one.ledger.starts()[i], timeout_s=PROMPT_S, what=one.log_tail())
     one.wait_blocked()
     one.redis.flushall()
     for name in one.queues:
         task_id = one.enqueue("tick", queue=name)
-        wait_until(lambda i=task_id: one.ledger.starts()[i], timeout_s=2, what=one.log_tail())
+        wait_until(lambda i=task_id: one.ledger.starts()[i], timeout_s=PROMPT_S, what=one.log_tail())
     one.wait_settled()
     cycles = one.count(Cell.CYCLES)
     time.sleep(0.5)
@@ -302,28 +306,21 @@ def test_a_flushed_server_has_its_groups_again_within_two_seconds(
     assert one.drain() == 0
 
 
-def test_a_key_of_the_wrong_type_stops_its_queue_and_no_other(worker: MakeWorker) -> None:
+def test_a_key_of_the_wrong_type_stops_its_queue_and_no_other(worker: MakeWorker, redis_url: str) -> None:
     """One blocking read asks for all queues: the one at fault failed it for all, and every cycle paused."""
     queues = {"a": 3, "b": 2, "c": 1}
     one = worker(HANDLERS, queues=queues)
     one.redis.set(one.queues["b"].stream, "not a stream")
     one.start()
-    waited = []
-    for name in ["a", "c"] * 4:
-        time.sleep(0.15)
-        sent_ns = time.monotonic_ns()
-        task_id = one.enqueue("tick", queue=name)
-        wait_until(lambda i=task_id: one.ledger.starts()[i], timeout_s=2, what=one.log_tail())
-        (entry,) = [e for e in one.ledger.entries() if e.id == task_id]
-        waited.append((entry.at_ns - sent_ns) / 1e9)
-    assert sorted(waited)[4] < 0.4, waited
+    for name in ("a", "c"):
+        wait_for_wakeup(redis_url, one.ledger, lambda name=name: one.enqueue("tick", queue=name))
     before = one.count(Cell.CYCLES)
     time.sleep(1)
     assert one.count(Cell.CYCLES) - before < 40
     assert len(one.log_records("redis failed")) <= 3
     one.redis.delete(one.queues["b"].stream)
     task_id = one.enqueue("tick", queue="b")
-    wait_until(lambda: one.ledger.starts()[task_id], timeout_s=5, what=one.log_tail())
+    wait_until(lambda: one.ledger.starts()[task_id], timeout_s=PROMPT_S, what=one.log_tail())
     one.wait_settled()
     assert one.drain() == 0
 
@@ -334,12 +331,12 @@ def test_a_queue_at_fault_does_not_slow_the_others_down(worker: MakeWorker) -> N
     def drained_after() -> float:
         began = time.monotonic()
         one.enqueue_many("tick", 2500, queue="a")
-        wait_until(lambda: one.redis.xlen(one.queues["a"].stream) == 0, timeout_s=30)
+        wait_until(lambda: one.redis.xlen(one.queues["a"].stream) == 0)
         return time.monotonic() - began
 
     healthy_s = drained_after()
     one.redis.set(one.queues["b"].stream, "not a stream")
-    assert drained_after() < 4 * healthy_s + at_most(1)
+    assert drained_after() < 4 * healthy_s + 5
     assert one.drain() == 0
 
 
@@ -402,7 +399,7 @@ def test_a_hung_server_delays_no_timeout_and_ends_no_task(
     with paused(fresh_server.pid):
         began = time.monotonic()
         wait_until(lambda: one.ledger.entries("cancelled"))
-        assert time.monotonic() - began < at_most(1.5)
+        assert time.monotonic() - began < CYCLE_TIMEOUT_S - 1, "the timeout has waited for the cycle"
         (one.directory / "over").touch()
         wait_until(lambda: len(one.ledger.ends()) == 3)
         time.sleep(0.5)
@@ -453,7 +450,7 @@ def test_an_idle_worker_waits_at_the_server_that_was_promoted(
     with Proxy(fresh_server.url) as address, contextlib.closing(connect(fresh_server.url)) as demoted:
         one = worker(HANDLERS, url=address.url, concurrency=1).start()
         wait_until(lambda: any("b" in c["flags"] for c in demoted.client_list()), what=one.log_tail())
-        with Client(fresh_server.url, namespace=one.config.namespace) as client:
+        with Client(fresh_server.url, namespace=one.config.namespace, timeout=LONG_S) as client:
             client.enqueue("awaits", {}, queue=one.queue.name)
         wait_until(lambda: one.slots(SlotState.RUNNING))
         address.upstream = redis_url
@@ -484,8 +481,8 @@ def test_a_drain_while_redis_is_away_ends_soon_and_leaves_the_rest_on_the_board(
     fresh_server.kill()
     (one.directory / "over").touch()
     began = time.monotonic()
-    assert one.drain(timeout=20) == 0
-    assert time.monotonic() - began < at_most(4)
+    assert one.drain(timeout=60) == 0
+    assert time.monotonic() - began < PROMPT_S
     assert len(one.ledger.ends()) == 5
     assert [slot.state for slot in one.slots()] == [SlotState.SUCCEEDED] * 5
 

@@ -5,7 +5,7 @@ from tests.conftest import connect
 from tests.support.processes import paused
 from tests.support.queue_view import QueueView
 from tests.support.replication import replicated
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 from tests.support.ledger import Ledger
@@ -28,7 +28,7 @@ async def plain(task):
 def test_steps_wait_for_the_replica_and_other_tasks_do_not(daemon, tmp_path, namespace):
     with (
         replicated(tmp_path) as (primary, replica),
-        Client(primary.url, namespace=namespace, timeout=10) as client,
+        Client(primary.url, namespace=namespace, timeout=LONG_S) as client,
         connect(primary.url) as redis,
     ):
         config = {
@@ -40,10 +40,8 @@ def test_steps_wait_for_the_replica_and_other_tasks_do_not(daemon, tmp_path, nam
         with paused(replica.pid):
             ids = [client.enqueue(kind).id for kind in ("in_thread", "in_thread", "in_loop")]
             wait_until(lambda: all(queue.field(one, "step:charge") for one in ids))
-            assert client.result(client.enqueue("plain", retention="1h"), timeout=30) == "done"
-            wait_until(
-                lambda: "0 of 1 replicas have it" in str(host.log_records("redis failed")), timeout_s=30
-            )
+            assert client.result(client.enqueue("plain", retention="1h"), timeout=LONG_S) == "done"
+            wait_until(lambda: "0 of 1 replicas have it" in str(host.log_records("redis failed")))
             assert host.ledger.ends() == {}
         wait_until(lambda: len(host.ledger.ends()) == 3)
         queue.wait_finished()
@@ -56,7 +54,7 @@ def test_a_retry_does_not_get_the_result_that_an_earlier_attempt_left_unconfirme
 ):
     with (
         replicated(tmp_path) as (primary, replica),
-        Client(primary.url, namespace=namespace, timeout=10) as client,
+        Client(primary.url, namespace=namespace, timeout=LONG_S) as client,
     ):
         config = {
             "handlers": {"in_loop": {"import": "handlers:in_loop", "timeout": "1s"}},

@@ -6,7 +6,7 @@ from collections import Counter
 from chronosd import Client
 from tests.conftest import connect
 from tests.support.processes import paused
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 LEASE_S = 2
 SOURCE = """
@@ -87,7 +87,10 @@ def test_a_frozen_host_calls_no_further_step_of_a_task_that_another_has_finished
 def test_the_steps_of_a_task_that_redis_has_lost_go_on(daemon, fresh_server, namespace):
     """No other worker can run it. Runs that are older than a lease have to ask the supervisor."""
     host = daemon(redis_url=fresh_server.url, **SETTINGS | {"recover_min_idle": 2 * LEASE_S}).start()
-    with Client(fresh_server.url, namespace=namespace) as client, connect(fresh_server.url) as redis:
+    with (
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
+        connect(fresh_server.url) as redis,
+    ):
         client.enqueue_many([(kind, {}) for kind in KINDS])
         wait_until(lambda: calls(host) == {"charge": 3})
         time.sleep(2 * LEASE_S)

@@ -14,7 +14,7 @@ from chronosd.broker.message import decode
 from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.proxy import Proxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 from tests.support.worker import MakeWorker
 
 HANDLERS = """
@@ -319,9 +319,9 @@ def test_a_killed_worker_leaves_only_the_step_that_it_ran_to_be_repeated(
     one = daemon(
         handlers=KILLED, config={"handlers": {"killed": "handlers:killed"}, "max_crashes": 2}
     ).start()
-    with Client(redis_url, namespace=namespace) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         info = client.enqueue("killed", retention="1h")
         # more crashes than max_crashes: each step that is done forgets those before it
-        assert client.result(info, timeout=60) == [["first", 1], ["second", 2], ["third", 3]]
+        assert client.result(info, timeout=LONG_S) == [["first", 1], ["second", 2], ["third", 3]]
     calls = Counter(entry.note for entry in one.ledger.entries("call"))
     assert calls == {"first": 1, "second": 2, "third": 2}

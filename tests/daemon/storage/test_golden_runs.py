@@ -14,7 +14,7 @@ from chronosd.task import SET_STATES, State
 from tests.support.daemon import MakeDaemon
 from tests.support.golden import NAMES, Loaded
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 LEASES = {"recover_min_idle": "1s", "heartbeat_interval": "300ms", "recover_interval": "300ms"}
 HANDLERS = """
@@ -189,12 +189,12 @@ def test_whatever_chronos_go_has_left_is_run_to_its_end(
 
     others = [run for run in runs if run is not paused]
     began = time.monotonic()
-    wait_until(lambda: is_over(others), timeout_s=60, what="the end of what is not paused")
+    wait_until(lambda: is_over(others), what="the end of what is not paused")
     assert not paused.is_over(), "it is paused"
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         for name in inspector.paused_queues():
             inspector.resume(name)
-    wait_until(lambda: is_over(runs), timeout_s=30, what=what())
+    wait_until(lambda: is_over(runs), what=what())
     assert one.stop() == 0
     ran: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
     for entry in one.ledger.entries("start"):

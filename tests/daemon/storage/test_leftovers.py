@@ -100,7 +100,7 @@ def run_every_end(worker: MakeWorker) -> WorkerProcess:
         one.write(f"garbage{n}", b"\xff{")
         one.redis.xadd(one.queue.stream, {"no": "task"})
         one.write(f"gone{n}", None)
-    one.wait_settled(timeout_s=60)
+    one.wait_settled()
     return one
 
 
@@ -163,7 +163,7 @@ def test_nothing_of_the_workers_is_collected_while_it_is_awaited(worker: MakeWor
         concurrency=16,
     ).start()
     ids = one.enqueue_many("waits", 300) + one.enqueue_many("leaves", 10)
-    wait_until(lambda: one.ledger.ends() == Counter(ids), timeout_s=60, what="every end, once")
+    wait_until(lambda: one.ledger.ends() == Counter(ids), what="every end, once")
     one.wait_settled()
     assert one.ledger.starts() == Counter(ids)
     assert one.drain() == 0

@@ -20,7 +20,7 @@ from chronosd.task import State
 from tests.conftest import connect
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 COUNT = int(os.environ.get("CHRONOSD_KEPT_TASKS", "4000"))
 RETENTION_S = int(os.environ.get("CHRONOSD_KEPT_RETENTION", "1"))
@@ -47,7 +47,10 @@ def test_what_is_kept_for_seconds_goes_as_fast_as_it_comes(
         config={"janitor": {"interval": "1m", "max_completed": 0}},
     ).start()
     largest = memory = sent = 0
-    with connect(private_server.url) as redis, Client(private_server.url, namespace=namespace) as client:
+    with (
+        connect(private_server.url) as redis,
+        Client(private_server.url, namespace=namespace, timeout=LONG_S) as client,
+    ):
         queue = QueueView(redis, namespace)
         before = int(redis.info("memory")["used_memory"])
         began_at = time.monotonic()
@@ -62,7 +65,7 @@ def test_what_is_kept_for_seconds_goes_as_fast_as_it_comes(
             memory = max(memory, int(redis.info("memory")["used_memory"]))
         took_s = time.monotonic() - began_at
         wait_until(lambda: queue.size(State.COMPLETED) < 500, timeout_s=20 + RETENTION_S, what="a small set")
-        wait_until(lambda: len(queue.bodies()) < 500, timeout_s=10, what="few tasks")
+        wait_until(lambda: len(queue.bodies()) < 500, what="few tasks")
         rate = COUNT / took_s
         print(f"\n{COUNT} tasks in {took_s:.1f} s ({rate:.0f}/s), kept for {RETENTION_S} s:", end=" ")
         print(f"at most {largest} at a time, {(memory - before) / 2**20:.0f} MiB")
@@ -79,7 +82,7 @@ def test_what_is_above_the_number_goes_at_once(daemon: MakeDaemon, client: Clien
     ).start()
     client.enqueue_many([("noop", {}, {"retention": "1h"})] * 3000)
     queue.wait_finished()
-    wait_until(lambda: queue.size(State.COMPLETED) < 510, timeout_s=15, what="no more than a batch above it")
+    wait_until(lambda: queue.size(State.COMPLETED) < 510, what="no more than a batch above it")
     event = "tasks deleted to stay within a limit"
     wait_until(lambda: one.log_records(event), what="the end of the sweep")
     (told,) = one.log_records(event)

@@ -17,7 +17,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.task import State
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 
 def message(task_id: str, *, queue: str = "default", args: Any = None, **fields: Any) -> bytes:
@@ -73,7 +73,7 @@ def test_what_a_dead_chronos_go_server_held_runs_here(daemon: MakeDaemon, queue:
     queue.redis.xgroup_create(queue.keys.stream, GROUP, id="0")
     queue.redis.xreadgroup(GROUP, str(uuid.uuid4()), {queue.keys.stream: ">"}, count=3)
     one = daemon(recover_min_idle="1s", recover_interval="500ms", heartbeat_interval="400ms").start()
-    queue.wait_finished(timeout_s=15)
+    queue.wait_finished()
     assert set(one.ledger.ends()) == ids
     assert queue.pending() == 0
     assert one.stop() == 0
@@ -168,7 +168,7 @@ def test_a_key_of_the_wrong_type_hinders_its_own_queue_alone_and_loses_nothing(
     assert max(failed.values(), default=0) <= 2, f"logged over and over: {failed}"
     asked_at = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - asked_at < at_most(5), f"a slow stop:\n{one.log_tail()}"
+    assert time.monotonic() - asked_at < PROMPT_S, f"a slow stop:\n{one.log_tail()}"
 
     one.start()
     redis.delete(getattr(sick.keys, broken))

@@ -16,7 +16,7 @@ from chronosd import Client
 from tests.support.daemon import MakeDaemon
 from tests.support.queue_view import QueueView
 from tests.support.reloading import KIND, dummy, write_version
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 def test_a_reload_that_hangs_in_an_import_makes_way_for_the_one_that_mends_it(
@@ -36,9 +36,7 @@ def test_a_reload_that_hangs_in_an_import_makes_way_for_the_one_that_mends_it(
     write_version(one, 1)
     began_at = time.monotonic()
     assert one.ask("reload", wait=True)["ok"]
-    assert time.monotonic() - began_at < at_most(15), (
-        "not when the other's reload_timeout of a minute is over"
-    )
+    assert time.monotonic() - began_at < PROMPT_S, "not when the other's reload_timeout of a minute is over"
     asking.join()
     assert answers[0]["error"] == "cancelled by another reload because loading took too long"
     client.enqueue("v", {})
@@ -98,7 +96,7 @@ def test_no_child_of_hundreds_hangs_whatever_the_supervisor_was_doing(
         finally:
             is_over.set()
             asking.join()
-        wait_until(lambda: one.ask("status")["ready"] == 4, timeout_s=30, what="four workers")
+        wait_until(lambda: one.ask("status")["ready"] == 4, what="four workers")
         print(f"{one.log_text().count('worker forked')} forks")
         assert "not ready in time" not in one.log_text()
         assert one.stop() == 0
@@ -147,4 +145,4 @@ def test_a_reader_of_the_log_that_has_gone_away_stops_nothing(
         wait_until(lambda: one.ask("status")["revision"] == 2, what="a reload")
     finally:
         process.terminate()
-        assert process.wait(20) == 0
+        assert process.wait(LONG_S) == 0

@@ -71,9 +71,7 @@ def start_children(one, client, kinds):
     """Returns the pids of the processes that the tasks have started."""
     for kind in kinds:  # in turn: a fork during a Popen would keep its pipe open, and block it
         task_id = client.enqueue(kind, {}, max_retry=0).id
-        wait_until(
-            lambda task_id=task_id: task_id in {entry.id for entry in one.ledger.entries()}, timeout_s=30
-        )
+        wait_until(lambda task_id=task_id: task_id in {entry.id for entry in one.ledger.entries()})
     return [int(entry.note) for entry in one.ledger.entries("child")]
 
 
@@ -81,11 +79,11 @@ def test_a_stop_gives_an_ordered_key_to_another_host_only_after_its_threads_have
     stopping = daemon(handlers=HANDLERS, config=CONFIG).start()
     threads = ("default_thread", "own_thread")
     lines = [[client.enqueue(kind, {}, key=kind, max_retry=0).id for _ in range(2)] for kind in threads]
-    wait_until(lambda: len(stopping.ledger.starts()) == 2, timeout_s=30, what="the threads")
+    wait_until(lambda: len(stopping.ledger.starts()) == 2, what="the threads")
     quick = dict.fromkeys(threads, "tests.support.jobs:count")
     other = daemon(config={"handlers": quick, "queues": CONFIG["queues"]}).start()
     assert stopping.stop() == 0
-    wait_until(lambda: len(other.ledger.ends()) == 4, timeout_s=30, what="all tasks on the other host")
+    wait_until(lambda: len(other.ledger.ends()) == 4, what="all tasks on the other host")
 
     starts = other.ledger.entries("start")
     assert stopping.ledger.entries("start")[-1].at_ns < starts[0].at_ns
@@ -97,7 +95,7 @@ def test_a_stop_gives_an_ordered_key_to_another_host_only_after_its_threads_have
 def test_a_cancelled_task_that_a_stop_interrupts_is_archived(daemon, client):
     host = daemon(handlers=HANDLERS, config=CONFIG).start()
     task_id = client.enqueue("default_thread", {}).id
-    wait_until(host.ledger.starts, timeout_s=30, what="the thread")
+    wait_until(host.ledger.starts, what="the thread")
     assert client.cancel(task_id) is Cancellation.MARKED
     assert host.stop() == 0
     assert client.status(task_id).state is State.ARCHIVED

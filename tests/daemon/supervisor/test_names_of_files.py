@@ -8,7 +8,7 @@ from pathlib import Path
 from chronosd import Inspector
 from chronosd.supervisor.processes.worker import EXIT_BAD_CONFIG
 from tests.support.daemon import Daemon
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 NAME = os.fsdecode(b"caf\xe9")
 
@@ -23,7 +23,7 @@ def test_a_daemon_runs_from_a_directory_whose_name_is_not_valid_utf_8(
     }
     with Daemon(tmp_path / NAME, redis_url=redis_url, namespace=namespace, config=config) as one:
         one.start()
-        with Inspector(redis_url, namespace=namespace) as inspector:
+        with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
             (found,) = wait_until(
                 lambda: [daemon for daemon in inspector.daemons() if daemon.state],
                 what="the daemon says what it does",
@@ -45,4 +45,4 @@ def test_a_worker_that_cannot_load_says_why_from_such_a_directory(
         one.start(wait=False)
         (record,) = wait_until(lambda: one.log_records("worker could not load"), what="the reason")
         assert "no_such_module" in record["error"]
-        assert one.wait(20) == EXIT_BAD_CONFIG
+        assert one.wait(LONG_S) == EXIT_BAD_CONFIG

@@ -12,7 +12,7 @@ from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.proxy import Proxy
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 
 def started(daemon: Daemon) -> int:
@@ -22,7 +22,7 @@ def started(daemon: Daemon) -> int:
 def test_after_sigterm_nothing_starts_what_runs_finishes_and_the_rest_goes_back(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:
-    one = daemon(workers=2, concurrency=8, shutdown_timeout="15s").start()
+    one = daemon(workers=2, concurrency=8, shutdown_timeout="60s").start()
     ids = [info.id for info in client.enqueue_many([("count", {"until": "go"})] * 64)]
     wait_until(lambda: started(one) >= 16, what="running tasks")
     one.send(signal.SIGTERM)
@@ -36,7 +36,7 @@ def test_after_sigterm_nothing_starts_what_runs_finishes_and_the_rest_goes_back(
     took_s = time.monotonic() - asked_at
     assert len(one.ledger.starts()) == 16, "others started after the signal"
     assert one.ledger.starts() == one.ledger.ends(), "what had started was not finished"
-    assert took_s < at_most(5), f"{took_s:.1f} s after the last task"
+    assert took_s < PROMPT_S, f"{took_s:.1f} s after the last task"
     left = set(ids) - set(one.ledger.ends())
     assert queue.owners() == {}, "consumers left behind"
     assert queue.pending() == 0
@@ -65,7 +65,7 @@ def test_tasks_in_full_flow_stop_anywhere_and_none_is_lost_or_late(
         time.sleep(random.uniform(0, 0.15))
         asked_at = time.monotonic()
         assert one.stop() == 0
-        assert time.monotonic() - asked_at < at_most(5)
+        assert time.monotonic() - asked_at < PROMPT_S
         assert queue.pending() == 0
         assert queue.owners() == {}
         rounds += 1
@@ -79,13 +79,13 @@ def test_what_still_runs_at_shutdown_timeout_is_handed_back_uncharged(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:
     one = daemon(workers=2, concurrency=4, shutdown_timeout="1s").start()
-    hanging = [client.enqueue("count", {"sleep": 60}).id for _ in range(3)]
-    in_thread = client.enqueue("sync", {"sleep": 60}, max_retry=0).id
+    hanging = [client.enqueue("count", {"sleep": 600}).id for _ in range(3)]
+    in_thread = client.enqueue("sync", {"sleep": 600}, max_retry=0).id
     wait_until(lambda: started(one) >= 4, what="running tasks")
     asked_at = time.monotonic()
     assert one.stop() == 0
     took_s = time.monotonic() - asked_at
-    assert 1 <= took_s < at_most(4)
+    assert 1 <= took_s < PROMPT_S
     print(f"stopped in {took_s:.2f} s")
     assert queue.owners() == {}
     assert {task_id: places for task_id, places in queue.places([*hanging, in_thread]).items()} == {
@@ -120,7 +120,7 @@ def test_an_idle_daemon_stops_within_a_second_also_after_a_worker_was_killed(
     queue.wait_finished()
     asked_at = time.monotonic()
     assert one.stop() == 0
-    assert time.monotonic() - asked_at < at_most(4), "it once took all of shutdown_timeout, 25 s"
+    assert time.monotonic() - asked_at < PROMPT_S, "it once took all of shutdown_timeout, 25 s"
     for pause_s in (0, 1.2):
         one.start()
         killed = one.worker_pids()[0]
@@ -132,7 +132,7 @@ def test_an_idle_daemon_stops_within_a_second_also_after_a_worker_was_killed(
         asked_at = time.monotonic()
         assert one.stop() == 0
         took_s = time.monotonic() - asked_at
-        assert took_s < at_most(4), f"{took_s:.2f} s:\n{one.log_tail()}"
+        assert took_s < PROMPT_S, f"{took_s:.2f} s:\n{one.log_tail()}"
         print(f"stopped in {took_s * 1000:.0f} ms")
     assert queue.owners() == {}
     assert "tasks left for the next start" not in one.log_text()

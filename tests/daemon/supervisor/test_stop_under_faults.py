@@ -15,7 +15,7 @@ from tests.conftest import connect
 from tests.support.daemon import MakeDaemon
 from tests.support.processes import paused, wait_gone
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 @pytest.mark.parametrize("back", ["during the stop", "after it"])
@@ -25,7 +25,7 @@ def test_what_finished_while_redis_was_away_is_acknowledged_and_the_stop_does_no
     """A stop while Redis is away hung in acknowledgements that could not be sent, or dropped them: finished
     tasks ran again after the restart."""
     one = daemon(redis_url=fresh_server.url, workers=2).start()
-    with Client(fresh_server.url, namespace=namespace) as client:
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
         ids = Counter(
             info.id for info in client.enqueue_many([("count", {"sleep": 1.0}, {"max_retry": 0})] * 5)
         )
@@ -37,9 +37,9 @@ def test_what_finished_while_redis_was_away_is_acknowledged_and_the_stop_does_no
         one.send(signal.SIGTERM)
         one.wait_notified("STOPPING=1")
         if back == "after it":
-            assert one.wait(10) == 0
-            assert time.monotonic() - began_at < at_most(5)
-    assert one.wait(10) == 0
+            assert one.wait(LONG_S) == 0
+            assert time.monotonic() - began_at < PROMPT_S
+    assert one.wait(LONG_S) == 0
     with connect(fresh_server.url) as redis:
         left = QueueView(redis, namespace)
         one.start()
@@ -54,7 +54,7 @@ def test_a_stopped_worker_is_woken_for_the_drain_and_a_second_interrupt_says_it_
 ) -> None:
     """The parent waited for children that could not hear it, and nothing that one did made it end sooner."""
     one = daemon(workers=2, concurrency=2).start()
-    hanging = {client.enqueue("sync", {"sleep": 60}, max_retry=0).id for _ in range(2)}
+    hanging = {client.enqueue("sync", {"sleep": 600}, max_retry=0).id for _ in range(2)}
     wait_until(lambda: set(one.ledger.starts()) == hanging, what="running tasks")
     pids = one.worker_pids()
     os.kill(pids[0], signal.SIGSTOP)
@@ -62,8 +62,8 @@ def test_a_stopped_worker_is_woken_for_the_drain_and_a_second_interrupt_says_it_
     one.wait_notified("STOPPING=1")
     one.send(signal.SIGINT)
     began_at = time.monotonic()
-    assert one.wait(10) == 1, "forced"
-    assert time.monotonic() - began_at < at_most(5)
+    assert one.wait(LONG_S) == 1, "forced"
+    assert time.monotonic() - began_at < PROMPT_S
     wait_gone(pids)
     assert set(queue.places(hanging)) == hanging
     assert all(places == ["stream"] for places in queue.places(hanging).values()), "handed back"

@@ -19,7 +19,7 @@ from chronosd.supervisor.processes import fork
 from tests.support.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.processes import gone, wait_gone
 from tests.support.proxy import Proxy
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def test_a_signal_right_after_the_fork_meets_no_handler_of_the_parent(
 def test_a_stop_while_a_child_has_not_begun_ends_at_once(dummies: MakeDaemon) -> None:
     daemon = dummies("slow=30").start(wait=False)
     daemon.wait_workers(1)
-    assert daemon.stop(timeout_s=5) == 0
+    assert daemon.stop(timeout_s=PROMPT_S) == 0
 
 
 # -- deaths -----------------------------------------------------------------------------------------
@@ -150,14 +150,14 @@ def test_all_workers_killed_at_once_all_come_back_and_no_zombie_is_left(dummies:
     for _ in range(5):
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-        pids = daemon.wait_workers(8, without=pids, timeout_s=30)
+        pids = daemon.wait_workers(8, without=pids)
     assert all(p.status() != psutil.STATUS_ZOMBIE for p in psutil.Process(daemon.pid).children())
     assert daemon.stop() == 0
 
 
 def test_a_worker_that_dies_right_after_it_was_ready_is_backed_off(dummies: MakeDaemon) -> None:
     daemon = dummies("brief").start()
-    wait_until(lambda: len(daemon.log_records("worker restart delayed")) >= 5, timeout_s=30)
+    wait_until(lambda: len(daemon.log_records("worker restart delayed")) >= 5)
     delays = [record["retry_in_s"] for record in daemon.log_records("worker restart delayed")[:5]]
     assert delays[4] > 4 * delays[0]
 
@@ -169,9 +169,9 @@ def test_a_worker_that_later_dies_before_it_is_ready_is_backed_off_and_does_not_
     (pid,) = daemon.wait_workers(1)
     (daemon.directory / "dummy").write_text("fail=4")
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: len(daemon.log_records("worker restart delayed")) >= 3, timeout_s=20)
+    wait_until(lambda: len(daemon.log_records("worker restart delayed")) >= 3)
     (daemon.directory / "dummy").write_text("ok")
-    daemon.wait_workers(1, timeout_s=20)
+    daemon.wait_workers(1)
     assert daemon.returncode is None
 
 
@@ -180,14 +180,14 @@ def test_a_worker_that_cannot_load_at_first_start_ends_the_daemon(
     dummies: MakeDaemon, plan: str, code: int
 ) -> None:
     daemon = dummies(plan, workers=2).start(wait=False)
-    assert daemon.wait(20) == code
+    assert daemon.wait(LONG_S) == code
     assert len(daemon.log_records("worker could not load")) >= 1
     assert not any("READY=1" in said for said in daemon.read_notifications())
 
 
 def test_a_worker_that_hangs_while_it_loads_is_killed_when_its_time_is_up(dummies: MakeDaemon) -> None:
     daemon = dummies("hang", startup_timeout="1s").start(wait=False)
-    assert daemon.wait(20) == 4
+    assert daemon.wait(LONG_S) == 4
 
 
 def test_orphans_are_reaped_and_their_exit_code_means_nothing(dummies: MakeDaemon) -> None:
@@ -235,7 +235,7 @@ def test_a_launcher_that_ignores_sigchld_hides_no_death(dummies: MakeDaemon) -> 
         assert death["signal"] == signal.SIGKILL
     finally:
         fork.terminate()
-        assert fork.wait(20) == 0
+        assert fork.wait(LONG_S) == 0
 
 
 # -- signals ------------------------------------------------------------------------------------------
@@ -253,7 +253,7 @@ def test_each_way_to_stop_ends_with_zero_and_leaves_nothing(dummies: MakeDaemon,
 
 def test_a_drain_ends_with_a_kill_of_the_worker_that_does_not_heed_it(dummies: MakeDaemon) -> None:
     daemon = dummies("deaf", shutdown_timeout="500ms", kill_grace="500ms").start()
-    assert daemon.stop(timeout_s=10) == 0
+    assert daemon.stop() == 0
     assert len(daemon.log_records("worker did not stop in time, killed")) == 1
 
 
@@ -261,7 +261,7 @@ def test_a_second_int_ends_a_drain_now(dummies: MakeDaemon) -> None:
     daemon = dummies("deaf").start()
     daemon.send(signal.SIGINT)
     daemon.wait_notified("STOPPING=1")
-    assert daemon.stop(signal.SIGINT, timeout_s=5) == 1
+    assert daemon.stop(signal.SIGINT, timeout_s=PROMPT_S) == 1
 
 
 def test_a_second_term_does_not_cut_a_drain_short(dummies: MakeDaemon) -> None:
@@ -270,7 +270,7 @@ def test_a_second_term_does_not_cut_a_drain_short(dummies: MakeDaemon) -> None:
     began = time.monotonic()
     daemon.send(signal.SIGTERM)
     daemon.wait_notified("STOPPING=1")
-    assert daemon.stop(signal.SIGTERM, timeout_s=10) == 0
+    assert daemon.stop(signal.SIGTERM) == 0
     assert time.monotonic() - began > 1.9
 
 
@@ -278,7 +278,7 @@ def test_a_stopped_worker_is_continued_so_that_it_can_drain(dummies: MakeDaemon)
     daemon = dummies(workers=2).start()
     workers = daemon.wait_workers(2)
     os.kill(workers[0], signal.SIGSTOP)
-    assert daemon.stop(timeout_s=10) == 0
+    assert daemon.stop() == 0
     assert daemon.log_records("worker did not stop in time, killed") == []
 
 
@@ -350,8 +350,8 @@ def test_the_watchdog_is_fed_also_while_redis_says_nothing(dummies: MakeDaemon, 
 
     before = fed()
     began = time.monotonic()
-    wait_until(lambda: fed() >= before + 8, timeout_s=20)
-    assert time.monotonic() - began < at_most(8 * 2.0), "never later than the period that systemd allows"
+    wait_until(lambda: fed() >= before + 8)
+    assert time.monotonic() - began < 8 * 2.0, "never later than the period that systemd allows"
     wait_until(
         lambda: any("redis unavailable" in said for said in daemon.notifications), what="it in the status"
     )

@@ -14,7 +14,7 @@ import psutil
 from chronosd import Client
 from tests.support.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.scrape import address, get
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 OLD = "0.0.1"
 
@@ -28,7 +28,7 @@ HANDLERS = """
 PRODUCER = """
 import sys
 from chronosd import Client
-client = Client(sys.argv[1], namespace=sys.argv[2])
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
 print("made", flush=True)
 sys.stdin.readline()
 info = client.enqueue("add", {"a": 1, "b": 2}, retention="1m", unique="1m")
@@ -60,7 +60,7 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
 
     install_another(site, "0.0.2")
     try:
-        out, _ = producer.communicate("go\n", timeout=60)
+        out, _ = producer.communicate("go\n", timeout=LONG_S)
     finally:
         producer.kill()
     assert (producer.returncode, out) == (0, "3\n")
@@ -69,12 +69,12 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     os.kill(before, signal.SIGKILL)
     one.wait_workers(1, without=[before])
     info = client.enqueue("add", {"a": 2, "b": 2}, retention="1m")
-    assert client.result(info, timeout="20s") == 4
+    assert client.result(info, timeout=LONG_S) == 4
 
     where = address(one)
     (web,) = one.children("web")
     web.kill()
-    wait_until(lambda: serves(one, web) and get(where, "/")[0] == 200, timeout_s=20, what="a new web process")
+    wait_until(lambda: serves(one, web) and get(where, "/")[0] == 200, what="a new web process")
 
     notice = f"chronosd 0.0.2 is installed, but {OLD} is running; restart the daemon"
     answer = one.ask("reload", wait=True)
@@ -85,7 +85,7 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     # the console read its templates in each new web process, so that its pages failed after an upgrade
     one.write_config({**config, "http": {"listen": "127.0.0.1:0", "console": True}})
     assert one.ask("reload", wait=True)["ok"]
-    wait_until(lambda: "chronosd console" in get(where, "/")[1], timeout_s=20, what="the login page")
+    wait_until(lambda: "chronosd console" in get(where, "/")[1], what="the login page")
 
 
 def test_a_daemon_says_when_its_files_have_changed_and_the_version_has_not(

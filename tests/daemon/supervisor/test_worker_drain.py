@@ -11,8 +11,9 @@ import pytest
 
 from chronosd.ipc.board import Cell, SlotState, WorkerState
 from chronosd.task import State
+from tests.support.monitor import Monitor
 from tests.support.processes import paused
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
 
 HANDLERS = """
@@ -100,12 +101,15 @@ def test_sigterm_drains_within_shutdown_timeout(worker: MakeWorker, kind: str) -
     assert one.pending() == 0
 
 
-def test_an_idle_worker_ends_at_once(worker: MakeWorker) -> None:
-    one = worker(HANDLERS).start()
-    one.wait_blocked()
-    began = time.monotonic()
-    assert one.drain() == 0
-    assert time.monotonic() - began < at_most(0.8)  # less than the rest of a blocking read
+def test_an_idle_worker_ends_at_once(worker: MakeWorker, redis_url: str) -> None:
+    def interrupts_its_read() -> bool:
+        one = worker(HANDLERS).start()
+        with Monitor(redis_url.removeprefix("unix://")) as seen:
+            one.wait_blocked()
+            assert one.drain() == 0
+        return ["CLIENT", "UNBLOCK"] in [words[:2] for words in seen.commands]
+
+    assert any(interrupts_its_read() for _ in range(5))  # the order can arrive between two reads
 
 
 def test_what_was_read_ahead_is_requeued_when_a_slow_handler_follows(worker: MakeWorker) -> None:
@@ -218,7 +222,7 @@ def test_what_cannot_be_stopped_stays_on_the_board_and_the_process_ends(
     ready(one, 1)
     began = time.monotonic()
     assert one.drain(timeout=0.2) == 0
-    assert time.monotonic() - began < at_most(5)
+    assert time.monotonic() - began < PROMPT_S
     assert [slot.state for slot in one.slots()] == [SlotState.RUNNING]
     assert one.pending() == 1
 

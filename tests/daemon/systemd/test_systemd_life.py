@@ -13,7 +13,7 @@ from chronosd import Client
 from tests.support.processes import gone, wait_gone
 from tests.support.proxy import Proxy
 from tests.support.service import MakeService, Service
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 pytestmark = pytest.mark.systemd
 EXIT_BAD_CONFIG = 78
@@ -31,7 +31,7 @@ def wait_ended(service: Service, ids: Counter[str]) -> None:
     def ended() -> bool:
         return set(service.ledger.ends()) == set(ids)
 
-    wait_until(ended, timeout_s=30, what=f"the end of {len(ids)} tasks:\n{service.journal_tail()}")
+    wait_until(ended, what=f"the end of {len(ids)} tasks:\n{service.journal_tail()}")
 
 
 def test_start_returns_when_every_worker_can_work_and_stop_drains(
@@ -148,11 +148,11 @@ def test_a_drain_that_outlasts_its_limit_hands_back_within_systemds(
     one.write_config(shutdown_timeout="500ms", kill_grace="500ms")
     one.start()
     ids = enqueue(client, 4, sleep=60.0)
-    blocked = client.enqueue("block", {"sleep": 60})
+    blocked = client.enqueue("block", {"sleep": 600})
     wait_until(lambda: started(one) == 5, what="running tasks")
     began = time.monotonic()
     one.systemctl("stop")
-    assert time.monotonic() - began < at_most(15)
+    assert time.monotonic() - began < PROMPT_S
     assert one.show("ActiveState", "Result") == ("inactive", "success")
     assert one.processes() == set()
     one.start()
@@ -198,7 +198,7 @@ def test_handlers_that_cannot_be_loaded_just_now_are_tried_again(
     one.write_config(handlers={"count": "handlers:count"})
     one.write_handlers("raise ConnectionError('the database is away')")
     one.systemctl("start", "--no-block")
-    wait_until(lambda: int(one.show("NRestarts")[0]) >= 1, timeout_s=20, what="a second try")
+    wait_until(lambda: int(one.show("NRestarts")[0]) >= 1, what="a second try")
     assert "the database is away" in one.journal_text("-p", "err")
     one.write_handlers("from tests.support.jobs import count")
     one.wait_show(ActiveState="active", SubState="running")
@@ -213,7 +213,7 @@ def test_a_start_that_has_to_wait_waits_and_says_for_what(
     proxy.mode = "refuse"
     one = service()
     # The supervisor can ask for more time only after Python has imported it: seconds on a busy machine.
-    limit_s = round(at_most(3))
+    limit_s = round(PROMPT_S)
     one.drop_in("impatient", f"TimeoutStartSec={limit_s}", f"WatchdogSec={limit_s}")
     one.write_config(handlers={"count": "handlers:count"})
     one.write_handlers(f"import time\ntime.sleep({limit_s + 1})\nfrom tests.support.jobs import count")

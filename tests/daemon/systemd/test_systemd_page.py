@@ -16,7 +16,7 @@ from tests.support.documents import DOCUMENTS, blocks
 from tests.support.ports import free_ports
 from tests.support.processes import OF_THE_SESSION
 from tests.support.systemd import Machine
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.systemd
 
@@ -40,7 +40,7 @@ def section(title: str) -> list[str]:
 
 
 def shell(host: Machine, script: str, *, check: bool = True):
-    return host.run("sh", "-ec", f"cd /; {script}", check=check, timeout_s=at_most(90))
+    return host.run("sh", "-ec", f"cd /; {script}", check=check, timeout_s=LONG_S)
 
 
 def replace_line(host: Machine, lines: str) -> None:

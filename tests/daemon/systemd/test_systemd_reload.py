@@ -8,7 +8,7 @@ import pytest
 
 from chronosd import Client
 from tests.support.service import MakeService, Service
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 
 pytestmark = pytest.mark.systemd
 HANDLERS = """\
@@ -101,10 +101,10 @@ def test_whatever_is_broken_the_reload_fails_says_why_everywhere_and_changes_not
     for how, reason in BROKEN.items():
         break_it(one, how)
         began, since = time.monotonic(), f"--since=@{time.time():.6f}"
-        done = one.systemctl("reload", check=False, timeout_s=60)
+        done = one.systemctl("reload", check=False)
         took_s = time.monotonic() - began
         assert done.returncode != 0, how
-        assert took_s < RELOAD_TIMEOUT_S + at_most(10), how
+        assert took_s < RELOAD_TIMEOUT_S + PROMPT_S, how
         wait_until(lambda: reason in one.journal_text("-p", "err", since), what=how)  # noqa: B023
         wait_until(lambda: reason in one.show("StatusText")[0], what=how)  # noqa: B023
         asked = one.machine.run(
@@ -131,7 +131,7 @@ def test_a_bare_hangup_is_a_reload_too_and_closed_whatever_comes_of_it(one: Serv
     one.wait_show(ActiveState="active", SubState="running")
     one.write_handlers(HANDLERS.format(word="new"))
     one.systemctl("kill", "-s", "HUP", "--kill-whom=main")
-    wait_until(lambda: "reloaded" in one.journal_text(), what="the reload", timeout_s=20)
+    wait_until(lambda: "reloaded" in one.journal_text(), what="the reload")
     one.wait_show(ActiveState="active", SubState="running", StatusText="2 of 2 workers running")
     assert said(one, client.enqueue("say").id) == "new"
 
@@ -144,7 +144,7 @@ def test_a_stop_during_a_reload_is_obeyed_at_once(one: Service) -> None:
     wait_until(lambda: "checking" in one.show("StatusText")[0], what="the reload")
     began = time.monotonic()
     one.systemctl("stop")
-    assert time.monotonic() - began < at_most(20)
+    assert time.monotonic() - began < PROMPT_S
     # Not the unit's result: that is the end of the `reload --wait` that systemd has had to kill.
     assert one.show("ExecMainCode", "ExecMainStatus", "NRestarts") == ("1", "0", "0")  # CLD_EXITED
     assert one.processes() == set()

@@ -118,7 +118,7 @@ def test_a_handler_can_do_its_work_and_nothing_else_and_cannot_speak_for_the_ser
     port = int(one.redis_url.rpartition(":")[2].partition("/")[0])
     client.enqueue("probe", {"server": ["127.0.0.1", port]})
     path = one.state_dir / "report"
-    wait_until(path.exists, what="the report", timeout_s=20)
+    wait_until(path.exists, what="the report")
     report = json.loads(path.read_text())
 
     own = {"NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "LISTEN_FDS", "LISTEN_PID"}

@@ -9,7 +9,7 @@ from chronosd import Client
 from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import WorkerProcess
 
 
@@ -77,7 +77,7 @@ def test_a_shielded_part_outlives_the_timeout_and_neither_the_slot_nor_the_worke
     after = client.enqueue("count", {}).id
     wait_until(lambda: queue.ids(State.ARCHIVED) == ids, what="the three archived")
     wait_until(lambda: one.ledger.ends()[after], what="the one behind them")
-    assert time.monotonic() - began_at < at_most(10)
+    assert time.monotonic() - began_at < PROMPT_S
     assert one.worker_pids() == pids, "nobody had to be killed for it"
     assert all(count == 1 for count in one.ledger.starts().values())
     assert one.stop() == 0

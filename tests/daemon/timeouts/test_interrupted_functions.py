@@ -3,6 +3,7 @@
 import pytest
 
 from chronosd import Inspector
+from tests.support.waiting import LONG_S
 
 SOURCE = """
 import time
@@ -28,7 +29,7 @@ def test_it_counts_as_a_timeout_error_in_workers_that_run_one_task_each(daemon, 
     one = daemon(handlers=SOURCE, config=config, preload=preload, kill_grace="10m").start()
     ids = [client.enqueue(kind, {}, max_retry=1).id for kind in ("retried", "not_retried")]
     queue.wait_finished()
-    with Inspector(one.redis_url, namespace=one.namespace) as inspector:
+    with Inspector(one.redis_url, namespace=one.namespace, timeout=LONG_S) as inspector:
         retried, not_retried = (inspector.show_task("default", task_id).attempts for task_id in ids)
     assert (len(retried), len(not_retried)) == (2, 1)
     attempts = [*retried, *not_retried]

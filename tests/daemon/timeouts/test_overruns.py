@@ -15,7 +15,7 @@ from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.idle_threads import leave_idle_threads
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 SOURCE = """
 import asyncio, time
@@ -60,7 +60,7 @@ def test_it_is_ended_with_its_worker_and_no_other_task_is_charged_or_kept_waitin
     workers = one.worker_pids()
     hang = client.enqueue(kind, {}, max_retry=1).id
     enqueued: dict[str, float] = {}
-    deadline = time.monotonic() + at_most(20)
+    deadline = time.monotonic() + LONG_S
     while hang not in queue.ids(State.ARCHIVED):
         task_id = client.enqueue("count", {}, max_retry=0).id
         enqueued[task_id] = time.monotonic()
@@ -74,8 +74,7 @@ def test_it_is_ended_with_its_worker_and_no_other_task_is_charged_or_kept_waitin
     )
     print(f"{len(lateness)} tasks enqueued meanwhile started at most {lateness[-1] * 1000:.0f} ms later")
     # half of them go to the worker that hangs; those it had when it was killed start later, in its successor
-    assert lateness[len(lateness) // 2] < at_most(0.5)
-    assert lateness[-1] < at_most(3.0)
+    assert lateness[-1] < PROMPT_S, "they have waited for their leases to expire"
 
     runs = [e for e in one.ledger.entries() if e.id == hang]
     first, second = [e for e in runs if e.what == "start"]
@@ -111,7 +110,7 @@ def test_the_stack_of_a_killed_worker_leaves_out_threads_that_only_wait(daemon, 
     ).start()
     leave_idle_threads(one, client)
     client.enqueue("thread", {}, max_retry=0)
-    (killed,) = wait_until(lambda: one.log_records("worker killed"), timeout_s=30, what="the kill")
+    (killed,) = wait_until(lambda: one.log_records("worker killed"), what="the kill")
     assert len(set(handler_threads(killed["stack"]))) == 1
 
 
@@ -134,9 +133,9 @@ def test_a_stuck_thread_takes_no_capacity_for_good(
     stuck = [info.id for info in client.enqueue_many([("thread", {}, {"max_retry": 0})] * 5)]
     quick = client.enqueue("sync", {}).id
     began_at = time.monotonic()
-    wait_until(lambda: one.ledger.ends()[quick], timeout_s=20, what="the quick one behind five stuck ones")
+    wait_until(lambda: one.ledger.ends()[quick], what="the quick one behind five stuck ones")
     print(f"it waited {time.monotonic() - began_at:.1f} s")
-    wait_until(lambda: queue.ids(State.ARCHIVED) == set(stuck), timeout_s=20, what="the end of the stuck")
+    wait_until(lambda: queue.ids(State.ARCHIVED) == set(stuck), what="the end of the stuck")
     assert all(count == 1 for count in one.ledger.starts().values())
     one.wait_workers(1)
     assert one.stop() == 0

@@ -8,7 +8,7 @@ from chronosd import State
 from chronosd.broker.keys import GROUP
 from tests.support.kinds import KINDS
 from tests.support.processes import gone, wait_gone
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 import ctypes
@@ -36,9 +36,7 @@ def start(daemon):
 def hold(one, client, kind, until, **options):
     """Starts a task that runs until a file exists; returns its ledger entry."""
     task_id = client.enqueue(kind, {"until": until}, **{"max_retry": 0, "retention": "1h", **options}).id
-    (entry, *_) = wait_until(
-        lambda: [e for e in one.ledger.entries("start") if e.id == task_id], timeout_s=30
-    )
+    (entry, *_) = wait_until(lambda: [e for e in one.ledger.entries("start") if e.id == task_id])
     return entry
 
 
@@ -46,7 +44,7 @@ def wait_lingering(one, pid):
     def is_lingering():
         return any(w["pid"] == pid and w["state"] == "draining" for w in one.ask("status")["leaving"])
 
-    wait_until(is_lingering, timeout_s=30)
+    wait_until(is_lingering)
 
 
 def test_neighbours_start_once_and_the_stuck_task_is_retried_only_after_the_kill(start, client, queue, redis):
@@ -54,7 +52,7 @@ def test_neighbours_start_once_and_the_stuck_task_is_retried_only_after_the_kill
     healthy = [hold(one, client, kind, "go").id for kind in ("sync", "count") * 5]
     stuck = hold(one, client, "slow", "never", max_retry=1)
     waiting = {info.id for info in client.enqueue_many([("sync", {})] * 30)}
-    wait_until(lambda: set(one.ledger.ends()) == waiting, timeout_s=30, what="the work of the successor")
+    wait_until(lambda: set(one.ledger.ends()) == waiting, what="the work of the successor")
     wait_until(lambda: queue.pending() == 11)
 
     def idle_ms():
@@ -74,7 +72,7 @@ def test_a_neighbour_that_outlasts_the_limit_uses_up_no_retry(start, client, que
     one = start(shutdown_timeout="300ms")
     healthy = hold(one, client, "sync", "go")
     stuck = client.enqueue("slow", {"until": "never"}, max_retry=0)
-    wait_until(lambda: one.ledger.starts()[healthy.id] == 2, timeout_s=30)
+    wait_until(lambda: one.ledger.starts()[healthy.id] == 2)
     (one.directory / "go").touch()
     queue.wait_finished()
     assert {entry.attempt for entry in one.ledger.entries()} == {1}
@@ -155,7 +153,7 @@ def test_a_worker_whose_neighbours_cannot_get_the_interpreter_lock_is_not_waited
     one = start()
     healthy = hold(one, client, "sync", "go")
     stuck = client.enqueue("hold_interpreter", {}, max_retry=0)
-    wait_until(lambda: queue.ids(State.ARCHIVED) == {stuck.id}, timeout_s=30)
+    wait_until(lambda: queue.ids(State.ARCHIVED) == {stuck.id})
     (one.directory / "go").touch()
-    client.result(healthy.id, timeout=at_most(30))
+    client.result(healthy.id, timeout=LONG_S)
     assert {entry.attempt for entry in one.ledger.entries()} == {1}

@@ -20,7 +20,7 @@ from chronosd.task import State
 from tests.support.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.proxy import Proxy
 from tests.support.queue_view import QueueView
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     from __future__ import annotations
@@ -174,7 +174,7 @@ def test_a_member_that_an_operator_deletes_ends_the_group_and_says_so(
     shown = one.run_command("task", "show", "default", f"{removed}:cb", *config).stdout
     assert f"{removed}:m1 was deleted" in " ".join(shown.split())
     # the member that is left succeeds, and that changes nothing any more
-    inspector = Inspector(redis_url, namespace=namespace)
+    inspector = Inspector(redis_url, namespace=namespace, timeout=LONG_S)
     assert inspector.run_task(f"{removed}:m2", "default")
     wait_until(lambda: one.ledger.ends()[f"{removed}:m2"] == 1, what="the last member")
     queue.wait_finished()
@@ -204,7 +204,7 @@ def test_a_dead_letter_that_succeeds_when_its_group_is_over_fires_nothing(
     wait_until(lambda: queue.ids(State.ARCHIVED) == dead, what="two dead letters")
     for task_id in dead:
         one.ledger.write("end", f"{task_id}:mended")
-    with Inspector(redis_url, namespace=namespace) as inspector:
+    with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
         inspector.delete_task(f"{group_id}:m0")
         assert inspector.run_task(f"{group_id}:m1")
     wait_until(lambda: one.ledger.ends()[f"{group_id}:m1"] == 1, what="its success")
@@ -242,7 +242,7 @@ group = Group()
 for number in range(int(sys.argv[3])):
     group.add("step", {"n": number, "text": "x" * 200}, queue=f"q{number % 3}")
 group.on_complete("merge", queue="cb")
-client = Client(sys.argv[1], namespace=sys.argv[2], timeout=10)
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
 client.enqueue("ready")
 print("ready", flush=True)
 sys.stdin.readline()

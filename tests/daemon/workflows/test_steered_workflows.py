@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chronosd import Chain, Group, Worker, current_task, handler
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     import os
@@ -43,7 +43,7 @@ def test_a_burst_runs_the_callback_of_members_that_raise_crash_and_expire(daemon
     group = Group().add("step").add("fail", max_retry=0).add("crash", max_retry=0).add("step", expires=-1)
     info = client.enqueue_group(group.on_complete("report", allow_failures=True, key="k", retention="1h"))
     one = daemon(handlers=HANDLERS, config={"handlers": KINDS}, concurrency=1, forward_interval=RARELY)
-    assert one.run_command("run", "--burst", timeout_s=90).returncode == 0
+    assert one.run_command("run", "--burst").returncode == 0
     key, results, failures = client.result(info.callback_id, timeout=0)
     errors = dict(failures)
     assert (key, results, list(errors)) == ("k", [7, None, None, None], [1, 2, 3])
@@ -71,17 +71,15 @@ def test_wait_idle_waits_for_the_callback_of_a_failed_member(redis_url, namespac
 def test_force_stops_a_member_that_ignores_its_cancellation(daemon, client):
     one = daemon(handlers=HANDLERS, config={"handlers": KINDS}, workers=1, kill_grace="200ms").start()
     info = client.enqueue_group(Group().add("hang").on_complete("report", allow_failures=True))
-    wait_until(one.ledger.starts, timeout_s=60, what="the member's start")
+    wait_until(one.ledger.starts, what="the member's start")
     assert client.cancel_workflow(info) == 1
     assert one.run_command("workflow", "cancel", info.id, "--force", "--yes").returncode == 0
 
     def tasks():
         return [(task.state, task.error) for task in client.workflow(info).tasks]
 
-    wait_until(lambda: one.log_records("worker killed"), timeout_s=60, what="the kill")
-    wait_until(
-        lambda: tasks() == [("archived", "cancelled"), ("cancelled", "")], timeout_s=60, what="its end"
-    )
+    wait_until(lambda: one.log_records("worker killed"), what="the kill")
+    wait_until(lambda: tasks() == [("archived", "cancelled"), ("cancelled", "")], what="its end")
 
 
 def test_members_with_an_ordered_key_run_in_order_despite_failures(daemon, client):
@@ -92,7 +90,7 @@ def test_members_with_an_ordered_key_run_in_order_despite_failures(daemon, clien
         group.add("fail" if index == 3 else "step", key="k", max_retry=0)
     group.on_complete("report", key="k", allow_failures=True, retention="1h")
     info = client.enqueue_chain(Chain().then("step", key="k").then_group(group))
-    assert client.result(info.last_id, timeout=60)[2] == [[3, "ValueError: no"]]
+    assert client.result(info.last_id, timeout=LONG_S)[2] == [[3, "ValueError: no"]]
     started = [entry.id for entry in sorted(one.ledger.entries("start"), key=lambda entry: entry.at_ns)]
     assert started == [f"{info.id}:0", *(f"{info.id}:1:m{index}" for index in range(12) if index != 3)]
 
@@ -105,7 +103,7 @@ def test_no_fast_chain_escapes_its_cancellation(daemon, client):
     last_links = {}
     for _ in range(5):
         id_ = client.enqueue_chain(chain).id
-        wait_until(lambda id_=id_: one.ledger.starts()[f"{id_}:3"], timeout_s=60, what="its fourth link")
+        wait_until(lambda id_=id_: one.ledger.starts()[f"{id_}:3"], what="its fourth link")
         client.cancel_workflow(id_)
         stored = [task.link for task in client.workflow(id_).tasks if task.is_stored]
         started = [int(task_id[37:]) for task_id in one.ledger.starts() if task_id.startswith(id_)]
@@ -116,6 +114,6 @@ def test_no_fast_chain_escapes_its_cancellation(daemon, client):
             t for id_ in last_links for t in client.workflow(id_).tasks if t.state in ("pending", "active")
         ]
 
-    wait_until(lambda: not unfinished(), timeout_s=60, what="the end of the cancelled tasks")
+    wait_until(lambda: not unfinished(), what="the end of the cancelled tasks")
     assert one.stop() == 0
     assert all(int(task_id[37:]) <= last_links[task_id[:36]] for task_id in one.ledger.starts())

@@ -16,7 +16,7 @@ from chronosd.task import State
 from tests.support.daemon import MakeDaemon
 from tests.support.five_steps import HANDLERS, KINDS, PARTS, five_steps
 from tests.support.queue_view import QueueView
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S
 
 CHAINS = int(os.environ.get("CHRONOSD_TEST_CHAINS", "150"))
 """1,112 are the 10,000 tasks of a full run."""
@@ -51,7 +51,7 @@ def test_every_chain_ends_once_though_workers_are_killed_all_the_time(
     kill_at = began_at
     # between two looks the last member may end, and its callback arrive in the first queue
     while any(view.unfinished() for view in (queue, members, queue)):
-        assert time.monotonic() - began_at < at_most(60), one.log_tail()
+        assert time.monotonic() - began_at < LONG_S, one.log_tail()
         # only one of three: workers that never live long enough to finish anything are started ever later
         if time.monotonic() >= kill_at and len(pids := one.worker_pids()) == 3:
             pid = random.choice(pids)

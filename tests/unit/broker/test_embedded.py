@@ -27,7 +27,7 @@ from chronosd.errors import ChronosError
 from tests.conftest import connect
 from tests.support.daemon import ROOT
 from tests.support.processes import children_of, gone, paused, wait_gone
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def finish(process: subprocess.Popen[str]) -> None:
     assert process.stdin is not None
     assert process.stdout is not None
     process.stdin.close()
-    process.wait(20)
+    process.wait(LONG_S)
     process.stdout.close()
 
 

@@ -17,6 +17,7 @@ from chronosd.cli.bench.lab import FULL, QUICK
 from chronosd.cli.bench.rates import CYCLE, drive
 from chronosd.cli.bench.report import Figure, Report, percentile, spread_of
 from chronosd.errors import ChronosError
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -131,7 +132,7 @@ def test_a_cycle_counts_as_answered_when_its_last_byte_is_there(depth: int, chun
     server.start()
     ours.settimeout(20)
     drive(ours, cycles, depth)
-    server.join(20)
+    server.join(LONG_S)
     assert max(unanswered) <= depth
     ours.close()
     theirs.close()

@@ -180,11 +180,14 @@ def test_whatever_a_module_does_while_it_is_imported_is_a_problem_and_not_a_cras
 def test_an_import_that_hangs_is_ended_and_its_line_named(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    jobs(project, "import time\n\ntime.sleep(60)\n")
-    (line,) = problems(capfd, "--timeout", "1")
-    assert line == (
-        "chronos.yaml:7:1: handlers: the imports took longer than 1s (" + f"{project / 'jobs.py'}:3)"
-    )
+    began = project / "began"
+    jobs(project, f"import os, time\n\nos.mkdir({str(began)!r}); time.sleep(600)\n")
+    for limit_s in (1, 5, 50):  # on a busy machine, a short limit ends before the import begins
+        (line,) = problems(capfd, "--timeout", str(limit_s))
+        if began.exists():
+            break
+    place = f"{project / 'jobs.py'}:3"
+    assert line == f"chronos.yaml:7:1: handlers: the imports took longer than {limit_s}s ({place})"
 
 
 def test_what_modules_print_does_not_get_between_the_lines_of_json(

@@ -6,13 +6,13 @@ import os
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 import yaml
 
 from chronosd.config.load import compose, load
 from chronosd.errors import ConfigError
 from tests.support.config_text import MINIMAL, problems
-from tests.support.waiting import at_most
 
 
 def test_a_file_is_called_in_messages_as_it_was_named(
@@ -97,9 +97,9 @@ def test_a_huge_file_is_refused_unread(tmp_path: Path) -> None:
     path = tmp_path / "chronos.yaml"
     with path.open("wb") as file:
         file.truncate(50_000_000)
-    started = time.monotonic()
+    before = psutil.Process().io_counters().read_chars
     assert one_line(path) == " the file is too large (50,000,000 bytes; the limit is 524,288)"
-    assert time.monotonic() - started < at_most(1)
+    assert psutil.Process().io_counters().read_chars - before < 25_000_000
 
 
 def test_a_file_of_a_thousand_handlers_loads_in_no_time(tmp_path: Path) -> None:
@@ -107,9 +107,9 @@ def test_a_file_of_a_thousand_handlers_loads_in_no_time(tmp_path: Path) -> None:
     path.write_text(
         "queues: [a]\nhandlers:\n" + "".join(f"  kind:{i}: app.mod{i}:run\n" for i in range(1000))
     )
-    started = time.monotonic()
+    started = time.thread_time()
     assert len(load(path).handlers) == 1000
-    assert time.monotonic() - started < at_most(2)
+    assert time.thread_time() - started < 2
 
 
 def test_more_mistakes_than_anyone_reads_are_counted() -> None:

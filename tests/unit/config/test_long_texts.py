@@ -14,7 +14,6 @@ from chronosd.config.durations import parse_duration, parse_size
 from chronosd.config.load import parse
 from chronosd.errors import ConfigError
 from chronosd.ipc.control_client import ControlClient
-from tests.support.waiting import at_most
 
 LONG = 60_000
 """A quadratic parser takes half a minute for so many characters; the file may have eight times as many."""
@@ -34,18 +33,18 @@ TEXTS = {
 @pytest.mark.parametrize("text", TEXTS)
 def test_a_long_value_is_refused_at_once(read: Callable[[str], object], text: str) -> None:
     """Thousands of digits hung `check`, a client's `delay=`, and daemons with such a schedule in Redis."""
-    began = time.monotonic()
+    began = time.thread_time()
     with pytest.raises(ValueError, match=r"^must be ") as caught:
         read(TEXTS[text])
-    assert time.monotonic() - began < at_most(2)
+    assert time.thread_time() - began < 2
     assert len(str(caught.value)) < 300
 
 
 def test_a_url_with_a_long_host_is_refused_at_once() -> None:
-    began = time.monotonic()
+    began = time.thread_time()
     with pytest.raises(ConfigError, match="must have a host name of at most 253 characters"):
         Client("redis://" + "é." * LONG)
-    assert time.monotonic() - began < at_most(2)
+    assert time.thread_time() - began < 2
 
 
 def test_a_broken_file_with_a_long_line_does_not_keep_a_command_from_its_daemon(tmp_path: Path) -> None:
@@ -54,9 +53,9 @@ def test_a_broken_file_with_a_long_line_does_not_keep_a_command_from_its_daemon(
     file.write_text(
         f"name: 'mail' # the first\ncontrol_socket: a.sock\nnamespace: a{' ' * LONG}b\nqueues: [\n"
     )
-    began = time.monotonic()
+    began = time.thread_time()
     assert ControlClient.find(str(file)).own == tmp_path / "a.sock"
-    assert time.monotonic() - began < at_most(5)
+    assert time.thread_time() - began < 5
 
 
 @pytest.mark.parametrize("first", ["{}", "{x: 1}"])
@@ -73,8 +72,8 @@ def test_a_long_chain_of_merge_keys_overflows_no_stack() -> None:
 
 
 def problems(text: str) -> str:
-    began = time.monotonic()
+    began = time.thread_time()
     with pytest.raises(ConfigError) as caught:
         parse(text, source="chronos.yaml", base=Path("/x"), env={})
-    assert time.monotonic() - began < at_most(20)
+    assert time.thread_time() - began < 20
     return "\n".join(caught.value.problems)

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from chronosd.config.load import SyntaxProblem, compose, parse
 from chronosd.errors import ConfigError
-from tests.support.waiting import at_most
 
 
 def problem(text: str) -> str:
@@ -75,22 +74,22 @@ def test_aliases_that_multiply_are_stopped(caplog: pytest.LogCaptureFixture) -> 
     names = "abcdefghi"
     bomb = "a: &a [" + ", ".join(["x"] * 9) + "]\n"
     bomb += "".join(f"{n}: &{n} [{', '.join(['*' + m] * 9)}]\n" for m, n in pairwise(names))
-    started = time.monotonic()
+    started = time.thread_time()
     with pytest.raises(ConfigError) as caught:
         parse(bomb, source="chronos.yaml", base=Path("/x"), env={})
     assert any(
         "the file has more than 100,000 values after expanding aliases" in p for p in caught.value.problems
     )
     assert len(caught.value.problems) < 20
-    assert time.monotonic() - started < at_most(5)
+    assert time.thread_time() - started < 5
 
 
 @pytest.mark.parametrize("opening", ["[", "{a: ", "- ", "? "])
 def test_nesting_without_end_is_stopped_and_never_overflows_a_stack(opening: str) -> None:
     for depth in (100, 2_000, 20_000, 150_000):
-        started = time.monotonic()
+        started = time.thread_time()
         assert problem("a:\n  " + opening * depth).split(":")[0].isdigit()
-        assert time.monotonic() - started < at_most(10)
+        assert time.thread_time() - started < 10
 
 
 @given(

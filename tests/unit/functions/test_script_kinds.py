@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import LONG_S
+
 SCRIPT = """
 from chronosd import handler
 
@@ -33,7 +35,7 @@ def python(tmp_path):
     def run(*words):
         command = [sys.executable, *words]
         return subprocess.run(
-            command, cwd=tmp_path, input=SCRIPT, capture_output=True, text=True, timeout=120
+            command, cwd=tmp_path, input=SCRIPT, capture_output=True, text=True, timeout=LONG_S
         )
 
     return run

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from chronosd import InvalidTask, Kind, connect, handler, headers
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient, Succeeded, make_task, run
+from tests.support.waiting import LONG_S
 
 # gettext_lazy is lazy(gettext, str), but needs settings, which would outlive the test
 HELLO = lazy(lambda: "Hallo", str)()
@@ -130,5 +131,5 @@ print(client.enqueued[1].payload.decode())
 
 
 def test_a_translation_has_the_language_of_the_call_and_django_is_not_imported_for_it():
-    done = subprocess.run([sys.executable, "-c", TRANSLATED], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, "-c", TRANSLATED], capture_output=True, text=True, timeout=LONG_S)
     assert done.stdout == '["Montag"]\n', done.stderr

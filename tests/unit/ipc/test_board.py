@@ -25,7 +25,7 @@ from chronosd.ipc.board import (
     WorkerState,
 )
 from tests.support.dying import DyingCells, dies_in
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S
 
 QUEUES = ("critical", "default", "löw")
 
@@ -324,7 +324,7 @@ def test_a_live_writer_is_never_read_torn(tmp_path: Path) -> None:
         last = ""
         # on a busy machine the two have to share a processor, and take turns instead of meeting
         while changed < 100 or time.monotonic() - began < 1:
-            assert time.monotonic() - began < at_most(60), f"{changed} tasks seen: the writer stands still"
+            assert time.monotonic() - began < LONG_S, f"{changed} tasks seen: the writer stands still"
             for slot in board.read():
                 number = int(slot.entry.partition("-")[0])
                 assert slot.entry == f"{number}-{number}"

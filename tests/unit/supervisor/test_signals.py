@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import LONG_S
+
 _CODE = """
 import json, os, signal, sys
 from chronosd.supervisor import signals
@@ -21,7 +23,7 @@ assert signals.take() == []
 
 def taken(*names: str) -> list[list[object]]:
     done = subprocess.run(
-        [sys.executable, "-c", _CODE, *names], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", _CODE, *names], capture_output=True, text=True, timeout=LONG_S, check=True
     )
     found: list[list[object]] = json.loads(done.stdout)
     return found

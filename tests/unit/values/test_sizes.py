@@ -15,6 +15,7 @@ from chronosd.handlers.kind import declarations
 from chronosd.handlers.signature import InvalidPayload, validator
 from chronosd.testing import RecordingClient, Rejected, Succeeded, make_task, run
 from chronosd.values.payload import encode_json
+from tests.support.waiting import LONG_S
 
 MIB = 1024 * 1024
 
@@ -166,7 +167,7 @@ for attempt in (
 
 
 def test_a_huge_string_does_not_crash_a_process_with_a_memory_cap():
-    done = subprocess.run([sys.executable, "-c", UNDER_A_CAP], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, "-c", UNDER_A_CAP], capture_output=True, text=True, timeout=LONG_S)
     assert done.returncode == 0, done.stderr
     expected = "PayloadTooLarge PayloadTooLarge InvalidTask PayloadTooLarge SkipRetry Rejected"
     assert done.stdout.split() == expected.split()

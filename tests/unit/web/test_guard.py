@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from chronosd.config.users import User, hash_password, write_users
 from chronosd.ipc.login_link import make_link
 from chronosd.ipc.page import ConsoleSpec
 from chronosd.web.app import MoreHeaders
-from chronosd.web.console import forms
+from chronosd.web.console import forms, login
 from chronosd.web.console.guard import HEADERS, Guard, HostCheck
 from chronosd.web.console.sessions import SESSION_S
 from tests.support.visitor import Visitor
@@ -59,8 +60,9 @@ def users(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def console(users: Path) -> Open:
-    """Makes a visitor of a console with these keys of ``http``."""
+def console(users: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
+    """Makes a visitor of a console with these keys of ``http``. No time passes for its login throttle."""
+    monkeypatch.setattr(login, "Attempts", partial(login.Attempts, clock=lambda: 1000.0))
 
     def build(key: bytes = b"s" * 32, link_key: bytes = LINK_KEY, name: str = "one", **http: Any) -> Visitor:
         http = {"listen": "127.0.0.1:9980", "console": True, "users_file": str(users), **http}

@@ -26,6 +26,7 @@ from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
 from chronosd.worker.start import start
 from tests.support.state import make_worker
+from tests.support.waiting import LONG_S
 
 SLOTS = 8
 
@@ -121,10 +122,10 @@ def test_a_thread_that_has_not_begun_does_not_and_one_that_has_goes_on(board: Bo
     release = threading.Event()
 
     def holds(task: Task[Any]) -> None:
-        release.wait(20)
+        release.wait(LONG_S)
 
     def fails(task: Task[Any]) -> None:
-        release.wait(20)
+        release.wait(LONG_S)
         raise RetryIn("1h")
 
     async def test(rig: Rig) -> None:

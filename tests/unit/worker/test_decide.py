@@ -25,6 +25,7 @@ from chronosd.handlers.outcome import (
 from chronosd.ipc.metrics import End
 from chronosd.worker.decide import UNKNOWN_DELAY_S, UNKNOWN_LIMIT_S, decide, postpone_unknown
 from chronosd.worker.execution.execute import CANCELLED
+from tests.support.waiting import PROMPT_S
 
 ENTRY = b"1-1"
 
@@ -50,7 +51,7 @@ def test_a_success_with_retention_is_kept_with_its_result(result: bytes | None) 
     kept = move.message
     assert (kept.result, kept.last_err, kept.retried, kept.retention) == (result, "", 2, 60)
     assert kept.unique_key == "lock"
-    assert abs(kept.completed_at - time.time()) < 2
+    assert abs(kept.completed_at - time.time()) < PROMPT_S
 
 
 @pytest.mark.parametrize("retried", [0, 1, 2])
@@ -123,7 +124,7 @@ def test_an_unknown_kind_is_postpone_unknown_uncharged_from_now_on() -> None:
     assert move.delay_s == UNKNOWN_DELAY_S
     assert move.message is not None
     assert (move.message.retried, move.message.last_err) == (0, "no handler")
-    assert abs(float(move.fields[Field.UNKNOWN_SINCE]) - time.time()) < 2
+    assert abs(float(move.fields[Field.UNKNOWN_SINCE]) - time.time()) < PROMPT_S
 
 
 def test_an_unknown_kind_keeps_the_time_at_which_it_was_first_unknown() -> None:
@@ -150,7 +151,7 @@ def test_an_unknown_kind_that_is_not_to_be_archived_is_discarded_after_a_day() -
 def test_a_time_that_cannot_be_starts_the_day_anew(since: float) -> None:
     move, *_ = postpone_unknown(ENTRY, message(), "no handler", since)
     assert isinstance(move, Retried)
-    assert abs(float(move.fields[Field.UNKNOWN_SINCE]) - time.time()) < 2
+    assert abs(float(move.fields[Field.UNKNOWN_SINCE]) - time.time()) < PROMPT_S
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.task import Task
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Cancelled, Run
-from tests.support.waiting import at_most, wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SLOTS = 16
 
@@ -307,15 +307,14 @@ def test_a_timeout_cancels_an_async_handler_however_it_was_armed(board: Board) -
 
     async def test(rig: Rig) -> None:
         for arm in (rig.executor.arm_timeout, lambda _: rig.executor.beat()):
-            began = time.monotonic()
             one = rig.run(sleeps, timeout=0.05)
             arm(one)
             assert one.timer is None, "its clock starts when its handler is entered"
             await asyncio.sleep(0.02)
             arm(one)
             arm(one)
+            assert one.timer is None or one.timer.when() < asyncio.get_running_loop().time() + 0.1
             assert await rig.outcome(one) == Failed("TimeoutError: timed out after 50ms")
-            assert time.monotonic() - began < at_most(2)
 
     on_a_loop(board, test)
 
@@ -328,7 +327,7 @@ class Held:
 
     def __call__(self, task: Task[Any]) -> None:
         self.entered.set()
-        self.released.wait(20)
+        self.released.wait(LONG_S)
 
 
 def test_a_thread_has_no_timer(board: Board) -> None:

@@ -12,7 +12,7 @@ from chronosd import Task
 from chronosd.handlers.outcome import Failed, Rejected, Succeeded
 from chronosd.ipc.board import Board
 from chronosd.worker.execution.run import Cancelled
-from tests.support.waiting import at_most
+from tests.support.waiting import LONG_S
 from tests.unit.worker.test_execute import SLOTS, Rig
 
 pytestmark = pytest.mark.frameworks
@@ -87,11 +87,11 @@ def test_a_task_does_not_commit_the_row_that_another_rolls_back(shop, handler_of
     def roll_back(task):
         shop.db.session.add(shop.Order(name="rolled back"))
         added.set()
-        assert committed.wait(at_most(20))
+        assert committed.wait(LONG_S)
         shop.db.session.rollback()
 
     def commit(task):
-        assert added.wait(at_most(20))
+        assert added.wait(LONG_S)
         shop.db.session.add(shop.Order(name="committed"))
         shop.db.session.commit()
         committed.set()
@@ -207,7 +207,7 @@ def test_the_context_of_a_cancelled_task_lasts_until_its_thread_returns(shop):
 
         def query():
             loop.call_soon_threadsafe(started.set)
-            assert may_return.wait(at_most(20))
+            assert may_return.wait(LONG_S)
             shop.Order.query.count()
 
         async def handler(task):
