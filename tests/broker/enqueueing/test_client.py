@@ -327,7 +327,7 @@ def test_a_silent_server_holds_a_caller_for_no_longer_than_the_timeout(
 def test_a_task_whose_reply_is_lost_is_in_doubt_and_stored(
     proxy: Proxy, namespace: str, redis: Redis
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=0.5) as client:
+    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
         client.enqueue("k", {}, task_id="a")
         proxy.mode = "swallow"
         with pytest.raises(BrokerUnavailable) as caught:
@@ -379,7 +379,7 @@ def test_when_the_server_dies_among_many_the_error_says_that_some_may_be_stored(
             yield ("k", {"n": n})
 
     with (
-        Client(fresh_server.url, timeout=0.5) as client,
+        Client(fresh_server.url, timeout=DEADLINE_S) as client,
         pytest.raises(BrokerUnavailable, match=r"\(tasks enqueued: [1-9]") as caught,
     ):
         client.enqueue_many(tasks())

@@ -24,7 +24,7 @@ from chronosd.handlers.kind import Kind
 from chronosd.task import State
 from tests.conftest import connect
 from tests.support.proxy import Proxy
-from tests.support.waiting import LONG_S
+from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline
 
 RUNNERS = [pytest.param(asyncio.run, id="asyncio"), pytest.param(uvloop.run, id="uvloop")]
 Run = Callable[[Awaitable[Any]], Any]
@@ -163,21 +163,18 @@ def test_a_silent_server_holds_every_caller_for_no_longer_than_the_timeout(
     run: Run, proxy: Proxy, namespace: str, mode: Any, connected: bool
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(proxy.url, namespace=namespace, timeout=0.6) as client:
+        async with AsyncClient(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
             if connected:
                 await client.enqueue("k", {})
             proxy.mode = mode
 
-            async def one(after_s: float) -> float:
+            async def one(after_s: float) -> None:
                 await asyncio.sleep(after_s)
-                began = time.monotonic()
-                with pytest.raises(BrokerUnavailable, match="timed out"):
+                with ends_at_deadline(), pytest.raises(BrokerUnavailable, match="timed out"):
                     await client.enqueue("k", {})
-                return time.monotonic() - began
 
             # the later ones wait behind a round trip that is never answered: their time counts all the same
-            waits = await asyncio.gather(*[one(n * 0.12) for n in range(6)])
-            assert max(waits) < 5
+            await asyncio.gather(*[one(n * 0.12) for n in range(6)])
             proxy.mode = "pass"
             assert (await client.enqueue("k", {})).state is State.PENDING
 
@@ -189,11 +186,11 @@ def test_calls_in_a_loop_that_was_blocked_for_longer_than_the_timeout_do_not_fai
     run: Run, redis_url: str, namespace: str
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(redis_url, namespace=namespace, timeout=0.5) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=DEADLINE_S) as client:
             await client.enqueue("k", {})
             calls = [asyncio.ensure_future(client.enqueue("k", {})) for _ in range(2)]
             await asyncio.sleep(0)
-            time.sleep(0.8)  # noqa: ASYNC251 - a handler that blocks its loop is the case
+            time.sleep(DEADLINE_S + 0.3)  # noqa: ASYNC251 - a handler that blocks its loop is the case
             assert len(await asyncio.gather(*calls)) == 2
 
     run(main())
@@ -224,7 +221,7 @@ def test_a_lost_reply_leaves_every_caller_in_doubt_and_every_task_stored(
     run: Run, proxy: Proxy, namespace: str, redis: Redis
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(proxy.url, namespace=namespace, timeout=0.5) as client:
+        async with AsyncClient(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
             await client.enqueue("k", {}, task_id="a")
             proxy.mode = "swallow"
             results = await asyncio.gather(

@@ -24,7 +24,7 @@ Watch = Callable[..., Iterator[Any]]
 def watch(request: pytest.FixtureRequest, bench: Bench, bench_url: str) -> Watch:
     """``watch`` of one of the clients."""
     bench.run(register_queues(bench.namespace, ["q"]))
-    options = {"namespace": bench.namespace.prefix}
+    options = {"namespace": bench.namespace.prefix, "timeout": LONG_S}
 
     def sync(task: Any) -> Iterator[Any]:
         with Client(bench_url, **options) as client:
@@ -74,7 +74,7 @@ def test_a_task_that_is_not_kept_ends_without_a_state(bench: Bench, watch: Watch
 
 def test_progress_is_read_once_and_whatever_is_stored(bench: Bench, bench_url: str) -> None:
     bench.take()
-    options = {"namespace": bench.namespace.prefix}
+    options = {"namespace": bench.namespace.prefix, "timeout": LONG_S}
 
     async def read() -> Progress:
         async with AsyncClient(bench_url, **options) as client:

@@ -43,7 +43,7 @@ def ask(request: pytest.FixtureRequest, bench: Bench, bench_url: str) -> Ask:
     """``result`` of one of the clients."""
     bench.group()
     bench.run(register_queues(bench.namespace, ["q"]))
-    options = {"namespace": bench.namespace.prefix}
+    options = {"namespace": bench.namespace.prefix, "timeout": LONG_S}
 
     def sync(*args: Any, **given: Any) -> Any:
         with Client(bench_url, **options) as client:

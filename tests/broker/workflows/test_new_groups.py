@@ -16,7 +16,7 @@ from chronosd.errors import BrokerRefused
 from chronosd.task import State
 from tests.support.flow import Flow, group_of
 from tests.support.proxy import Proxy
-from tests.support.waiting import LONG_S, wait_until
+from tests.support.waiting import DEADLINE_S, LONG_S, wait_until
 
 
 def plan(flow: Flow, group: Group) -> GroupPlan:
@@ -133,7 +133,7 @@ def test_a_group_whose_reply_is_lost_is_stored_once(
 def test_a_group_without_an_answer_may_be_there_only_if_its_last_request_was_sent(
     proxy: Proxy, namespace: str
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=0.6) as client:
+    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
         client.enqueue("warm-up")
         for number, in_doubt in ((2, True), (600, False)):
             proxy.mode = "swallow"

@@ -11,7 +11,6 @@ import pytest
 
 from chronosd.ipc.board import Cell, SlotState, WorkerState
 from chronosd.task import State
-from tests.support.monitor import Monitor
 from tests.support.processes import paused
 from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
@@ -101,13 +100,17 @@ def test_sigterm_drains_within_shutdown_timeout(worker: MakeWorker, kind: str) -
     assert one.pending() == 0
 
 
-def test_an_idle_worker_ends_at_once(worker: MakeWorker, redis_url: str) -> None:
+def test_an_idle_worker_ends_at_once(worker: MakeWorker, redis) -> None:
+    def unblock_calls() -> int:
+        stats = redis.info("commandstats")  # Redis 6.2 counts all subcommands together
+        return stats.get("cmdstat_client|unblock", stats.get("cmdstat_client", {"calls": 0}))["calls"]
+
     def interrupts_its_read() -> bool:
         one = worker(HANDLERS).start()
-        with Monitor(redis_url.removeprefix("unix://")) as seen:
-            one.wait_blocked()
-            assert one.drain() == 0
-        return ["CLIENT", "UNBLOCK"] in [words[:2] for words in seen.commands]
+        one.wait_blocked()
+        before = unblock_calls()
+        assert one.drain() == 0
+        return unblock_calls() > before
 
     assert any(interrupts_its_read() for _ in range(5))  # the order can arrive between two reads
 

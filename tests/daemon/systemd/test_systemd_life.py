@@ -40,11 +40,10 @@ def test_start_returns_when_every_worker_can_work_and_stop_drains(
     one = service()
     one.write_config(workers=3)
     one.start()
-    assert one.show("ActiveState", "SubState", "StatusText") == (
-        "active",
-        "running",
-        "3 of 3 workers running",
-    )
+    active, state, text = one.show("ActiveState", "SubState", "StatusText")
+    assert (active, state) == ("active", "running")
+    assert text.startswith("3 of 3 workers running")  # on a busy machine, Redis may briefly seem unavailable
+    one.wait_show(StatusText="3 of 3 workers running")
     assert len(one.workers()) == 3
     ids = enqueue(client, 8, sleep=1.0)
     wait_until(lambda: started(one) == 8, what="running tasks")
