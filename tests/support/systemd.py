@@ -188,7 +188,7 @@ def can_boot() -> bool:
 
 def _check_prerequisites() -> None:
     if os.geteuid() != 0:
-        raise NoSystemd("the tests under a real systemd need root: sudo .venv/bin/python -m pytest")
+        raise NoSystemd("the tests under a real systemd need root: sudo .venv/bin/python -m pytest --all")
     missing = [] if any(os.access(path, os.X_OK) for path in systemd_boot.SYSTEMD) else ["systemd"]
     if shutil.which("nsenter") is None:
         missing.append("util-linux")

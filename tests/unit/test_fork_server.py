@@ -10,6 +10,8 @@ import pytest
 from tests.support import fork_server
 from tests.support.daemon import ROOT
 
+pytestmark = pytest.mark.integration
+
 FACTS = """
 import atexit, json, os, sys, threading, time
 

@@ -14,6 +14,8 @@ import chronosd
 from chronosd import linux
 from tests.support.waiting import LONG_S
 
+pytestmark = pytest.mark.integration
+
 WITHOUT_A_CALL = """
 import ctypes, struct, sys
 

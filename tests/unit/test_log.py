@@ -162,6 +162,7 @@ def test_an_application_that_only_uses_structlog_gets_the_context(target: Path) 
     assert (line["event"], line["user"], line["task_id"]) == ("theirs", 7, "t-1")
 
 
+@pytest.mark.integration
 def test_a_structlog_logger_that_a_module_binds_while_it_is_imported_gets_the_context(tmp_path: Path) -> None:
     """It keeps the configuration that structlog has then: it printed to stdout, without the task."""
     (tmp_path / "handlers.py").write_text(
@@ -410,6 +411,7 @@ def test_under_the_journal_each_line_carries_its_priority(
     assert max(len(line) + 1 for line in written) <= MAX_LINE
 
 
+@pytest.mark.integration
 def test_a_child_forked_while_another_thread_logs_can_log(tmp_path: Path) -> None:
     """A handler that forks must not inherit a lock that nobody in the child will ever release."""
     fd = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT)

@@ -83,6 +83,7 @@ def on_a_terminal(level, format, code, **env):
     return output.decode()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("level", "format", "shows_all"),
     [("info", "auto", False), ("debug", "auto", True), ("info", "console", True), ("info", "json", True)],
@@ -101,6 +102,7 @@ logging.warning("redis://:secret@host " + evil, extra={evil: [evil]})
     assert not re.search("\x1b\\[2J|\x07|secret", output)
 
 
+@pytest.mark.integration
 def test_under_the_watcher_a_text_longer_than_the_terminals_buffer_arrives_whole():
     code = r"logging.error('\n'.join(f'line {n}' for n in range(4000)))"
     output = on_a_terminal("info", "auto", code, **{logterminal.EDIT_VARIABLE: os.devnull})

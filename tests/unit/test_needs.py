@@ -12,6 +12,8 @@ import pytest
 from tests.support.daemon import ROOT
 from tests.support.waiting import LONG_S
 
+pytestmark = pytest.mark.integration
+
 FILE = "tests/unit/web/test_monitoring_files.py"
 TWO_TESTS = (FILE, "-k", "every_expression")  # one of them needs promtool
 

@@ -23,6 +23,7 @@ def test_pip_sees_a_newer_version_than_the_release(release):
     assert Version(PYPROJECT["project"]["version"]) > Version(version)
 
 
+@pytest.mark.integration
 def test_the_wheel_has_every_file_of_the_packages_and_none_of_an_earlier_build(tmp_path):
     for package in ("chronosd", "handlers_example"):
         shutil.copytree(

@@ -109,6 +109,7 @@ def test_without_an_sdk_a_handler_has_no_layer_more(tmp_path: Path) -> None:
     assert trace.of_call("default") == ""
 
 
+@pytest.mark.integration
 def test_opentelemetry_is_not_imported_by_itself() -> None:
     """Without a Client, which imports redis-py: its version 8 imports OpenTelemetry if it is installed."""
     code = (

@@ -18,6 +18,8 @@ from tests.support.processes import end_leftovers, gone, paused
 from tests.support.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def peer(proxy: Proxy) -> Iterator[socket.socket]:

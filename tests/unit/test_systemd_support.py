@@ -30,6 +30,7 @@ def test_what_is_not_installed_is_named(tmp_path: Path, monkeypatch: pytest.Monk
         Machine(tmp_path).boot()
 
 
+@pytest.mark.integration
 def test_a_container_that_may_not_mount_says_what_was_refused(tmp_path: Path) -> None:
     # PR_CAPBSET_DROP, CAP_SYS_ADMIN
     drop = "import ctypes, os, sys; ctypes.CDLL(None).prctl(24, 21); os.execv(sys.executable, sys.argv[1:])"

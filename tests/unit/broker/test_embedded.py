@@ -29,6 +29,8 @@ from tests.support.daemon import ROOT
 from tests.support.processes import children_of, gone, paused, wait_gone
 from tests.support.waiting import LONG_S, wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def state(tmp_path: Path) -> Path:

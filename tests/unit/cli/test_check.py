@@ -12,6 +12,8 @@ from chronosd.cli.check import parts_of
 from chronosd.cli.check_meaning import total_backoff_s
 from chronosd.cli.main import main
 
+pytestmark = pytest.mark.integration
+
 GOOD = """
 namespace: shop
 redis: redis://:secret@db:6379/0

@@ -51,6 +51,7 @@ def test_the_help_lists_every_command_and_the_exit_codes(
     assert "78 configuration" in out
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words", [["run"], ["check"], ["init"], ["enqueue"], ["queue", "ls"], ["task", "ls"], ["task", "show"]]
 )
@@ -119,6 +120,7 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
     assert said.lower() in error_line(capsys).lower()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -148,6 +150,7 @@ def test_what_cannot_be_enqueued_is_one_line_and_exit_code_2_before_redis_is_ask
     assert said in error_line(capsys)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words", [["enqueue", "k"], ["queue", "ls"], ["task", "ls", "default", "pending"], ["task", "show", "x"]]
 )
@@ -186,6 +189,7 @@ def test_every_problem_of_a_configuration_is_a_line_of_its_own(
     assert all(line.startswith("chronos.yaml:") for line in err.splitlines())
 
 
+@pytest.mark.integration
 def test_an_embedded_server_that_does_not_run_is_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -201,11 +205,13 @@ def modules_after(statement: str) -> set[str]:
     return set(done.stdout.split("\n"))
 
 
+@pytest.mark.integration
 def test_nothing_of_weight_is_imported_before_signals_are_caught() -> None:
     started = modules_after("import chronosd.cli.main")
     assert {"click", "redis", "pydantic", "chronosd.errors"}.isdisjoint(started)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "most"), [("Client", 79), ("AsyncClient", 79), ("handler", 89)])
 def test_a_producer_imports_only_what_it_needs(name, most):
     """Every web process pays for these imports. Only our own modules are counted: the number of the
@@ -215,6 +221,7 @@ def test_a_producer_imports_only_what_it_needs(name, most):
     assert len([module for module in loaded if module.startswith("chronosd")]) <= most
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("command", "is_postponed"), [("queue", True), ("run", False)])
 def test_a_command_postpones_only_its_first_collection_and_the_daemon_none(
     command: str, is_postponed: bool
@@ -233,11 +240,13 @@ assert gc.get_threshold() == usual
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.integration
 def test_a_command_that_reads_no_file_does_not_import_the_schema() -> None:
     call = f"from chronosd.cli.main import main; main(['queue', 'ls', '--redis', '{NOBODY}'])"
     assert "pydantic" not in modules_after(call)
 
 
+@pytest.mark.integration
 def test_enqueue_imports_nothing_of_the_daemon() -> None:
     call = f"from chronosd.cli.main import main; main(['enqueue', 'k', '--redis', '{NOBODY}'])"
     started = modules_after(call)
@@ -294,6 +303,7 @@ def test_a_fault_of_ours_is_a_traceback_without_passwords(
     assert said.endswith("ZeroDivisionError: redis://u:***@h\n")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_every_shell_has_its_completion_and_asks_with_the_variable_that_is_heard(
     shell: str, capsys: pytest.CaptureFixture[str]

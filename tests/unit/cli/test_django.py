@@ -21,6 +21,8 @@ from chronosd.config.load import load
 from chronosd.contrib import django as ours
 from tests.support.django_project import write_project
 
+pytestmark = pytest.mark.integration
+
 KIND = """
 from chronosd import Kind
 

@@ -8,6 +8,8 @@ import pytest
 from chronosd.cli.main import main
 from tests.support.django_project import write_project
 
+pytestmark = pytest.mark.integration
+
 QUEUEING = """
 from functools import partial
 from chronosd import handler

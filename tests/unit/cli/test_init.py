@@ -14,6 +14,7 @@ from chronosd.config.load import load
 from tests.support.daemon import ROOT
 
 
+@pytest.mark.integration
 def test_the_project_it_makes_has_no_problems(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -39,6 +40,7 @@ def test_the_console_is_on_where_it_is_installed_and_else_a_comment_says_what_is
     )
 
 
+@pytest.mark.integration
 def test_the_tests_it_makes_pass(tmp_path: Path) -> None:
     main(["init", str(tmp_path / "hello")])
     done = subprocess.run(

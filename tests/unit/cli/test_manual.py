@@ -155,6 +155,7 @@ def test_a_search_for_several_words_finds_lines_that_have_all_of_them(
     assert all("task" in line and "twice" in line for line in map(str.lower, lines))
 
 
+@pytest.mark.integration
 def test_a_terminal_gets_colours_and_a_pager(tmp_path: Path) -> None:
     pager = tmp_path / "less"
     pager.write_text("#!/bin/sh\ncat\necho paged\n")

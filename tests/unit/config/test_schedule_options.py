@@ -57,6 +57,7 @@ def test_false_turns_off_what_the_kind_declares_and_a_number_is_a_key(file):
     }
 
 
+@pytest.mark.integration
 def test_check_lists_such_schedules(file):
     result = CliRunner().invoke(check, ["-c", str(file), "--json"], catch_exceptions=False)
     assert json.loads(result.stdout)["schedules"]["off"]["spec"] == "CRON_TZ=Europe/Berlin 0 9 * * *"

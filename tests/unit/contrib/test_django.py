@@ -131,6 +131,7 @@ def test_the_connection_of_async_handlers_is_closed_as_well() -> None:
     assert asyncio.run(tasks()) == [Succeeded(b"true"), Succeeded(b"true"), True]
 
 
+@pytest.mark.integration
 def test_an_error_after_the_commit_names_the_task_that_is_missing() -> None:
     """The row is saved by then, and the log of the request did not say which task was lost."""
     from django.db import transaction
@@ -154,6 +155,7 @@ def outbox() -> Iterator[Any]:
         OutboxTask.objects.all().delete()
 
 
+@pytest.mark.integration
 def test_with_the_app_a_task_is_saved_with_the_transaction_and_nothing_is_raised_after_the_commit(
     outbox: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.waiting import LONG_S
 
+pytestmark = pytest.mark.integration
+
 SCRIPT = """
 from chronosd import handler
 

@@ -223,6 +223,7 @@ def test_a_module_hidden_by_the_standard_library_is_explained(project: Project) 
     assert "rename json.py, because the standard library has a module of that name" in problem
 
 
+@pytest.mark.integration
 def test_python_m_and_the_script_search_the_same_directories(project: Project) -> None:
     """``python -m chronosd`` puts the current directory on the path, ``chronosd`` does not."""
     elsewhere = project.folder / "elsewhere"

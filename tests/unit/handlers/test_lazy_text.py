@@ -130,6 +130,7 @@ print(client.enqueued[1].payload.decode())
 """
 
 
+@pytest.mark.integration
 def test_a_translation_has_the_language_of_the_call_and_django_is_not_imported_for_it():
     done = subprocess.run([sys.executable, "-c", TRANSLATED], capture_output=True, text=True, timeout=LONG_S)
     assert done.stdout == '["Montag"]\n', done.stderr

@@ -124,6 +124,7 @@ def test_what_a_thread_executes_is_known_by_its_number(board: Board) -> None:
     assert Cell.THREADS_AT + MOST_THREADS < HEADER_CELLS
 
 
+@pytest.mark.integration
 def test_another_process_reads_what_a_killed_one_wrote(board: Board) -> None:
     def write() -> None:
         board.cells[Cell.STATE] = WorkerState.FETCHING
@@ -163,6 +164,7 @@ def test_a_board_is_made_once(board: Board) -> None:
         Board.create(board.path, 1, consumer="c", queues=[])
 
 
+@pytest.mark.integration
 def test_a_full_disk_is_an_error_where_the_board_is_made_and_leaves_no_file(tmp_path: Path) -> None:
     """Found out later it would be SIGBUS, in the middle of a task."""
     path = tmp_path / "board"
@@ -261,6 +263,7 @@ def test_a_state_that_no_worker_writes_is_none(board: Board) -> None:
         assert board.state is WorkerState.BOOTING
 
 
+@pytest.mark.integration
 def test_whatever_store_a_writer_dies_at_the_slot_is_whole_or_free(tmp_path: Path) -> None:
     wholes = {
         ("100-1", "a"): {(11, 0, 0), (11, 12, 0), (11, 12, 13)},
@@ -298,6 +301,7 @@ def test_whatever_store_a_writer_dies_at_the_slot_is_whole_or_free(tmp_path: Pat
     }
 
 
+@pytest.mark.integration
 def test_a_live_writer_is_never_read_torn(tmp_path: Path) -> None:
     """Every value of a slot is made from one number, so that a mixture of two tasks shows."""
     board = Board.create(tmp_path / "board", 4, consumer="c", queues=[f"q{i}" for i in range(7)])

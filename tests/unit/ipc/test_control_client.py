@@ -13,6 +13,8 @@ import pytest
 
 from chronosd.ipc.control_client import ControlClient, NoDaemon, NotAllowed
 
+pytestmark = pytest.mark.integration
+
 OTHER_USER = 65534
 
 

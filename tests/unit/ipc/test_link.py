@@ -84,6 +84,7 @@ def test_what_was_sent_to_a_side_that_closes_unread_is_no_error(ends: tuple[Link
     assert received is None
 
 
+@pytest.mark.integration
 def test_a_dead_process_ends_the_line(ends: tuple[Link, Link]) -> None:
     ours, theirs = ends
     pid = os.fork()

@@ -10,8 +10,12 @@ import socket
 import time
 from pathlib import Path
 
+import pytest
+
 from chronosd.supervisor.control.socket import Control, Reply
 from chronosd.supervisor.selector import Selector
+
+pytestmark = pytest.mark.integration
 
 
 def test_an_answer_with_bytes_that_are_no_text_is_given_also_when_it_comes_late(tmp_path: Path) -> None:

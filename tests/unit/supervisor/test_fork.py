@@ -4,9 +4,13 @@ import os
 import select
 from contextlib import closing
 
+import pytest
+
 from chronosd.supervisor.processes import fork
 from chronosd.supervisor.selector import Selector
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 
 def run_without_reader(run):

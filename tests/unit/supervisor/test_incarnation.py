@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from chronosd.ipc.board import Board
 from chronosd.supervisor.processes.run_directory import Incarnation, predecessors
 
@@ -42,6 +44,7 @@ def test_only_one_successor_gets_a_dead_run(tmp_path: Path) -> None:
     dead.close()
 
 
+@pytest.mark.integration
 def test_a_worker_that_lives_keeps_its_run_from_being_dead(tmp_path: Path) -> None:
     one = Incarnation.create(tmp_path)
     with subprocess.Popen(["sleep", "1000"], pass_fds=[one.lock_fd]) as worker:

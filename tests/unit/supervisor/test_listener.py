@@ -9,6 +9,7 @@ import pytest
 from chronosd.supervisor.processes import web
 
 
+@pytest.mark.integration
 def test_the_socket_of_a_killed_daemon_is_replaced_and_that_of_a_running_one_is_not(tmp_path: Path) -> None:
     place = tmp_path / "web.sock"
     address = f"unix:{place}"

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.waiting import LONG_S
 
+pytestmark = pytest.mark.integration
+
 _CODE = """
 import json, os, signal, sys
 from chronosd.supervisor import signals

@@ -7,6 +7,8 @@ import pytest
 from tests.support.application import run_pytest, run_python, write_files
 from tests.support.documents import blocks
 
+pytestmark = pytest.mark.integration
+
 TASKS = """
     from chronosd import handler
 

@@ -365,6 +365,7 @@ def run_pytest(directory: Path, test: str) -> str:
     return done.stdout
 
 
+@pytest.mark.integration
 def test_the_fixture_is_there_without_any_configuration(tmp_path: Path) -> None:
     printed = run_pytest(
         tmp_path,
@@ -376,6 +377,7 @@ def test_the_fixture_is_there_without_any_configuration(tmp_path: Path) -> None:
     assert "1 passed" in printed, printed
 
 
+@pytest.mark.integration
 def test_a_failed_comparison_shows_where_the_handler_raised(tmp_path: Path) -> None:
     """It said ``Failed(error="KeyError: 'to'")``, and the author of the test had to look for the line."""
     printed = run_pytest(

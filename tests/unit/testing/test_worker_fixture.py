@@ -1,7 +1,11 @@
 """The fixture ``chronosd_worker``, in the test suites of applications."""
 
+import pytest
+
 from tests.support.application import run_pytest
 from tests.unit.testing.test_applications import DJANGO
+
+pytestmark = pytest.mark.integration
 
 TASKS = """
     from chronosd import current_task, handler

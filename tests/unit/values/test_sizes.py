@@ -166,6 +166,7 @@ for attempt in (
 """
 
 
+@pytest.mark.integration
 def test_a_huge_string_does_not_crash_a_process_with_a_memory_cap():
     done = subprocess.run([sys.executable, "-c", UNDER_A_CAP], capture_output=True, text=True, timeout=LONG_S)
     assert done.returncode == 0, done.stderr

@@ -267,6 +267,7 @@ def test_without_the_extra_one_line_says_where_it_is_asked_for_and_how_to_get_it
 # -- the page -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_another_process_reads_whole_documents_while_they_change() -> None:
     page = Page()
     page.write({"n": 0, "text": ""})
@@ -324,6 +325,7 @@ def test_what_does_not_fit_leaves_the_page_as_it_was() -> None:
     assert page.read() == {"n": 1}
 
 
+@pytest.mark.integration
 def test_a_web_process_that_does_not_go_is_killed() -> None:
     """One that hung when a reload moved it kept its port for as long as the daemon ran."""
     config = parse(
