@@ -8,10 +8,10 @@ from tests.support.waiting import wait_until
 
 
 def wait_for_wakeup(redis_url, ledger, enqueue):
-    """Enqueues tasks until one has started before the only worker's blocking read could have timed out.
+    """Enqueues until three tasks in a row start before the only worker's blocking read could time out.
 
-    A worker that finds tasks only between its reads never achieves that. A busy machine needs more tries.
-    ``enqueue`` returns the id of a task that writes its start to the ledger.
+    A worker that finds tasks only between its reads never achieves that, although a timer may wake it once.
+    A busy machine needs more tries. ``enqueue`` returns the id of a task that writes to the ledger.
     """
 
     def interrupts_a_read():
@@ -20,7 +20,9 @@ def wait_for_wakeup(redis_url, ledger, enqueue):
         start, *_ = wait_until(lambda: [entry for entry in ledger.entries("start") if entry.id == task_id])
         return start.at_ns / 1e9 < not_begun_at + BLOCK_S / 2
 
-    wait_until(interrupts_a_read, what="a task that starts during a blocking read")
+    wait_until(
+        lambda: all(interrupts_a_read() for _ in range(3)), what="tasks that start during a blocking read"
+    )
 
 
 def _next_blocking_read(redis_url):

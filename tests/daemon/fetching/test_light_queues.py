@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.monitor import Monitor
 from tests.support.waiting import wait_until
 from tests.support.wakeups import wait_for_wakeup
 
@@ -15,6 +16,9 @@ def test_an_idle_worker_waits_for_work_in_all_of_its_queues(
 ) -> None:
     """An idle server blocked for a second on its heaviest queue: a task of another one waited 0.9 s."""
     one = daemon(workers=1, queues={"critical": 6, "default": 3, "low": 1}).start()
+    with Monitor(redis_url.removeprefix("unix://")) as seen:  # the supervisor also wakes the worker
+        read, *_ = wait_until(lambda: [words for words in seen.so_far() if "BLOCK" in words])
+    assert len([word for word in read if word.endswith(":stream")]) == 3
     wait_for_wakeup(redis_url, one.ledger, lambda: client.enqueue("count", {}, queue="low").id)
     assert one.stop() == 0
 
