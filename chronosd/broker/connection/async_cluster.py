@@ -34,8 +34,6 @@ class AsyncClusterRunner(AsyncRunner):
         super().__init__(url, password, **options)
         self._nodes = nodes or Nodes(self.target.url, self.timeout_s)
         self._runners: dict[str, AsyncRunner] = {}
-        self._awaited: set[_Call] = set()
-        """The open requests of patient calls."""
 
     async def run_many(
         self,
@@ -49,11 +47,9 @@ class AsyncClusterRunner(AsyncRunner):
         if not commands:
             return []
         until = monotonic() + (self.timeout_s if timeout_s is None else timeout_s)
-        waits = self.is_patient and resend
-        if self.is_patient and self._nodes.is_stale:
-            await self._drive_nodes(self._nodes.read_slots(until), until)
-        steps = self._nodes.run(commands, confirm, timeout_s or self.timeout_s, until if waits else 0.0)
-        return await self._drive_nodes(steps, until, waits)
+        wait_until = until if self.is_patient else 0.0
+        steps = self._nodes.run(commands, confirm, timeout_s or self.timeout_s, wait_until, resend)
+        return await self._drive_nodes(steps, until, waits=self.is_patient and resend)
 
     async def aclose(self) -> None:
         """Closes the connections; the runner can be used again."""
@@ -97,24 +93,21 @@ class AsyncClusterRunner(AsyncRunner):
     async def _exchange(self, asked: Asked, until: float, waits: bool) -> Answers:
         answers: Answers = {}
         under_way: dict[str, _Call] = {}
-        try:
-            for node, commands in asked.items():
-                try:
-                    under_way[node] = call = await self._send_to(self._runner(node), commands, until)
-                    if waits:
-                        self._awaited.add(call)
-                except BrokerError as error:
-                    answers[node] = error
-            for node, call in under_way.items():
-                try:
-                    answers[node] = await self._receive_from(node, asked[node], call, until)
-                except BrokerError as error:
-                    answers[node] = error
-        finally:
-            self._awaited.difference_update(under_way.values())
+        for node, commands in asked.items():
+            try:
+                under_way[node] = await self._send_to(self._runner(node), commands, until, waits)
+            except BrokerError as error:
+                answers[node] = error
+        for node, call in under_way.items():
+            try:
+                answers[node] = await self._receive_from(node, asked[node], call, until, waits)
+            except BrokerError as error:
+                answers[node] = error
         return answers
 
-    async def _send_to(self, runner: AsyncRunner, commands: Sequence[Command[Any]], until: float) -> _Call:
+    async def _send_to(
+        self, runner: AsyncRunner, commands: Sequence[Command[Any]], until: float, waits: bool
+    ) -> _Call:
         if not runner.is_connected:
             await self._hold_login(until)
         soon = asyncio.get_running_loop().time() + self._nodes.patience_s
@@ -123,37 +116,28 @@ class AsyncClusterRunner(AsyncRunner):
         except OSError as error:
             raise no_answer(error, runner.target) from error
         self._connection = connection  # whose client_id is asked for
-        return connection, connection.ask(commands, until)
+        return connection, connection.ask(commands, until, waits)
 
     async def _receive_from(
-        self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float
+        self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float, waits: bool
     ) -> list[Any]:
         """The results. A node that takes long, and not to wait for work, has to answer others meanwhile."""
         connection, asked = call
         try:
             while not asked.done() and not is_blocking(commands):
                 await asyncio.wait((asked,), timeout=self._nodes.patience_s)
-                if not asked.done() and not await self._keeps_waiting(node, commands, call, until):
-                    self._abandon(call)
+                if not asked.done() and not await self._keeps_waiting(node, commands, until, waits):
+                    connection.time_out(asked)
             return await connection.results(commands, asked, until)
         except OSError as error:
             raise no_answer(error, self._runner(node).target, maybe_enqueued=True) from error
-
-    def _abandon(self, call: _Call) -> None:
-        """Fails a request, and with it the connection, unless a patient call awaits a reply on it."""
-        connection, asked = call
-        self._awaited.discard(call)
-        if any(connection is other for other, _ in self._awaited):
-            connection.abandon(asked, TimeoutError("timed out"))
-        else:
-            connection.fail(TimeoutError("timed out"))
 
     async def _hold_login(self, until: float) -> None:
         credentials = self.target.credentials
         credentials.hold(await credentials.aget(until - asyncio.get_running_loop().time()))
 
     async def _keeps_waiting(
-        self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float
+        self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
         """Whether a node answers soon over another connection, or a patient call waits all the same."""
         other = self._alike(self._runner(node).target)
@@ -162,7 +146,7 @@ class AsyncClusterRunner(AsyncRunner):
             await other.run(plain("PING"), timeout_s=self._nodes.patience_s)
             return True
         except BrokerError as error:
-            if call not in self._awaited:
+            if not waits:
                 return False
             decision = self._nodes.keeps_waiting(node, commands, error)
             return await self._drive_nodes(decision, monotonic() + self._nodes.patience_s)

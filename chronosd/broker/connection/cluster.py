@@ -139,8 +139,7 @@ class Nodes:
         """The node that has given the map."""
         self._doubts: Counter[str] = Counter()
         """Highest for the node that, or whose map, last led to CLUSTERDOWN: it may be cut off."""
-        self.is_stale = True
-        """The map is read before the next round trip."""
+        self._is_stale = True
         self.slots = SlotMap()
         self.patience_s = min(FIRST_S, timeout_s / (len(self._known) + 1))
         """How long to wait for a reply before the node is asked whether it is there."""
@@ -151,18 +150,22 @@ class Nodes:
         confirm: Confirm | None = None,
         timeout_s: float = 0.0,
         wait_until: float = 0.0,
+        resend: bool = True,
     ) -> Routing[list[Any]]:
         """Finds out what to ask of which node; returns for each command its result or its BrokerError.
 
         What a node refuses because the slot has moved is sent to the other node. So is a command
-        that any node can answer, if its node does not. Stalled nodes are asked again until the monotonic
-        time ``wait_until``.
+        that any node can answer, if its node does not.
+
+        Args:
+            wait_until: the monotonic time until which a patient call waits for stalled nodes.
+            resend: False if the caller sends unanswered commands again itself; only the map is awaited then.
 
         Raises BrokerError if no node answers.
         """
-        results = yield from self._ask(commands, confirm, timeout_s, wait_until)
+        results = yield from self._ask(commands, confirm, timeout_s, wait_until, resend)
         if moved := self._review(results):
-            again = yield from self._ask([commands[i] for i in moved], confirm, timeout_s, wait_until)
+            again = yield from self._ask([commands[i] for i in moved], confirm, timeout_s, wait_until, resend)
             self._review(again)
             for i, result in zip(moved, again, strict=True):
                 results[i] = result
@@ -171,7 +174,7 @@ class Nodes:
             failed = [i for i in keyless if isinstance(results[i], BrokerUnavailable)]
             if not failed or self._is_resting(self._any_primary()):
                 break
-            again = yield from self._ask([commands[i] for i in failed], None, timeout_s, wait_until)
+            again = yield from self._ask([commands[i] for i in failed], None, timeout_s, wait_until, resend)
             self._review(again)
             for i, result in zip(failed, again, strict=True):
                 results[i] = result
@@ -191,12 +194,13 @@ class Nodes:
 
         If no node answers but some have only stalled, tries again until the monotonic time ``wait_until``.
         """
-        while self.is_stale:
+        while self._is_stale:
             try:
                 yield from self._ask_for_slots(wait_until or math.inf)
                 return
-            except BrokerUnavailable:
-                if not any(map(self.has_stalled, self._known)) or monotonic() + _PAUSE_S >= wait_until:
+            except BrokerUnavailable as error:
+                has_stalled = _is_timeout(error) or any(map(self.has_stalled, self._known))
+                if not has_stalled or monotonic() + _PAUSE_S >= wait_until:
                     raise
             yield _PAUSE_S
 
@@ -222,29 +226,38 @@ class Nodes:
 
     def keeps_waiting(self, node: str, commands: Sequence[Command[Any]], error: BrokerError) -> Routing[bool]:
         """Whether a patient call leaves its request to a stalled node open: not after a failover."""
-        self._lost(node, error)
-        if not self._is_awaited(node, commands):
+        if not self._is_awaited(self._lost(node, error), commands):
             return False
         yield from self._look_for_failover()
         return node in self.slots.owners
 
     def _look_for_failover(self) -> Routing[None]:
         """Asks one node for the map. If that fails, the known map stays, and the call keeps waiting."""
-        if self.is_stale:
+        if self._is_stale:
             with suppress(BrokerError):
                 yield from self._ask_for_slots(until=0.0)
 
-    def _is_awaited(self, node: str, commands: Sequence[Command[Any]]) -> bool:
-        """Whether a node has stalled, and a patient call needs its replies to these commands."""
-        stalled_at = self._silent.get(node, _ANSWERS).stalled_at
-        if stalled_at is None or commands[0].words[0] == "CLUSTER":  # the next node is asked for the map
+    def _is_awaited(self, silence: _Silence, commands: Sequence[Command[Any]]) -> bool:
+        """Whether a node has stalled, and a patient call needs replies that no other node can give."""
+        if silence.stalled_at is None:
             return False
-        if self._any_primary() not in self._silent:
-            commands = [command for command in commands if command.words[0] not in _FOR_ANY_NODE]
-        needs = {command.need for command in commands}
-        return Need.REQUIRED in needs or (
-            Need.PARTIAL in needs and monotonic() < stalled_at + self._timeout_s
-        )
+        needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
+        is_recent = monotonic() < silence.stalled_at + self._timeout_s
+        return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
+
+    def _to_resend(self, node: str, part: _Part, silence: _Silence, *, was_sent: bool) -> list[int]:
+        """The places of the unanswered commands that a patient call sends again.
+
+        The node may yet execute those that it was sent, so they go only to a node that has replaced it.
+        """
+        if silence.stalled_at is None:
+            return []
+        is_replaced = node not in self.slots.owners
+        is_safe = not was_sent or (is_replaced and all(command.repeatable for command in part.commands))
+        if is_safe and self._is_awaited(silence, part.commands):
+            return part.places
+        placed = zip(part.places, part.commands, strict=True)
+        return [place for place, command in placed if command.words[0] in _FOR_ANY_NODE]
 
     def has_stalled(self, node: str) -> bool:
         """Whether a node timed out when it was last asked."""
@@ -257,38 +270,47 @@ class Nodes:
     def _learn(self, slots: SlotMap, took_s: float) -> None:
         if not self.slots.owners:
             self.patience_s = SILENT_S + took_s  # which was several round trips
-        self.slots, self.is_stale = slots, False
+        self.slots, self._is_stale = slots, False
         # those of the URL later: they may have left the cluster
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))
 
     def _doubt(self, node: str) -> None:
         """The cluster may be healthy without this node: others are asked for the map."""
-        self.is_stale = True
+        self._is_stale = True
         self._doubts[node] = self._doubts[self._source] = max(self._doubts.values(), default=0) + 1
 
     def _is_resting(self, node: str) -> bool:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
-    def _lost(self, node: str, error: BrokerError) -> None:
+    def _lost(self, node: str, error: BrokerError) -> _Silence:
         """A node does not answer: it rests, and another one may have its slots soon.
 
-        One that has only closed a connection is asked again at once, over a new one.
+        One that has only closed a connection is asked again at once, over a new one. Callers decide by the
+        result, because a concurrent call may find the node answering at any time.
         """
-        self.is_stale = True
+        self._is_stale = True
         now, earlier = monotonic(), self._silent.get(node, _ANSWERS)
-        if isinstance(error.__cause__, TimeoutError):
-            stalled_at = earlier.stalled_at if now < earlier.until + _SAME_STALL_S else None
-            self._silent[node] = _Silence(now + REST_S, str(error), stalled_at or now)
-        elif not (isinstance(error, BrokerUnavailable) and error.maybe_enqueued):
-            self._silent[node] = _Silence(now + REST_S, str(error))
+        stalled_at = None
+        if _is_timeout(error):
+            is_same_stall = earlier.stalled_at is not None and now < earlier.until + _SAME_STALL_S
+            stalled_at = earlier.stalled_at if is_same_stall else now
+        elif isinstance(error, BrokerUnavailable) and error.maybe_enqueued:
+            return _ANSWERS
+        silence = self._silent[node] = _Silence(now + REST_S, str(error), stalled_at)
+        return silence
 
     def _ask(
-        self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float, wait_until: float
+        self,
+        commands: Sequence[Command[Any]],
+        confirm: Confirm | None,
+        timeout_s: float,
+        wait_until: float,
+        resend: bool,
     ) -> Routing[list[Any]]:
         """Asks the nodes, and until ``wait_until`` again for what stalled nodes have left unanswered."""
         yield from self.read_slots(wait_until)
         results, left = yield from self._ask_once(commands, confirm, timeout_s)
-        while left and monotonic() + _PAUSE_S < wait_until:
+        while resend and left and monotonic() + _PAUSE_S < wait_until:
             yield _PAUSE_S
             yield from self._look_for_failover()
             again, still_left = yield from self._ask_once([commands[i] for i in left], confirm, timeout_s)
@@ -304,7 +326,7 @@ class Nodes:
     ) -> Routing[tuple[list[Any], list[int]]]:
         """The results of one round trip, and the places of the commands that a patient call sends again."""
         parts = self._split(commands)
-        resting = {node: one.error for node, one in self._silent.copy().items() if one.until > monotonic()}
+        resting = {node: one for node, one in self._silent.copy().items() if one.until > monotonic()}
         answers = yield {
             node: part.commands if confirm is None else confirm.appended(part.commands, timeout_s)
             for node, part in parts.items()
@@ -313,14 +335,13 @@ class Nodes:
         results: list[Any] = [None] * len(commands)
         left: list[int] = []
         for node, part in parts.items():
-            answer = answers.get(node) or BrokerUnavailable(resting[node])
+            answer = answers.get(node) or BrokerUnavailable(resting[node].error)
             if isinstance(answer, list):
                 self._silent.pop(node, None)
             if not isinstance(answer, list):
-                if node in answers and isinstance(answer, BrokerUnavailable):
-                    self._lost(node, answer)
-                if _may_resend(part.commands, answer) and self._is_awaited(node, part.commands):
-                    left += part.places
+                if isinstance(answer, BrokerUnavailable):
+                    silence = self._lost(node, answer) if node in answers else resting[node]
+                    left += self._to_resend(node, part, silence, was_sent=answer.maybe_enqueued)
                 answer = _failed(part.commands, answer)
             elif confirm is not None:
                 answer = confirm.results(part.commands, answer)
@@ -343,7 +364,7 @@ class Nodes:
             if code == "MOVED":
                 moved.append(i)
             if code == "MOVED" or result.trouble is Trouble.RECONNECT:
-                self.is_stale = True
+                self._is_stale = True
             if code in ("ASK", "MOVED", "TRYAGAIN"):
                 results[i] = BrokerUnavailable(MOVING, trouble=Trouble.RETRY)
             result.trouble = Trouble.RETRY
@@ -386,10 +407,8 @@ def is_blocking(commands: Sequence[Command[Any]]) -> bool:
     return bool(commands[0].words[0] in ("XREADGROUP", "XREAD"))
 
 
-def _may_resend(commands: Sequence[Command[Any]], error: BrokerError) -> bool:
-    if not isinstance(error, BrokerUnavailable):
-        return False
-    return not error.maybe_enqueued or all(command.repeatable for command in commands)
+def _is_timeout(error: BrokerError) -> bool:
+    return isinstance(error.__cause__, TimeoutError)
 
 
 def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]:

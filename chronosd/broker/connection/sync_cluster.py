@@ -33,11 +33,9 @@ class SyncClusterRunner(SyncRunner):
         self, commands: Sequence[Command[Any]], until: float, resend: bool, confirm: Confirm | None
     ) -> list[Any]:
         """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
-        waits = self.is_patient and resend
-        if self.is_patient and self._nodes.is_stale:
-            self._drive_nodes(self._nodes.read_slots(until), until)
-        steps = self._nodes.run(commands, confirm, until - time.monotonic(), until if waits else 0.0)
-        return self._drive_nodes(steps, until, waits)
+        wait_until = until if self.is_patient else 0.0
+        steps = self._nodes.run(commands, confirm, until - time.monotonic(), wait_until, resend)
+        return self._drive_nodes(steps, until, waits=self.is_patient and resend)
 
     def close(self) -> None:
         """Closes idle connections; the runner can be used again."""

@@ -102,7 +102,7 @@ class SyncRunner:
             try:
                 until = turns.acquire(timeout_s)
             except TimeoutError as error:
-                raise no_answer(error, self.target) from None
+                raise no_answer(error, self.target) from error
             results = self._run_until(commands, until, resend, confirm)
             turns.answered_at = time.monotonic()
             return results

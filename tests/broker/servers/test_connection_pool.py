@@ -64,6 +64,7 @@ def test_a_call_that_gets_no_turn_from_a_silent_server_fails_without_doubt(fresh
         wait_until(lambda: redis.info("clients")["blocked_clients"])
         with pytest.raises(BrokerUnavailable, match="timed out") as caught:
             runner.run(plain("PING"), timeout_s=0.05)
+        assert isinstance(caught.value.__cause__, TimeoutError), "a cluster runner recognizes a stall by it"
         assert not caught.value.maybe_enqueued
         redis.rpush("list", "x")
         held.result()

@@ -107,18 +107,20 @@ def test_a_call_for_any_node_waits_if_all_have_stalled(inspector, cluster):
 
 
 def test_concurrent_coroutines_wait_and_send_no_write_twice(client, node, queue, healthy):
-    """An enqueue call gives up its request and resends it, which must not end the requests of other calls."""
+    """`enqueue` and `result` give up their requests early, which must not end those of other calls."""
     counter = client.core.namespace.queue(queue).task("counter")
 
     async def main():
         async with AsyncClient.sharing(client) as aio:
-            task = await aio.enqueue("k", queue=queue)
+            task = await aio.enqueue("k", queue=queue, retention="1h")
             with paused(node.server.pid):
                 calls = asyncio.gather(
                     aio.core.adrive(ask(plain("INCR", counter))),
                     aio.cancel(task),
                     aio.enqueue("k", queue=queue),
                 )
+                with pytest.raises(BrokerUnavailable):
+                    await aio.result(task, timeout=0.2)
                 await asyncio.sleep(STALL_S)
                 with promptly():
                     assert await aio.pause_key(healthy, "acme")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -14,6 +15,11 @@ URL = "redis+cluster://u:p@a:1,b:2?ssl_cert_reqs=none"
 A, B, C = (f"redis://u:p@{at}?ssl_cert_reqs=none" for at in ("a:1", "b:2", "c:3"))
 GONE = BrokerUnavailable("gone", maybe_enqueued=True)
 GONE.__cause__ = TimeoutError()
+
+
+@pytest.fixture(autouse=True)
+def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("chronosd.broker.connection.cluster.monotonic", lambda: 1000.0)
 
 
 def run(nodes: Nodes, key: str, answers: dict[str, Any]) -> tuple[Any, list[str]]:
@@ -84,3 +90,18 @@ def test_an_unknown_endpoint_is_the_host_that_was_asked_with_the_port_of_the_nod
     other = A.replace("a:1", "a:7")
     answers = {A: b"", other: b"value", "slots": [[0, 16383, [None, 7, b"id"]]]}
     assert run(Nodes(URL, 1), "k", answers) == (b"value", [A, other])
+
+
+def test_a_patient_call_asks_again_if_another_call_finds_the_node_answering_meanwhile() -> None:
+    nodes = Nodes(URL, 1)
+    slots = [[0, 16383, [b"c", 3, b"id"]]]
+    run(nodes, "k", {A: b"", C: b"value", "slots": slots})
+    earlier = nodes.run([plain("GET", "k")])
+    next(earlier)
+    run(nodes, "k", {})
+    patient = nodes.run([plain("GET", "k")], wait_until=math.inf)
+    (source,) = next(patient)
+    asked = patient.send({source: [slots]})
+    with pytest.raises(StopIteration):
+        earlier.send({C: [b"value"]})
+    assert isinstance(patient.send(dict.fromkeys(asked, GONE)), float), "it pauses, and does not fail"
