@@ -80,7 +80,7 @@ def test_a_call_whose_reply_was_lost_is_in_doubt_and_its_resend_does_nothing_mor
     command = enqueue.enqueue(proxied.queue, [proxied.new("a")])
     proxy.mode = "swallow"
     with pytest.raises(BrokerUnavailable) as caught:
-        proxied.run(command)
+        proxied.runner.run(command, timeout_s=DEADLINE_S)
     assert caught.value.maybe_enqueued
     proxy.mode = "pass"
     wait_until(lambda: bench.look().waiting == ["first", "a"])
