@@ -102,6 +102,10 @@ def test_a_slow_password_function_is_not_taken_for_a_silent_node(kind, cluster, 
 def test_too_few_replicas_are_named(kind, fresh_server):
     with connect(fresh_server.url) as redis:
         redis.config_set("min-replicas-to-write", 1)
+        version = tuple(map(int, redis.info("server")["redis_version"].split(".")))
+    if version <= (6, 2, 6):  # scripts ignore the setting there, as the manual says: redis/redis#10249
+        assert call(kind(fresh_server.url, timeout=LONG_S)).id
+        return
     with pytest.raises(BrokerUnavailable, match=r"NOREPLICAS.*min-replicas-to-write"):
         call(kind(fresh_server.url, timeout=1))
 
