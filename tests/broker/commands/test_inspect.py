@@ -312,8 +312,8 @@ def test_what_the_inspector_is_asked_wrongly_is_refused(inspector: Inspector, be
         inspector.queue_stats("a{b}")
     with pytest.raises(ConfigError):
         Inspector("http://x", timeout=LONG_S)
-    with Inspector("redis://127.0.0.1:1/0", timeout=LONG_S) as nobody, pytest.raises(BrokerUnavailable):
-        nobody.queue_names()
+    with Inspector("redis://127.0.0.1:1/0", timeout=LONG_S) as absent, pytest.raises(BrokerUnavailable):
+        absent.queue_names()
 
 
 def test_the_inspector_is_public() -> None:
