@@ -30,68 +30,50 @@ VARIANTS = {"": {}, "preload": {"preload": True}, "def": {"is_async": False}}
 
 
 class Trial(ExitStack):
-    """One queue with one workload on a fresh server."""
+    """One queue with one workload on a fresh server. ``path`` is the PYTHONPATH of its application."""
 
-    def __init__(self, queue, shape, *, aof):
+    def __init__(self, queue, shape, path, *, aof):
         super().__init__()
         self.shape = shape
         self._command = [interpreter(queue), "-c", f"import work, {queue}_app as app; work.main(app)"]
-        path = [CODE, heavy_libraries()] if shape.is_heavy else [CODE]
-        self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
-        self._port = self.enter_context(server(self._folder, aof=aof))
-        (self._folder / "records").write_bytes(bytes(RECORD.size * shape.tasks))
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
+        self._port = self.enter_context(server(self.folder, aof=aof))
         self._env = os.environ | {
             "PEERS_SHAPE": json.dumps(asdict(shape)),
             "PEERS_PORT": str(self._port),
-            "RUNTIME_DIRECTORY": str(self._folder / "run"),
+            "RUNTIME_DIRECTORY": str(self.folder / "run"),
             "PYTHONPATH": os.pathsep.join(map(str, path)),
         }
         self._env.pop("PYTHONDONTWRITEBYTECODE", None)
 
-    def _call(self, action, env):
+    def call(self, action, env=None):
         words = [*self._command, action]
-        return subprocess.check_output(words, env=env, cwd=self._folder, timeout=LIMIT_S)
+        return subprocess.check_output(words, env=env or self._env, cwd=self.folder, timeout=LIMIT_S)
 
     def enqueue(self):
-        self._call("enqueue", self._env)
+        self.call("enqueue")
 
-    def start(self):
+    def start(self, round_trip_s=0):
         """Starts the workers, and returns the instant."""
         env = dict(self._env)
-        if self.shape.round_trip_s:
-            env["PEERS_PORT"] = str(self.enter_context(delayed(self._port, self.shape.round_trip_s)))
-        words = [self._command[0], "-m", *json.loads(self._call("command", env))]
+        if round_trip_s:
+            env["PEERS_PORT"] = str(self.enter_context(delayed(self._port, round_trip_s)))
+        words = [self._command[0], "-m", *json.loads(self.call("command", env))]
         started_at = time.monotonic()
-        with (self._folder / "log").open("wb") as log:
+        with (self.folder / "log").open("ab") as log:
             self.parent = subprocess.Popen(
-                words, env=env, cwd=self._folder, stdout=log, stderr=log, start_new_session=True
+                words, env=env, cwd=self.folder, stdout=log, stderr=log, start_new_session=True
             )
         self.callback(end, self.parent)
         return started_at
-
-    def records(self):
-        """The tasks that have started."""
-        return [Record(*one) for one in RECORD.iter_unpack((self._folder / "records").read_bytes()) if one[0]]
-
-    def pids(self):
-        return {one.pid for one in self.records()}
 
     def wait(self, condition):
         deadline = time.monotonic() + LIMIT_S
         while not condition():
             if time.monotonic() > deadline or self.parent.poll() is not None:
-                log = (self._folder / "log").read_text(errors="replace")[-1500:]
-                raise RuntimeError(f"{len(self.records())} of {self.shape.tasks} tasks started: {log}")
+                log = (self.folder / "log").read_text(errors="replace")[-1500:]
+                raise RuntimeError(f"the workers exited, or took more than {LIMIT_S:g} s: {log}")
             time.sleep(0.1)
-
-    def finish(self):
-        """The records of all tasks, or of those that end within MEASURE_S of the first start."""
-        read = (self._folder / "records").read_bytes  # cheaper than records(), beside busy workers
-        self.wait(lambda: read().strip(b"\0"))
-        until = time.monotonic() + MEASURE_S
-        self.wait(lambda: bytes(RECORD.size) not in read() or time.monotonic() > until)
-        self.wait(lambda: all(one.ended_at for one in self.records()) or time.monotonic() > until)
-        return [one for one in self.records() if one.ended_at]
 
     def total(self, measure):
         """A sum over all processes of the queue."""
@@ -111,10 +93,34 @@ class Trial(ExitStack):
         return self.cpu_s() - before < 0.1
 
 
+class RecordedTrial(Trial):
+    """A trial of workload_code/, whose handlers keep one record for each task."""
+
+    def __init__(self, queue, shape, *, aof):
+        super().__init__(queue, shape, [CODE, heavy_libraries()] if shape.is_heavy else [CODE], aof=aof)
+        (self.folder / "records").write_bytes(bytes(RECORD.size * shape.tasks))
+
+    def records(self):
+        """The tasks that have started."""
+        return [Record(*one) for one in RECORD.iter_unpack((self.folder / "records").read_bytes()) if one[0]]
+
+    def pids(self):
+        return {one.pid for one in self.records()}
+
+    def finish(self):
+        """The records of all tasks, or of those that end within MEASURE_S of the first start."""
+        read = (self.folder / "records").read_bytes  # cheaper than records(), beside busy workers
+        self.wait(lambda: read().strip(b"\0"))
+        until = time.monotonic() + MEASURE_S
+        self.wait(lambda: bytes(RECORD.size) not in read() or time.monotonic() > until)
+        self.wait(lambda: all(one.ended_at for one in self.records()) or time.monotonic() > until)
+        return [one for one in self.records() if one.ended_at]
+
+
 def backlog(trial):
     """The rate between the first and the last tenth of a backlog."""
     trial.enqueue()
-    trial.start()
+    trial.start(trial.shape.round_trip_s)
     ends = sorted(one.ended_at for one in trial.finish())
     middle = ends[len(ends) // 10 : -len(ends) // 10]
     return {"tasks_per_s": (len(middle) - 1) / (middle[-1] - middle[0])}
@@ -190,7 +196,7 @@ def measure(workload, peers, repeat, *, aof):
     for name in queues * repeat:
         queue, _, variant = name.partition(" ")
         if queue in (OURS, *(peers or RIVALS)):
-            with Trial(queue, replace(shape, **VARIANTS[variant]), aof=aof) as trial:
+            with RecordedTrial(queue, replace(shape, **VARIANTS[variant]), aof=aof) as trial:
                 for figure, value in method(trial).items():
                     rounds[figure][name].append(value)
                     print(f"{workload}, {name}: {figure} {value:,.2f}", file=sys.stderr, flush=True)
@@ -214,5 +220,5 @@ def report(found, *, as_json):
             first, ours = next(iter(row.items()))
             print(f"{workload}: {figure}")
             for name, value in row.items():
-                ratio = "" if name == first else f"   {first} is {ours / value:.2f} times"
-                print(f"  {name:17} {value:>10,.2f}{ratio}")
+                ratio = "" if name == first or not value else f"   {first} is {ours / value:.2f} times"
+                print(f"  {name:{max(map(len, row))}} {value:>10,.2f}{ratio}")

@@ -2,10 +2,10 @@
 """chronosd and its peers, the same work, side by side in one run.
 
     python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
-    python -m tests.bench.peers [PEER ...] --work NAME [--repeat R] [--aof] [--json]
+    python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--repeat R] [--aof] [--json]
 
-`--work` runs a workload of peer_workloads.py, or `producer` or `idle` of peer_costs.py. Without it,
-one worker runs empty tasks.
+`--work` runs a workload of peer_workloads.py or peer_defaults.py, or `producer` or `idle` of peer_costs.py.
+`--work defaults` runs all of peer_defaults.py. Without `--work`, one worker runs empty tasks.
 
 In each round every queue in turn, chronosd first, gets a fresh server with the same settings, its tasks by
 the fastest way its public interface has, then one worker. Tasks are counted by their handlers in a shared
@@ -32,17 +32,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.bench import peer_costs, peer_workloads
+from tests.bench import peer_costs, peer_defaults, peer_workloads
 from tests.bench.peer_setup import CODE, LIMIT_S, OURS, PEERS, command, end, server
 
 _POLL_S = 0.002
 # workload: the function that measures it, and the peers that take part
 _WORK = {
-    name: (partial(peer_workloads.measure, name), peer_workloads.RIVALS) for name in peer_workloads.WORKLOADS
+    name: (partial(module.measure, name), peer_workloads.RIVALS)
+    for module in (peer_defaults, peer_workloads)
+    for name in module.WORKLOADS
 } | {
     "producer": (peer_costs.producer, peer_costs.PRODUCERS),
     "idle": (peer_costs.idle, tuple(peer_costs.IDLE_QUEUES)[1:]),
 }
+_SETS = {"defaults": peer_defaults.WORKLOADS, "all": _WORK}
 
 
 @dataclass
@@ -109,22 +112,26 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("peers", nargs="*", help=f"of {', '.join(list(PEERS)[1:])}; by default all")
-    parser.add_argument("--work", action="append", choices=[*_WORK, "all"])
+    parser.add_argument("--work", action="append", choices=[*_WORK, *_SETS])
+    parser.add_argument("--scale", type=float, help="multiplies the tasks of the workloads of `defaults`")
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
     parser.add_argument("--aof", action="store_true", help="let every server keep an append-only file")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    if args.work:
+    chosen = {name: _WORK[name] for word in args.work or () for name in _SETS.get(word, [word])}
+    if args.scale and not (chosen and chosen.keys() <= peer_defaults.WORKLOADS.keys()):
+        parser.error(f"--scale applies only to the workloads {', '.join(peer_defaults.WORKLOADS)}")
+    if chosen:
         if args.tasks or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks and concurrency")
-        chosen = {name: _WORK[name] for name in (_WORK if "all" in args.work else args.work)}
         for name, (_, rivals) in chosen.items():
             if not set(args.peers) <= {OURS, *rivals}:
                 parser.error(f"the workload {name} runs on {', '.join(rivals)}")
+        options = {"aof": args.aof} | ({"scale": args.scale} if args.scale else {})
         found = {
-            name: measure(args.peers, args.repeat or (7 if name == "producer" else 1), aof=args.aof)
+            name: measure(args.peers, args.repeat or (7 if name == "producer" else 1), **options)
             for name, (measure, _) in chosen.items()
         }
         peer_workloads.report(found, as_json=args.json)

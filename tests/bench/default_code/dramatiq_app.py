@@ -1,0 +1,19 @@
+"""dramatiq with only a broker and a time limit."""
+
+import dramatiq
+import work
+from dramatiq.brokers.redis import RedisBroker
+from load import TIMEOUT_S
+
+dramatiq.set_broker(RedisBroker(url=work.URL))
+computing = dramatiq.actor(work.computing, time_limit=TIMEOUT_S * 1000)
+waiting = dramatiq.actor(work.waiting, time_limit=TIMEOUT_S * 1000)
+
+
+def enqueue(tasks):
+    for function, i in tasks:
+        function.send(i)
+
+
+def command():
+    return ["dramatiq", __name__]

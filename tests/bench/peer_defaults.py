@@ -1,0 +1,212 @@
+"""Every queue on its default settings: `python -m tests.bench.peers --work defaults`.
+
+The applications in default_code/ have sync handlers, and set only the server and a time limit of 10 s. A row
+such as `celery pool=gevent` names its deviations. For computing, Celery's best pool is its default, prefork.
+Handlers append the start and the end of each attempt to a file, so the figures mean the same for every queue:
+
+    started          attempts, including repeated ones
+    finished         tasks whose handler returned within the time limit
+    unfinished       the other tasks, including those not reached when the run was stopped
+    timeouts         attempts that ran until the time limit or beyond
+    killed_workers   processes that started a task and did not survive the run
+    tasks_per_s      finished tasks, between the first start and the last end
+    peak_mib         the highest PSS of all the queue's processes and their children, sampled twice a second
+    most_at_once     the most attempts in one process at one time
+"""
+
+import bisect
+import json
+import statistics
+import sys
+import time
+from collections import Counter, defaultdict, namedtuple
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+from tests.bench.default_code.load import EVENT, TIMEOUT_S, Load
+from tests.bench.peer_setup import OURS
+from tests.bench.peer_workloads import RIVALS, Trial, medians
+
+CODE = Path(__file__).with_name("default_code")
+SAMPLE_S = 0.5
+TIMED_OUT_S = TIMEOUT_S - 0.1
+"""A queue starts its timer shortly before the handler records its start."""
+
+Attempt = namedtuple("Attempt", "task pid started_at ended_at has_returned")
+
+
+class Observer:
+    """Follows the attempts, processes and memory of a trial."""
+
+    def __init__(self, trial):
+        self._trial = trial
+        self._events = trial.enter_context((trial.folder / "events").open("rb"))
+        self._attempts = {}
+        self.finished = set()
+        self.died_at = {}
+        self.peak_pss = 0
+
+    def watch(self):
+        """All attempts in the order of their starts, once all tasks have finished or the run's time is up.
+
+        An attempt without an end lasted until the death of its process, or until now.
+        """
+        load = self._trial.shape
+        self._trial.wait(self._events.peek)
+        until = time.monotonic() + load.limit_s
+        while len(self.finished) < load.tasks and time.monotonic() < until:
+            pss = self._trial.total(lambda process: process.memory_full_info().pss)
+            self.peak_pss = max(self.peak_pss, pss)
+            time.sleep(SAMPLE_S)
+            self._read_events()
+        now = time.monotonic()
+        return [
+            attempt._replace(ended_at=attempt.ended_at or self.died_at.get(attempt.pid, now))
+            for _, attempt in sorted(self._attempts.items())
+        ]
+
+    def watch_all(self):
+        """Like `watch`, for a figure that is meaningless unless every task has finished."""
+        attempts = self.watch()
+        if len(self.finished) < self._trial.shape.tasks:
+            raise RuntimeError(f"only {len(self.finished)} of {self._trial.shape.tasks} tasks finished")
+        return attempts
+
+    def _read_events(self):
+        while len(event := self._events.read(EVENT.size)) == EVENT.size:
+            attempt = Attempt(*EVENT.unpack(event))
+            self._attempts[attempt.started_at, attempt.task] = attempt
+            if attempt.has_returned and not has_timed_out(attempt):
+                self.finished.add(attempt.task)
+        self._events.seek(self._events.tell() - len(event))  # a record that is still being written
+        for pid in {attempt.pid for attempt in self._attempts.values()}:
+            if not psutil.pid_exists(pid):
+                self.died_at.setdefault(pid, time.monotonic())
+
+
+def has_timed_out(attempt):
+    return attempt.ended_at - attempt.started_at >= TIMED_OUT_S
+
+
+def most_at_once(attempts):
+    changes = [(attempt.started_at, 1, attempt.pid) for attempt in attempts]
+    changes += [(attempt.ended_at, -1, attempt.pid) for attempt in attempts]
+    running, most = Counter(), 0
+    for _, change, pid in sorted(changes):
+        running[pid] += change
+        most = max(most, running[pid])
+    return most
+
+
+def first_attempts(attempts):
+    """Each task's first attempt, in the order of their starts."""
+    first = {}
+    for attempt in attempts:
+        first.setdefault(attempt.task, attempt)
+    return first.values()
+
+
+def backlog(trial):
+    """The workers start with all tasks waiting."""
+    trial.enqueue()
+    trial.start()
+    observer = Observer(trial)
+    attempts = observer.watch()
+    took_s = max(attempt.ended_at for attempt in attempts) - attempts[0].started_at
+    return {
+        "started": len(attempts),
+        "finished": len(observer.finished),
+        "unfinished": trial.shape.tasks - len(observer.finished),
+        "timeouts": sum(map(has_timed_out, attempts)),
+        "killed_workers": len(observer.died_at),
+        "tasks_per_s": len(observer.finished) / took_s,
+        "peak_mib": observer.peak_pss / 2**20,
+        "most_at_once": most_at_once(attempts),
+    }
+
+
+def fleet(trial):
+    """Tasks arrive together at four idle daemons: how many each one takes."""
+    daemons = []
+    for _ in range(4):
+        trial.start()
+        trial.wait(trial.is_idle)
+        daemons.append({child.pid for child in psutil.Process(trial.parent.pid).children(recursive=True)})
+    trial.enqueue()
+    attempts = Observer(trial).watch()
+    shares = [sum(attempt.pid in pids for attempt in first_attempts(attempts)) for pids in daemons]
+    return {
+        "taken": sum(shares),
+        "most_per_daemon": max(shares),
+        "fewest_per_daemon": min(shares),
+        "timeouts": sum(map(has_timed_out, attempts)),
+    }
+
+
+def order(trial):
+    """For the tasks of a backlog, how many later tasks start before them."""
+    trial.enqueue()
+    trial.start()
+    started, overtakers = [], []
+    for attempt in first_attempts(Observer(trial).watch_all()):
+        overtakers.append(len(started) - bisect.bisect(started, attempt.task))
+        bisect.insort(started, attempt.task)
+    return {
+        "worst_overtaken_by": max(overtakers),
+        "overtaken_by_over_300": sum(count > 300 for count in overtakers),
+    }
+
+
+def result_delay(trial):
+    """The time from the end of a handler until `result` returns."""
+    trial.start()
+    trial.wait(trial.is_idle)
+    returned_at = json.loads(trial.call("results"))
+    delays_s = [returned_at[attempt.task] - attempt.ended_at for attempt in Observer(trial).watch_all()]
+    return {"median_ms": statistics.median(delays_s) * 1000, "worst_ms": max(delays_s) * 1000}
+
+
+_COMPUTING = Load(tasks=130, limit_s=50, compute_every=1)
+_GEVENT = "celery pool=gevent concurrency=128 prefetch-multiplier=64"
+
+# name: (method, load, queues); ratios are those of the first queue to the others
+WORKLOADS = {
+    "computing": (backlog, _COMPUTING, (OURS, *RIVALS)),
+    "children": (backlog, replace(_COMPUTING, in_child=True), (OURS, *RIVALS)),
+    "waiting": (
+        backlog,
+        Load(tasks=10_000, limit_s=6, wait_s=0.05),
+        (OURS, f"{OURS} concurrency=64", *RIVALS, _GEVENT),
+    ),
+    "mixed": (
+        backlog,
+        Load(tasks=2_000, limit_s=20, compute_every=50, wait_s=0.05),
+        (OURS, *RIVALS, "celery pool=prefork concurrency=16"),
+    ),
+    "fleet": (fleet, replace(_COMPUTING, tasks=64), (OURS,)),
+    "order": (
+        order,
+        Load(tasks=10_000, limit_s=60, wait_s=0.5, wait_every=40),
+        (OURS, f"{OURS} concurrency=4"),
+    ),
+    "result": (result_delay, Load(tasks=15, limit_s=10, wait_s=0.7), (OURS,)),
+}
+
+
+def measure(workload, peers, repeat, *, aof, scale=1):
+    """{figure: {queue: median}} of rounds in which the queues take turns."""
+    method, load, queues = WORKLOADS[workload]
+    load = replace(load, tasks=max(round(load.tasks * scale), 1), limit_s=load.limit_s * max(scale, 1))
+    rounds = defaultdict(lambda: defaultdict(list))
+    for name in queues * repeat:
+        queue, *options = name.split()
+        if queue in (OURS, *(peers or RIVALS)):
+            with Trial(queue, replace(load, options=tuple(options)), [CODE], aof=aof) as trial:
+                figures = method(trial)
+            for figure, value in figures.items():
+                rounds[figure][name].append(value)
+            line = ", ".join(f"{figure} {round(value, 2)}" for figure, value in figures.items())
+            print(f"{workload}, {name}: {line}", file=sys.stderr, flush=True)
+    return medians(rounds)
