@@ -59,6 +59,8 @@ class DaemonWorker:
     tasks: tuple[RunningTask, ...] = ()
     """Those that have run longest: at most 50, and fewer if the daemon has very many."""
     pool: str = "default"
+    generation: int | None = None
+    """Tells apart the successive processes of one ``index``; None for a daemon before version 0.4."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,8 +45,9 @@ class Active:
 class Worker:
     """A worker and its tasks, the longest first."""
 
+    number: str
     facts: DaemonWorker | None
-    """None if its daemon has written no data."""
+    """None if its daemon has written no data about this process."""
     tasks: list[Active] = field(default_factory=list)
 
     @property
@@ -57,7 +58,7 @@ class Worker:
 
 @dataclass(slots=True)
 class Host:
-    """A daemon and its workers, by their number."""
+    """A daemon and its workers, by pid or else by consumer."""
 
     facts: Daemon
     is_own: bool
@@ -95,20 +96,37 @@ def _hosts(
         one.name: Host(
             one,
             one.name == own,
-            {str(worker.index): Worker(worker) for worker in one.workers if worker.role == "running"},
+            {
+                str(worker.pid): Worker(str(worker.index), worker)
+                for worker in one.workers
+                if worker.role == "running"
+            },
         )
         for one in daemons
     }
     known = {(task.queue, task.entry): task for one in daemons for w in one.workers for task in w.tasks}
     for task in tasks:
-        name, worker = _place(task.consumer)
+        name, number = _place(task.consumer)
         host = hosts.setdefault(name, Host(Daemon(name), False, {}))
         active = _active(task, known.get((task.queue, task.entry)), config, now)
-        host.workers.setdefault(worker, Worker(None)).tasks.append(active)
+        facts = _holder(task, host.facts)
+        key = task.consumer if facts is None else str(facts.pid)
+        host.workers.setdefault(key, Worker(number, facts)).tasks.append(active)
     for host in hosts.values():
         for one in host.workers.values():
             one.tasks.sort(key=lambda active: -(active.running_s or 0.0))
     return dict(sorted(hosts.items(), key=lambda item: (not item[1].is_own, item[0])))
+
+
+def _holder(task: ListedTask, daemon: Daemon) -> DaemonWorker | None:
+    """The process that has the task. A draining or dead worker has the same number as its replacement."""
+    for worker in daemon.workers:
+        if worker.generation is None:
+            if any((running.queue, running.entry) == (task.queue, task.entry) for running in worker.tasks):
+                return worker
+        elif task.consumer.endswith(f"-{worker.index}.{worker.generation}"):
+            return worker
+    return None
 
 
 def _place(consumer: str) -> tuple[str, str]:

@@ -18,9 +18,19 @@ from starlette.requests import Request
 from chronosd.config.load import parse
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.doctor.daemon import status_findings
-from chronosd.inspector.inspector import Daemon, Expected, Finding, HistoryPoint, QueueStats
+from chronosd.inspector.inspector import (
+    Daemon,
+    DaemonWorker,
+    Expected,
+    Finding,
+    HistoryPoint,
+    ListedTask,
+    QueueStats,
+    RunningTask,
+)
 from chronosd.inspector.reasons import ErrorPattern, share_out
 from chronosd.ipc.control_client import DaemonStatus
+from chronosd.task import State
 from chronosd.web import filters
 from chronosd.web.console import history, render
 from chronosd.web.console.active import _hosts, _place
@@ -294,6 +304,26 @@ def test_without_history_there_are_no_charts() -> None:
 )
 def test_consumers_belong_to_a_daemon_or_to_chronos_go(consumer: str, place: tuple[str, str]) -> None:
     assert _place(consumer) == place
+
+
+@pytest.mark.parametrize("has_generations", [True, False], ids=["current", "daemon of 0.3"])
+def test_tasks_of_a_draining_or_dead_worker_are_not_shown_under_its_replacement(
+    has_generations: bool,
+) -> None:
+    def worker(number: int, role: str) -> DaemonWorker:
+        if has_generations:
+            return DaemonWorker(0, 100 + number, role, generation=number)
+        return DaemonWorker(0, 100 + number, role, tasks=(RunningTask("mail", f"{number}-0"),))
+
+    config = parse("queues: [mail]\nhandlers: {k: m:f}\n", source="chronos.yaml", base=Path("/"), env={})
+    daemon = Daemon("a-1", workers=(worker(3, "running"), worker(2, "leaving")))
+    tasks = [
+        ListedTask("mail", State.ACTIVE, name, entry=f"{number}-0", consumer=f"a-1-0.{number}")
+        for number, name in enumerate(("dead", "old", "new"), 1)
+    ]
+    shown = _hosts(tasks, [daemon], config, "", NOON)["a-1"].workers.values()
+    pids = {active.task.id: group.facts and group.facts.pid for group in shown for active in group.tasks}
+    assert pids == {"dead": None, "old": 102, "new": 103}
 
 
 def test_only_the_daemon_of_the_console_has_buttons_also_if_others_have_its_pid_and_path() -> None:
