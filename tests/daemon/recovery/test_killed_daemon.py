@@ -58,6 +58,29 @@ def test_workers_die_with_their_supervisor_and_the_next_start_recovers_what_they
     assert one.stop() == 0
 
 
+@pytest.mark.parametrize("first", ["worker", "supervisor"])
+def test_the_next_start_does_not_report_tasks_as_lost_that_a_killed_run_had_recovered(
+    first: str, daemon: MakeDaemon, client: Client, queue: QueueView
+) -> None:
+    one = daemon(workers=1, config=HARDENED).start()
+    task = client.enqueue("count", {"until": "go"})
+    wait_until(lambda: started(one) == 1)
+    if first == "worker":
+        os.kill(one.worker_pids()[0], signal.SIGKILL)
+    else:
+        one.kill()
+        one.start()
+    wait_until(lambda: started(one) == 2)
+    one.ask("status")  # the supervisor has finished the settlement
+    one.kill()
+    (one.directory / "go").touch()
+    one.start()
+    queue.wait_finished()
+    assert one.stop() == 0
+    assert one.ledger.ends() == {task.id: 1}
+    assert "redis has lost" not in one.log_text()
+
+
 def _incarnations(daemon: Daemon) -> list[str]:
     consumers = [record["consumer"] for record in daemon.log_records("worker forked")]
     return list(dict.fromkeys(consumer.rpartition("-")[0] + "-" for consumer in consumers))
