@@ -92,7 +92,7 @@ def add_user(group_config: str | None, name: str, role: str, by_proxy: bool, con
     """
     if not users.is_name(name):
         raise click.BadParameter("must be a single word of at most 100 characters", param_hint="NAME")
-    config = read_config(config_file or group_config)
+    config = read_config(config_file or group_config, "http")
     _read(_path(config))  # reports errors in the file before asking for the password
     secret = "-" if by_proxy else users.hash_password(_ask_password())
     with _edit(config) as known:
@@ -111,7 +111,7 @@ def remove_user(group_config: str | None, name: str, config_file: str | None) ->
     Examples:
       chronosd console remove-user anna
     """
-    config = read_config(config_file or group_config)
+    config = read_config(config_file or group_config, "http")
     with _edit(config) as known:
         if known.pop(name, None) is None:
             raise ChronosError(f"{_path(config)} has no user {name!r}")
@@ -127,7 +127,7 @@ def list_users(group_config: str | None, config_file: str | None) -> None:
     Examples:
       chronosd console users
     """
-    known = _read(_path(read_config(config_file or group_config)))
+    known = _read(_path(read_config(config_file or group_config, "http")))
     rows = [[one.name, one.role, "password" if one.has_password else "proxy"] for one in known.values()]
     print_table(["NAME", "ROLE", "LOGIN"], rows)
 

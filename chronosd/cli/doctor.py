@@ -18,7 +18,7 @@ from chronosd.cli.options import Server, json_option, server_options
 from chronosd.cli.output import print_json, shown
 from chronosd.compat import doctor_with_old_keys
 from chronosd.config.command_line import command
-from chronosd.errors import BrokerRefused, BrokerUnavailable
+from chronosd.errors import BrokerRefused, BrokerUnavailable, ConfigError
 from chronosd.inspector.doctor.diagnosis import LocalDaemons, combined
 from chronosd.inspector.doctor.finding import Expected, Finding, Problem, problems
 from chronosd.inspector.levels import without_implied
@@ -82,6 +82,8 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
         findings = daemons.findings(lambda _: {})
     if answer is None and not findings and not (found.daemons or is_partial) and server.config is not None:
         findings = [_no_daemon(server.namespace, server.config)]
+    if server.config is not None:
+        findings += _config_findings(server.config)
     found = replace(found, findings=combined(findings, found.findings))
     if as_json:
         status = None if answer is None else {name: answer[name] for name in ("state", "status", "pid")}
@@ -109,6 +111,18 @@ def _unexamined(problem: str, remedy: str) -> Examination:
 
     finding = Finding("redis-unavailable", f"{problem}; its queues and tasks were not checked", remedy)
     return Examination(ServerInfo("", "", None, "", None), (), None, (finding,))
+
+
+def _config_findings(config: Config) -> list[Finding]:
+    from chronosd.config.load import load
+
+    try:
+        load(config.source)
+    except ConfigError as error:
+        problem = f"a daemon would not start with this configuration: {error.problems[0]}"
+        remedy = f"to list all mistakes: {command('check', config=config.path)}"
+        return [Finding("invalid-config", problem, remedy, is_error=False)]
+    return []
 
 
 def _no_daemon(namespace: str, config: Config) -> Finding:

@@ -181,7 +181,7 @@ def test_a_configuration_that_is_not_there_is_named(
 def test_every_problem_of_a_configuration_is_a_line_of_its_own(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "chronos.yaml").write_text("queues: {low: 0}\nhandlers: {}\nwrokers: 2\n")
+    (tmp_path / "chronos.yaml").write_text("queues: {low: 0}\nhandlers: {}\nnamspace: x\n")
     assert main(["queue", "ls"]) == 78
     out, err = capsys.readouterr()
     assert out == ""

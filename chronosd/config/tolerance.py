@@ -1,0 +1,106 @@
+"""Decides which mistakes in chronos.yaml a client or command can ignore, and validates the rest of the file.
+
+A daemon rejects a file with any mistake and keeps running, so its producers must keep running too. They may
+not guess, however: a task that is sent to the default server or namespace by mistake never runs.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Any
+
+from pydantic import ValidationError
+
+from chronosd.config.levels import LEVELS
+from chronosd.config.nodes import Problem
+from chronosd.config.report import at
+from chronosd.config.schema import Config, RedisConfig
+from chronosd.config.tree import Loc, Tree
+from chronosd.wording import did_you_mean
+
+_ADDRESS = ("redis", "namespace")
+_USED = (*_ADDRESS, "max_payload", "declarations", "django")
+"""The top-level keys that decide what a client stores, and where."""
+
+
+def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
+    """The configuration without its wrong values, which are removed from the validated *tree*.
+
+    None if a mistake may concern a key that clients use, or one of the top-level keys *needs*.
+    """
+    if not isinstance(at(tree.data, ("queues",)), dict):
+        return None
+    used = {*_used_keys(tree), *needs}
+    if any(_concerns(problem, used, tree) for problem in tree.problems):
+        return None
+    _remove_wrong_tasks(tree)
+    while True:  # one at a time: removing a required key invalidates its section
+        try:
+            return Config.model_validate({"handlers": {}} | tree.data)
+        except ValidationError as error:
+            if not _remove(tree.data, error.errors()[0]["loc"]):
+                return None
+
+
+def _used_keys(tree: Tree) -> list[str]:
+    used = list(_USED)
+    if at(tree.data, ("redis", "credential_provider")):
+        used.append("pythonpath")
+    if any(f".{name.rpartition('.')[2]}" in LEVELS for name in tree.data["queues"] if "." in name):
+        used.append("queues")  # Django chooses among the levels by their queue's settings
+    return used
+
+
+def _concerns(problem: Problem, used: set[str], tree: Tree) -> bool:
+    key = re.split(r"[.\[:]", problem.path)[0]
+    if key in used or not key[:1].isalpha():  # the whole file, a merge key, or a key from a variable
+        return True
+    absent = used - tree.data.keys()
+    is_indented_by_mistake = any(
+        loc and loc[-1] in absent and _is_within(place.path, problem.path)
+        for loc, place in tree.places.items()
+    )
+    return is_indented_by_mistake or (key not in Config.model_fields and _may_stand_for(key, used, tree))
+
+
+def _may_stand_for(key: str, used: set[str], tree: Tree) -> bool:
+    """Whether an unknown top-level key may be meant as one of the used keys, or as a key of ``redis``."""
+    meant = did_you_mean(key.lower(), [*Config.model_fields, *RedisConfig.model_fields], "{}")
+    absent = [name for name in _ADDRESS if name not in tree.data]
+    if meant in used or meant in RedisConfig.model_fields or did_you_mean(key.lower(), absent):
+        return True
+    # another word for the same thing, such as `broker: redis://...` or `prefix: shop`
+    value = tree.data.get(key)
+    if "redis" in absent and (not meant or "://" in str(value)):
+        return True
+    return "namespace" in absent and not meant and isinstance(value, str)
+
+
+def _is_within(path: str, section: str) -> bool:
+    return path == section or path.startswith((f"{section}.", f"{section}["))
+
+
+def _remove_wrong_tasks(tree: Tree) -> None:
+    """Removes a schedule or ``on_dead_letter`` as a whole: with a default, it would describe another task.
+
+    Clients then use the definition that the daemon has published.
+    """
+    schedules = tree.data.get("schedules")
+    names = list(schedules) if isinstance(schedules, dict) else []
+    for loc in [("on_dead_letter",), *(("schedules", name) for name in names)]:
+        if any(_is_within(problem.path, tree.place(loc).path) for problem in tree.problems):
+            _remove(tree.data, loc)
+
+
+def _remove(data: dict[str, Any], loc: Loc) -> bool:
+    """Removes the value at *loc*, or else the list or section around it. False if there is none."""
+    for size in range(len(loc), 0, -1):
+        section, key = at(data, loc[: size - 1]), loc[size - 1]
+        if isinstance(section, dict) and key in section:
+            if size == len(loc) == 2 and loc[0] in ("queues", "handlers") and section[key] != {}:
+                section[key] = {}  # its name is still valid
+            else:
+                del section[key]
+            return True
+    return False
