@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -44,8 +45,7 @@ class AsyncRunner:
         self._client_name = client_name
         self._resend = resend
         self._connection: AsyncConnection | None = None
-        self._connecting: asyncio.Lock = asyncio.Lock()
-        self._waiting = 0
+        self._waiting: deque[asyncio.Event] = deque()
         """Calls that wait for the connection or the sentinels; later ones must not overtake them."""
 
     async def run(self, command: Command[T], *, timeout_s: float | None = None) -> T:
@@ -178,20 +178,33 @@ class AsyncRunner:
             and (tracker is None or tracker.recent == connection.server)
         ):
             return connection
-        self._waiting += 1
-        try:
-            return await self._connect(until)
-        finally:
-            self._waiting -= 1
-
-    async def _connect(self, until: float) -> AsyncConnection:
-        async with asyncio.timeout_at(until), self._connecting:
+        async with asyncio.timeout_at(until), self._in_turn():
             server = await self._server(until)
             if self._connection is not None and self._connection.server != server:
                 self._connection.fail(ConnectionError("the primary has changed"))
             if self._connection is None or self._connection.lost is not None:
                 self._connection = await AsyncConnection.open(self.target, server, self._client_name, until)
             return self._connection
+
+    @contextlib.asynccontextmanager
+    async def _in_turn(self) -> AsyncIterator[None]:
+        """Admits one call at a time, in order. Once connected, all pass in one iteration of the event loop.
+
+        A lock admits one call per iteration: on a busy loop, most of a crowd would time out waiting for it.
+        """
+        waiting, turn = self._waiting, asyncio.Event()
+        waiting.append(turn)
+        try:
+            while waiting[0] is not turn:
+                await turn.wait()
+                turn.clear()
+            yield
+        finally:
+            was_first = waiting[0] is turn
+            waiting.remove(turn)
+            if was_first and waiting and not waiting[0].is_set():
+                for later in waiting if self.is_connected else [waiting[0]]:
+                    later.set()
 
     async def _server(self, until: float) -> Address:
         tracker = self._tracker

@@ -358,3 +358,26 @@ def test_a_blocking_read_can_be_answered_early_by_its_connections_number(
 
     run(main())
     wait_until(lambda: bench.look().owned == {})
+
+
+def test_calls_that_wait_for_the_connection_pass_together_and_in_order(
+    run: Run, bench: Bench, bench_url: str
+) -> None:
+    """Also if some are cancelled, among them the call that connects, and while further calls arrive."""
+    count = plain("INCR", bench.queue.task("counter"))
+
+    async def main() -> None:
+        runner = AsyncRunner(bench_url, timeout_s=LONG_S)
+        calls = [asyncio.create_task(runner.run(count)) for _ in range(300)]
+        crowd = [asyncio.create_task(runner.connected(time.monotonic() + LONG_S)) for _ in range(300)]
+        await asyncio.sleep(0)
+        for index in (100, 1, 0):
+            calls.pop(index).cancel()
+        while not crowd[0].done():
+            calls.append(asyncio.create_task(runner.run(count)))
+            await asyncio.sleep(0)
+        assert crowd[-1].done()
+        assert await asyncio.gather(*calls) == list(range(1, len(calls) + 1))
+        await runner.aclose()
+
+    run(main())
