@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -27,7 +28,7 @@ from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.proxy import Proxy
-from tests.support.waiting import LONG_S
+from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline
 
 Ask = Callable[..., Any]
 
@@ -176,3 +177,52 @@ def test_a_server_that_is_away_is_told_when_the_time_is_up(fresh_server: Embedde
     fresh_server.kill()
     with Client(fresh_server.url, timeout=LONG_S) as client, pytest.raises(BrokerUnavailable):
         client.result("a", "q", timeout=0.3)
+
+
+def test_a_stalled_server_is_unavailable_even_if_earlier_polls_were_answered(
+    proxy: Proxy, bench: Bench
+) -> None:
+    bench.add("a")
+    with Client(f"{proxy.url}?db=7", namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+        timer = later(lambda: setattr(proxy, "mode", "mute"))
+        with ends_at_deadline(2 * DEADLINE_S), pytest.raises(BrokerUnavailable):
+            client.result("a", "q", timeout=2 * DEADLINE_S)
+        timer.join()
+
+
+def test_a_reply_that_takes_longer_than_the_rest_of_the_wait_is_no_outage(proxy: Proxy, bench: Bench) -> None:
+    bench.add("a")
+    proxy.mode = "delay"  # both the login and the poll take 0.1 s
+    with (
+        Client(f"{proxy.url}?db=7", namespace=bench.namespace.prefix, timeout=LONG_S) as client,
+        pytest.raises(ResultTimeout),
+    ):
+        client.result("a", "q", timeout=0.15)
+
+
+def test_a_thousand_callers_on_a_busy_loop_get_their_own_timeout(bench: Bench, bench_url: str) -> None:
+    bench.add("a")
+
+    async def main() -> list[Any]:
+        async with AsyncClient(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+            calls = [client.result("a", "q", timeout=2 * DEADLINE_S) for _ in range(1000)]
+            errors = asyncio.gather(*calls, return_exceptions=True)
+            while not errors.done():
+                time.sleep(0.01)  # noqa: ASYNC251 - the application's other work
+                await asyncio.sleep(0)
+            return await errors
+
+    assert {type(error) for error in asyncio.run(main())} == {ResultTimeout}
+
+
+def test_a_deleted_result_names_the_limit_and_no_missing_retention(
+    bench: Bench, bench_url: str, ask: Ask
+) -> None:
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+        info = client.enqueue("k", queue="q", retention="1h")
+    bench.redis.delete(bench.queue.task(info.id))
+    with pytest.raises(TaskNotFound, match=r"janitor\.max_completed"):
+        ask(info.id)
+    with pytest.raises(TaskNotFound, match=r"janitor\.max_completed") as gone:
+        ask(info)
+    assert "without `retention`" not in str(gone.value)

@@ -1,0 +1,98 @@
+"""Paces the calls that wait by polling, and makes their reads. No I/O happens here.
+
+A pause is a twentieth of the time waited so far, so that polling lengthens a wait by at most 5 %. Many
+callers would flood the server at that pace, so the callers of a process share a budget of commands. While
+they exceed it, a pause grows to at most half the time waited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Any
+
+from chronosd.broker.commands import Attempt, Attempts, Command, checked
+from chronosd.broker.tasks.once import insist
+from chronosd.errors import BrokerError, BrokerUnavailable
+
+_SHARE, _CROWDED_SHARE = 0.05, 0.5
+"""A pause as a share of the time waited: within the budget, and at most beyond it."""
+
+_COMMANDS_PER_S = 1_000
+_MOST_DEBT_S = 0.25
+"""The budget is restored this soon after a crowd of callers has left."""
+
+ONE_POLL_S = 2.0
+"""Time for one poll if ``timeout`` leaves none."""
+
+
+class Budget:
+    """The polls' rate of commands. Threads share it without a lock: a lost update only shortens a pause."""
+
+    def __init__(self) -> None:
+        self._repaid_at = 0.0
+
+    def spend(self, commands: int, now: float) -> float:
+        """Counts commands that were sent, and returns the seconds until the budget allows more."""
+        debt_s = min(max(self._repaid_at - now, 0.0) + commands / _COMMANDS_PER_S, _MOST_DEBT_S)
+        self._repaid_at = now + debt_s
+        return debt_s
+
+
+_PROCESS_BUDGET = Budget()
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """The pauses of one wait."""
+
+    began_at: float
+    shortest_s: float = 0.005
+    longest_s: float = 0.25
+    budget: Budget = _PROCESS_BUDGET
+
+    def pause_s(self, commands: int, now: float) -> float:
+        """The pause after a poll of this many commands."""
+        waited_s = now - self.began_at
+        crowded_s = min(self.budget.spend(commands, now), self.shortest_s + waited_s * _CROWDED_SHARE)
+        return min(max(self.shortest_s, waited_s * _SHARE, crowded_s), self.longest_s)
+
+
+@dataclass(slots=True)
+class Poller:
+    """The reads and pauses of one call."""
+
+    until: float
+    """The call's monotonic deadline."""
+    reply_s: float = 0.0
+    """A read waits at least this long for its reply, even beyond the deadline. A shorter wait would blame a
+    healthy server, and close a connection that other coroutines share."""
+    pace: Pace = field(default_factory=lambda: Pace(monotonic()))
+    _commands: int = field(default=0, init=False)
+    """Sent since the last pause."""
+
+    def read(self, commands: Sequence[Command[Any]]) -> Attempts[list[Any]]:
+        """The results of commands that only read, resent until the deadline. Raises BrokerError."""
+        if not commands:
+            return []
+        self._commands += len(commands)
+        now = monotonic()
+        until = self.until if self.until - now > 0.1 else now + ONE_POLL_S
+        first: list[Any] | BrokerError
+        try:
+            first = yield Attempt(commands, max(until - now, self.reply_s))
+        except BrokerError as error:
+            first = error
+        results = yield from insist(commands, until, sent_before=True, first=first)
+        for result in results:
+            if isinstance(result, BrokerUnavailable):
+                result.maybe_enqueued = False  # they enqueue nothing
+        return checked(results)
+
+    def pause(self) -> Attempts[None]:
+        """Pauses between two polls, at most until the deadline."""
+        now = monotonic()
+        pause_s = self.pace.pause_s(self._commands, now)
+        self._commands = 0
+        yield Attempt((), 0.0, pause_s=min(pause_s, max(self.until - now, 0.0)))
