@@ -3,18 +3,19 @@
 -- ARGV     1 task key prefix  2 the set's state (a number)
 --          3 age in milliseconds: a score this far in the past has passed ('' = no limit)
 --          4 the most to keep (0 = no limit)  5 the most to delete in one call
--- Returns  {deleted by age, deleted by number, ids by age, ids by number}: the ids are dead letters that may belong
---          to groups. They are not deleted here, because that takes reading their messages
+-- Returns  {deleted by age, deleted by number, ids by age, ids by number, 1 if it found fewer old tasks than it was
+--          to delete}: the ids are dead letters that may belong to groups. They are not deleted here, because that
+--          takes reading their messages
 -- Note     A task that is in another state by now only leaves the set.
 --          A unique lock was released when the task ended, unless a chronos-go server died in between: then it
 --          is released here. Long messages are not searched for a lock: it has a TTL.
 --#include clock
+--#include oldest
+--#include retention
 --#include states
 --#include unique
 local set, prefix, state, age = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
 local keep, limit = tonumber(ARGV[4]), tonumber(ARGV[5])
-
-local READ = 4096
 
 local function is_member(id)
   return state == ARCHIVED and (string.find(id, ':m%d+$') or string.find(id, ':m%d+:%d+$'))
@@ -33,7 +34,7 @@ local function drop(ids)
     end
     if (stored == state and not is_member(id)) or stored == false then
       keys[#keys + 1] = key
-      if stored and redis.call('HSTRLEN', key, 'msg') < READ then
+      if stored and redis.call('HSTRLEN', key, 'msg') < LONG_MESSAGE then
         local lock = lock_of(redis.call('HGET', key, 'msg'), prefix)
         if lock then unlock(lock, id, prefix) end
       end
@@ -44,13 +45,18 @@ local function drop(ids)
   return #leaving, members
 end
 
-local aged, trimmed, old, many = 0, 0, {}, {}
+local aged, trimmed, old, many, is_partial = 0, 0, {}, {}, false
 if age ~= '' then
   local past = string.format('%.6f', now - tonumber(age) / 1000)
   aged, old = drop(redis.call('ZRANGEBYSCORE', set, '-inf', past, 'LIMIT', 0, limit))
 end
 if keep > 0 and aged + #old < limit then
   local over = math.min(redis.call('ZCARD', set) - #old - keep, limit - aged - #old) -- the old are still in front
-  if over > 0 then trimmed, many = drop(redis.call('ZRANGE', set, #old, #old + over - 1)) end
+  if over > 0 and state == COMPLETED then
+    trimmed = drop(oldest_completed(set, prefix, over))
+    is_partial = trimmed < over
+  elseif over > 0 then
+    trimmed, many = drop(redis.call('ZRANGE', set, #old, #old + over - 1))
+  end
 end
-return { aged, trimmed, old, many }
+return { aged, trimmed, old, many, is_partial and 1 or 0 }

@@ -78,7 +78,27 @@ def check_queue(queue: QueueKeys, expected: Expected) -> Steps[list[Finding]]:
         found += yield from _stream(queue, is_paused is not False, expected)
     # `queue.sets` and SET_STATES are in the same order
     states = [state for state, kind in zip(SET_STATES, kinds[1:5], strict=True) if kind == "zset"]
+    if State.COMPLETED in states:
+        found += yield from _completed_limit(queue, expected, now)
     return found + (yield from _sets(queue, states, now))
+
+
+def _completed_limit(queue: QueueKeys, expected: Expected, now: float) -> Steps[list[Finding]]:
+    limit = expected.config.janitor.max_completed if expected.config else 0
+    if not limit or queue.name not in (expected.queues or ()):
+        return []
+    if (yield from ask(plain("ZCOUNT", queue.completed, f"({now:.6f}", "+inf", parse=int))) < limit:
+        return []
+    return [
+        Finding(
+            "max-completed",
+            f"its completed tasks have reached `janitor.max_completed` ({limit:,}), so the oldest results are"
+            " deleted before their retention ends",
+            "if the results are needed and the server has the memory, raise `janitor.max_completed`;"
+            " otherwise shorten the tasks' `retention`",
+            is_error=False,
+        )
+    ]
 
 
 def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Steps[list[Finding]]:

@@ -121,7 +121,8 @@ class Janitor:
                 key = (queue.name, state.label)
                 self._unlogged[key] = self._unlogged.get(key, 0) + over
             # Members of a group that were only taken out of the set count too: there may be more behind them.
-            if reply.aged + reply.over + len(reply.aged_members) + len(reply.over_members) >= limit:
+            found = reply.aged + reply.over + len(reply.aged_members) + len(reply.over_members)
+            if found >= limit or reply.is_partial:
                 unfinished.append(one)
         return any(not isinstance(reply, BrokerError) for reply in replies), unfinished
 

@@ -1,0 +1,44 @@
+-- Part of other scripts. Finds the completed tasks that ended first. Their set is sorted by expiry, as in chronos-go,
+-- so a task ended at its score minus its retention.
+--#include retention
+
+local FEWEST_SAMPLES, MOST_SAMPLES = 16, 64
+
+local function completed_at_rank(set, prefix, rank)
+  local id, expiry = unpack(redis.call('ZRANGE', set, rank, rank, 'WITHSCORES'))
+  return { id = id, rank = rank, at = completed_at(prefix .. id, tonumber(expiry)) }
+end
+
+local function is_older(a, b)
+  return a.at < b.at or a.at == b.at and a.rank < b.rank
+end
+
+-- The ids of at least one and at most `wanted` old tasks, of a set that has more than `wanted`.
+--
+-- Samples divide the set into sections. It takes the oldest quarter of the samples, each with the tasks that follow it
+-- in its section, as long as they are no newer than that quarter. So the newest tasks stay, and it reads at most
+-- `wanted` + MOST_SAMPLES tasks. The choice is exact if all have one retention, or if every task is a sample.
+local function oldest_completed(set, prefix, wanted)
+  local size = redis.call('ZCARD', set)
+  local count = math.min(math.max(wanted, FEWEST_SAMPLES), MOST_SAMPLES, size)
+  local samples, is_sample = {}, {}
+  for i = 0, count - 1 do
+    -- Unevenly spaced, or they could all miss one of two retentions that alternate.
+    local first, after = math.floor(i * size / count), math.floor((i + 1) * size / count)
+    local rank = first + math.floor(i * 0.618034 % 1 * (after - first))
+    samples[i + 1], is_sample[rank] = completed_at_rank(set, prefix, rank), true
+  end
+  table.sort(samples, is_older)
+
+  local ids, old = {}, count == size and wanted or math.floor(count / 4)
+  for i = 1, old do
+    local task = samples[i]
+    while not is_older(samples[old], task) do
+      ids[#ids + 1] = task.id
+      if #ids == wanted then return ids end
+      if task.rank + 1 == size or is_sample[task.rank + 1] then break end
+      task = completed_at_rank(set, prefix, task.rank + 1)
+    end
+  end
+  return ids
+end
