@@ -376,8 +376,10 @@ def test_calls_that_wait_for_the_connection_pass_together_and_in_order(
         while not crowd[0].done():
             calls.append(asyncio.create_task(runner.run(count)))
             await asyncio.sleep(0)
-        assert crowd[-1].done()
-        assert await asyncio.gather(*calls) == list(range(1, len(calls) + 1))
+        have_passed_together = crowd[-1].done()
+        counts = await asyncio.gather(*calls)
         await runner.aclose()
+        assert have_passed_together
+        assert counts == list(range(1, len(calls) + 1))
 
     run(main())

@@ -1,5 +1,6 @@
 -- Part of other scripts. Finds the completed tasks that ended first. Their set is sorted by expiry, as in chronos-go,
 -- so a task ended at its score minus its retention.
+--#include clock
 --#include retention
 
 local FEWEST_SAMPLES, MOST_SAMPLES = 16, 64
@@ -23,9 +24,9 @@ local function oldest_completed(set, prefix, wanted)
   local count = math.min(math.max(wanted, FEWEST_SAMPLES), MOST_SAMPLES, size)
   local samples, is_sample = {}, {}
   for i = 0, count - 1 do
-    -- Unevenly spaced, or they could all miss one of two retentions that alternate.
+    -- The ranks vary irregularly, also between calls: fixed ones would in time meet only the tasks that they spared.
     local first, after = math.floor(i * size / count), math.floor((i + 1) * size / count)
-    local rank = first + math.floor(i * 0.618034 % 1 * (after - first))
+    local rank = i == 0 and 0 or first + tonumber(string.sub(redis.sha1hex(i .. ' ' .. now), 1, 7), 16) % (after - first)
     samples[i + 1], is_sample[rank] = completed_at_rank(set, prefix, rank), true
   end
   table.sort(samples, is_older)
