@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -150,6 +152,36 @@ def test_the_project_in_readme_greets(daemon: Callable[..., Daemon]) -> None:
     assert one.run_command("enqueue", "greet", '{"name": "world"}').returncode == 0
     assert manage(one, "-c", program).stdout == "hello, bob\n"
     wait_until(lambda: "hello, world" in one.log_text(), what="what README says that the terminal says")
+    assert one.stop() == 0
+
+
+def test_the_routine_in_readme_reloads_and_reruns_the_task_of_a_killed_worker(
+    daemon: Callable[..., Daemon],
+) -> None:
+    def shell(script: str) -> str:
+        words = ["sh", "-ec", f'chronosd() {{ "$0" -m chronosd "$@"; }}\n{script}', sys.executable]
+        return subprocess.check_output(
+            words, cwd=one.directory, env=one.environment, text=True, timeout=LONG_S
+        )
+
+    def napping() -> list[str]:
+        return re.findall(r"napping in worker (\d+)", one.log_text())
+
+    one = daemon()
+    one.config_path.write_text(blocks("README", "yaml")[0] + "shutdown_timeout: 0\nkill_grace: 100ms\n")
+    (one.directory / "tasks.py").write_text(blocks("README", "python")[0])
+    one.start()
+    (routine,) = (block for block in blocks("README", "sh") if "kill -HUP" in block)
+    edit, status, hang_up, enqueue, kill = routine.rstrip().rsplit("\n", 4)
+    shell(edit)
+    assert str(one.pid) in shell(status).split()
+    shell(hang_up.replace("DAEMON_PID", str(one.pid)))
+    wait_until(lambda: one.log_records("reloaded"))
+    one.wait_workers(3)
+    shell(enqueue)
+    (first,) = wait_until(napping)
+    shell(kill.replace("WORKER_PID", first))
+    wait_until(lambda: len(set(napping())) == 2)
     assert one.stop() == 0
 
 
