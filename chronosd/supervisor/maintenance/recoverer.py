@@ -18,7 +18,7 @@ from chronosd.broker.tasks.recover import hold_locks, recover
 from chronosd.errors import BrokerError
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
-from chronosd.supervisor.maintenance.dead_workers import log_outcome
+from chronosd.supervisor.maintenance.dead_workers import log_outcomes
 from chronosd.supervisor.maintenance.loop import Done, run_together
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
@@ -163,8 +163,7 @@ class Recoverer:
             settled = result.settled
             self._totals.settled("host", settled)
             errors.update(settled.errors)
-            for end in settled.ends:
-                log_outcome(end)
+            log_outcomes(settled.ends)
             if settled.total:
                 log.warning(
                     "tasks recovered from another host",

@@ -6,10 +6,9 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Iterator
+import signal
 
 import pytest
-import redis as redis_py
 
 from chronosd import Client
 from tests.support.service import MakeService
@@ -18,15 +17,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.systemd
 UNITS = ("chronosd.service", "chronosd@mail.service")
-
-
-@pytest.fixture
-def login(redis: redis_py.Redis, namespace: str) -> Iterator[tuple[str, str]]:
-    """A user of the server and its password."""
-    user, password = f"user-{namespace}", f"secret-{namespace}"
-    redis.acl_setuser(user, enabled=True, passwords=[f"+{password}"], keys=["*"], commands=["+@all"])
-    yield user, password
-    redis.acl_deluser(user)
 
 
 @pytest.mark.parametrize("unit", UNITS)
@@ -221,3 +211,29 @@ def test_lines_reach_the_journal_with_their_priorities(service: MakeService, cli
     assert by_priority["4"] == {"warning"}
     assert by_priority["6"] == {"info"}
     assert by_priority["7"] == {"debug"}
+
+
+def test_killed_workers_are_one_warning_each_and_every_line_begins_with_its_event(
+    service: MakeService, client: Client
+) -> None:
+    def messages(priority: str) -> list[str]:
+        return one.journal_text("-p", priority, f"_SYSTEMD_UNIT={one.unit}.service").splitlines()
+
+    def events(priority: str, event: str) -> list[dict[str, object]]:
+        return [line for line in map(json.loads, messages(priority)) if line["event"] == event]
+
+    one = service()
+    one.start()
+    client.enqueue_many([("count", {"sleep": 600})] * 15 + [("count", {"sleep": 600}, {"max_retry": 0})])
+    wait_until(lambda: len(one.ledger.starts()) == 16)
+    workers = one.workers()
+    for pid in workers:
+        os.kill(pid, signal.SIGKILL)
+    retry = "task interrupted, will retry"
+    wait_until(lambda: len(events("notice", retry)) == 15)
+    wait_until(lambda: len(events("err", "worker died")) == len(workers) and events("err", "task archived"))
+    assert events("warning", retry) == []
+    assert all(message.startswith('{"event":') for message in messages("debug"))
+    for line in events("notice", retry):
+        assert line["level"] == "error"
+        assert line.keys() >= {"timestamp", "logger", "pid", "task_id", "kind", "queue", "attempt", "error"}
