@@ -344,7 +344,9 @@ def read_password(path: str | Path) -> str:
     try:
         content = Path(path).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not UTF-8 text"
+        from chronosd.config.sandbox import hidden_hint  # a client that can log in does not need it
+
+        reason = f"{error.strerror}{hidden_hint(path)}" if isinstance(error, OSError) else "not UTF-8 text"
         raise ConfigError([f"cannot read {path}: {reason}"]) from None
     password, _, rest = content.partition("\n")
     if not password or rest.strip():

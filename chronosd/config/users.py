@@ -18,6 +18,7 @@ from pathlib import Path
 
 from chronosd.config.command_line import shell_line
 from chronosd.config.redis_url import credential
+from chronosd.config.sandbox import hidden_hint
 from chronosd.config.schema import HttpConfig
 from chronosd.errors import ConfigError
 
@@ -114,7 +115,7 @@ def _read_private(path: Path) -> bytes:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             data = file.read(_LONGEST_FILE)
     except OSError as error:
-        raise ConfigError([f"cannot read {path}: {error.strerror}"]) from None
+        raise ConfigError([f"cannot read {path}: {error.strerror}{hidden_hint(path)}"]) from None
     # systemd protects credentials itself, with an access list that shows as permissions of the group
     is_credential = str(path.parent) == os.environ.get("CREDENTIALS_DIRECTORY")
     if not is_credential and mode & 0o077:

@@ -11,6 +11,7 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import Any
 
+from chronosd.config.sandbox import hidden_hint
 from chronosd.errors import ChronosError
 from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import describe, safe_str
@@ -90,10 +91,11 @@ class Importer:
             return func()
         except ImportError as exc:
             missing = exc.name if isinstance(exc, ModuleNotFoundError) else ""
+            hint = self._unreadable_folder() if missing else ""
             if missing and (name == missing or name.startswith(f"{missing}.")):
                 looked = ", ".join(self._pythonpath)
-                raise ImportPathError(f"{safe_str(exc)} (pythonpath: {looked or 'empty'})") from exc
-            raise _failed(doing, f"{safe_str(exc)}{_place(exc)}") from exc
+                raise ImportPathError(f"{safe_str(exc)} (pythonpath: {looked or 'empty'}){hint}") from exc
+            raise _failed(doing, f"{safe_str(exc)}{_place(exc)}{hint}") from exc
         except SyntaxError as exc:
             raise _failed(doing, f"{type(exc).__name__}: {exc.msg} ({exc.filename}:{exc.lineno})") from exc
         except BaseException as exc:  # a sys.exit() in a module too: the log must say why the worker ended
@@ -101,6 +103,17 @@ class Importer:
                 raise
             cause = f"{describe(exc)}{_place(exc)}"
             raise ImportPathError(f"{doing} raised ", permanent=False, cause=cause) from exc
+
+    def _unreadable_folder(self) -> str:
+        """A hint for a missing module: Python silently skips a folder that it cannot read."""
+        for folder in self._pythonpath:
+            try:
+                os.listdir(folder)
+            except (FileNotFoundError, PermissionError) as error:
+                return hidden_hint(folder) or f"; cannot read {folder}: {error.strerror}"
+            except OSError:  # a zip file
+                continue
+        return ""
 
     def _get(self, owner: Any, name: str, module: str) -> Any:
         try:

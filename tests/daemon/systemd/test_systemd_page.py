@@ -82,6 +82,11 @@ def test_from_init_to_a_task_that_another_user_enqueues(host):
     (operate,) = section("Operate it")
     assert re.search(r"daemon running, server .*: no errors", shell(host, operate).stdout)
 
+    (hang_up,) = re.findall(r"`(sudo systemctl kill .*?)`", DOCUMENTS["systemd"])
+    replace_line(host, "declarations: true\nworkers: 1\n")
+    shell(host, hang_up)
+    wait_until(lambda: json.loads(shell(host, "chronosd status --json").stdout)["target"] == 1)
+
     # The journal also has systemd's own lines, which are not JSON.
     (follow,) = (block for block in blocks("metrics", "sh") if " jq " in block)
     log = wait_until(
@@ -105,3 +110,41 @@ def test_without_a_server_check_fails_and_the_service_is_not_restarted(host):
     assert shell(host, enable, check=False).returncode != 0
     shown = shell(host, "systemctl show chronosd -p ActiveState -p ExecMainStatus -p NRestarts").stdout
     assert set(shown.split()) == {"ActiveState=failed", "ExecMainStatus=78", "NRestarts=0"}
+
+
+@pytest.mark.parametrize("folder", ["/home", "/tmp"])
+def test_a_pythonpath_that_the_unit_hides_is_explained_with_a_remedy_that_works(host, folder):
+    create, server, _ = (block.replace("/srv", folder) for block in section("Start a project"))
+    shell(host, create)
+    replace_line(host, server)
+    assert shell(host, "systemctl start chronosd", check=False).returncode != 0
+    errors = "journalctl -u chronosd -o cat -p err"
+    line = wait_until(lambda: re.search(r"No module named 'tasks'.*", shell(host, errors).stdout))[0]
+    assert f"the systemd unit hides {folder} " in line
+
+    settings = re.findall(r"or set (.*?) with `systemctl edit`", line)[0].split(" and ")
+    drop_ins = host.root / "etc/systemd/system/chronosd.service.d"
+    drop_ins.mkdir(exist_ok=True)
+    (drop_ins / "override.conf").write_text("\n".join(["[Service]", *settings, ""]))
+    shell(host, "systemctl daemon-reload; systemctl start chronosd")
+
+
+def test_the_daemon_and_applications_get_the_password(host, proxy, login, namespace):
+    user, password = login
+    url = proxy.url.replace("//", f"//{user}@")
+    store, unit, share, named = section("The Redis password")
+    shell(host, section("Start a project")[0])
+    replace_line(host, f"redis: {url}\nnamespace: {namespace}\npythonpath: [/srv/hello]\n")
+    shell(host, f"rmdir /etc/credstore; echo {password} | ({store})")
+
+    program = "/opt/chronosd/bin/python -c 'import tasks; tasks.greet.enqueue(\"unit\")'"
+    own = f"Type=oneshot\nUser=www-data\nWorkingDirectory=/srv/hello\nExecStart={program}\n"
+    (host.root / "etc/systemd/system/shop.service").write_text(unit + own)
+    shell(host, "systemctl daemon-reload; systemctl start shop")
+
+    (as_another_user,) = section("Enqueue as another user")
+    assert "BrokerRefused" in shell(host, as_another_user, check=False).stderr
+    shell(host, share)
+    replace_line(host, named.replace("redis://db:6379/0", url))
+    shell(host, "systemctl restart chronosd")
+    assert shell(host, as_another_user).stdout == "hello, www\n"
