@@ -55,6 +55,10 @@ def test_the_page_installs_the_extras_that_the_starter_project_needs():
     assert "/pip install '.[embedded,web]'" in section("Install")[0]
 
 
+def test_an_upgrade_installs_the_units_before_its_restart():
+    assert re.search(r"/\*\.service\n.*daemon-reload\n.*restart", blocks("upgrading", "sh")[0])
+
+
 @pytest.mark.jq
 def test_from_init_to_a_task_that_another_user_enqueues(host):
     create, server, start = section("Start a project")
