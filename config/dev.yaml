@@ -27,7 +27,7 @@ handlers:
 declarations: true
 
 workers: 2
-concurrency: 16
+concurrency: auto
 
 # `chronosd console -c config/dev.yaml` prints a link to the console. Port 0: any free port.
 http: {listen: "127.0.0.1:0", console: true}

@@ -1,7 +1,7 @@
 """Makes thumbnails: a sync, CPU-bound handler with typed arguments.
 
 Because it is a ``def`` and not an ``async def``, it runs in a thread and does not block the event loop. To
-use more CPUs for such tasks, raise ``workers``, not ``concurrency``.
+use more CPUs for such tasks, raise ``workers``.
 
 If it runs twice for a task, it writes the same file twice. The file gets its name only when it is complete.
 """

@@ -124,8 +124,8 @@ def _section(prefix: str, name: str, old: Any, new: Any, info: Any = None) -> It
         yield from _named(path, old, new)
         return
     info = info or Config.model_fields.get(name)
-    if name == "handler_modules":
-        path = "handlers"
+    if name in Config.model_fields and info.alias:
+        path = info.alias.removesuffix("[]")
     yield Change(path, _text(old, info), _text(new, info))
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -17,8 +17,10 @@ from pydantic import (
     Field,
     GetCoreSchemaHandler,
     GetJsonSchemaHandler,
+    PlainSerializer,
     Strict,
     WithJsonSchema,
+    WrapValidator,
 )
 from pydantic_core import CoreSchema, core_schema
 
@@ -164,6 +166,28 @@ StoredRate = Annotated[Rate, AfterValidator(_stored_rate)]
 def _workers(value: Any) -> Any:
     return usable_cpus() if _as_word(value) == "auto" else as_number(value)
 
+
+def _concurrency(value: Any, validate: Callable[[Any], int]) -> int | str:
+    if _as_word(value) == "auto":
+        return "auto"
+    if isinstance(as_number(value), str):
+        raise ValueError("must be auto or a whole number")
+    return validate(value)
+
+
+_MOST_TASKS = 10_000
+if TYPE_CHECKING:
+    Concurrency = int | Literal["auto"]
+else:  # a union would report each mistake twice
+    Concurrency = Annotated[
+        Whole,
+        Field(ge=1, le=_MOST_TASKS),
+        WrapValidator(_concurrency),
+        PlainSerializer(lambda value: value),
+        WithJsonSchema(
+            {"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": _MOST_TASKS}]}
+        ),
+    ]
 
 MOST_WORKERS = 1024
 Workers = Annotated[

@@ -29,6 +29,8 @@ class Pool:
     workers: int
     concurrency: int
     recycle: RecycleConfig
+    has_auto_concurrency: bool = False
+    """``concurrency`` is only the upper limit."""
 
     @property
     def capacity(self) -> int:
@@ -59,7 +61,8 @@ def pool_names(config: Config) -> dict[str, str]:
 def _resolve(config: Config, name: str, queues: tuple[str, ...]) -> Pool:
     own = config.pools.get(name) or PoolConfig(queues=queues)
     recycle = config.recycle.model_copy(update=own.recycle.model_dump(exclude_unset=True))
-    return Pool(name, queues, own.workers or config.workers, own.concurrency or config.concurrency, recycle)
+    workers, concurrency = own.workers or config.workers, own.concurrency or config.concurrency_setting
+    return Pool(name, queues, workers, config.most_tasks(concurrency), recycle, concurrency == "auto")
 
 
 def select_pools(config: Config, names: Collection[str]) -> Config:
@@ -91,7 +94,8 @@ def has_named_pools(names: Collection[str]) -> bool:
 
 def worker_config(config: Config, pool: Pool) -> Config:
     """The configuration of a worker: the pool's four settings replace those of the top level."""
-    settings = {"workers": pool.workers, "concurrency": pool.concurrency, "recycle": pool.recycle}
+    concurrency = "auto" if pool.has_auto_concurrency else pool.concurrency
+    settings = {"workers": pool.workers, "concurrency_setting": concurrency, "recycle": pool.recycle}
     return config.serving(pool.queues, selected_pools=config.selected_pools).model_copy(update=settings)
 
 

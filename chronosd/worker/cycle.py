@@ -142,7 +142,7 @@ def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bo
     # beside a blocking read only those queues are asked that it leaves out
     if not worker.is_fetching or worker.solo is not None or len(being_read) == len(worker.queues):
         return {}
-    without = {*being_read, *resting, *worker.lost_replies, *worker.paused}
+    without = {*being_read, *resting, *worker.lost_replies, *worker.unfetched}
     # what may start must not wait here: nothing is read ahead with it, nor before it
     ahead = 0 if worker.has_limits and worker.picker.has_offer(without) else worker.pace.ahead
     # a blocking read may bring one more of every queue
@@ -153,7 +153,14 @@ def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bo
     free = min(free, worker.starts_left - worker.unstarted - taken)
     if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
         worker.picker.distrust_sleep()
-    return dict(worker.picker.share(free, time.monotonic(), without, is_idle=is_idle))
+    if worker.governor is None:
+        return dict(worker.picker.share(free, time.monotonic(), without, is_idle=is_idle))
+    rooms = {q: room - taken for q, room in worker.cpu_rooms(worker.governor).items() if q not in without}
+    free = min(free, max(rooms.values(), default=free))  # so that weights also decide a single start
+    shares = worker.picker.share(free, time.monotonic(), without, is_idle=is_idle)
+    for queue, _ in shares:
+        worker.governor.look_ahead.pop(queue, None)
+    return {queue: within for queue, count in shares if (within := min(count, rooms.get(queue, count))) > 0}
 
 
 def _take_delivered(worker: Worker, resting: Collection[int]) -> dict[int, list[bytes]]:

@@ -275,6 +275,15 @@ class Picker:
         if queue not in self._offered:
             self._empty[queue] = False
 
+    def stocked_queues(self) -> list[int]:
+        """The queues that are taken to have work."""
+        return [queue for queue, is_empty in enumerate(self._empty) if not is_empty]
+
+    def ranked_below(self, queues: Collection[int]) -> list[int]:
+        """The queues that have to wait until one of these is drained."""
+        heaviest = max(self._weights[queue] for queue in queues) if self._strict else 0
+        return [queue for queue, weight in enumerate(self._weights) if weight < heaviest]
+
     def arrived(self, queue: int) -> None:
         """A task has arrived in a queue with limits of any sort, and may be able to start."""
         self.stocked(queue)
@@ -308,6 +317,8 @@ AHEAD_S = 0.010
 """Reading ahead goes only as far as the worker can start within this time."""
 
 _WEIGHT = 0.3  # of the latest cycle, in what counts as lately
+_STALL_S = 0.1
+_REST_S = 10.0
 
 
 class Pace:
@@ -320,11 +331,13 @@ class Pace:
     def __init__(self, now: float) -> None:
         self._rate = 0.0  # tasks ended a second, lately
         self._held_s = 0.0  # how long a task held its slot, lately
-        self._measured_at = now
+        self._measured_at = self._rests_until = now
         self.ended = 0
         """Runs that have ended since the last call of :meth:`measure`."""
         self.held_ns = 0
         """How long those held their slots, in all."""
+        self.is_filling = False
+        """Long tasks hold many of the slots, and may soon hold all."""
         self.is_full = False
         """The last fetch brought all that was asked of some queue: more is waiting there."""
 
@@ -336,12 +349,19 @@ class Pace:
             self._held_s += _WEIGHT * (self.held_ns / self.ended / 1e9 - self._held_s)
             self.ended = self.held_ns = 0
 
-    def falter(self) -> None:
-        """What was read ahead waited too long: no more is read ahead until the rate is measured again."""
+    def falter(self, now: float, waited_s: float) -> None:
+        """What was read ahead has waited too long: no more is read ahead until the rate is measured again.
+
+        After a long wait, in which other workers overtake those tasks, none is read ahead for a while.
+        """
         self._rate = 0.0
+        if waited_s > _STALL_S:
+            self._rests_until = now + _REST_S
 
     @property
     def ahead(self) -> int:
         """How many tasks may be here beyond those that have a slot."""
+        if self.is_filling or self._measured_at < self._rests_until:
+            return 0
         brief = self.is_full and self._held_s < AHEAD_S
         return min(int(self._rate * AHEAD_S), READ_AHEAD) if brief else 0

@@ -22,33 +22,42 @@ def can_start(worker: Worker) -> bool:
         and worker.active < worker.concurrency
         and (worker.solo is None or not worker.active)
         and not has_unverified(worker)
+        and (worker.governor is None or any(map(worker.governor.admits, worker.buffer)))
     )
 
 
 def has_unverified(worker: Worker) -> bool:
     """Whether Redis has to be asked who has the next task in the buffer before it is started."""
     buffer = worker.buffer
+    if worker.is_cpu_limited:  # any of them may be the next
+        return any(run.verified_ns < worker.executor.unverified_ns for run in buffer)
     return bool(buffer) and buffer[0].verified_ns < worker.executor.unverified_ns
 
 
 def start(worker: Worker) -> None:
-    """Starts what is buffered, as far as there is room, up to the first whose lease has to be verified."""
+    """Starts what is buffered, as far as there is room, up to the first whose lease has to be verified.
+
+    Runs for which there is no CPU time are passed over, and keep their order.
+    """
     if worker.is_starting:
         return  # a run that ends at once calls this again: the loop below goes on by itself
     if worker.paused:
         requeue_buffered(worker, worker.paused)
     buffer, executor, concurrency = worker.buffer, worker.executor, worker.concurrency
+    governor = worker.governor
+    held = 0
     worker.is_starting = True
     try:
-        while buffer and worker.active < concurrency:
+        while len(buffer) > held and worker.active < concurrency:
             if not worker.starts_left:  # a blocking read brings one task of each queue
                 requeue_buffered(worker)
                 return
-            run = buffer[0]
+            run = buffer[held]
             if run.verified_ns < executor.unverified_ns:
                 return
             if run.expires_at and has_expired(run, worker.board):
-                _expire(worker, buffer.popleft())
+                del buffer[held]
+                _expire(worker, run)
                 continue
             if worker.solo is not None:
                 if worker.active:
@@ -57,8 +66,12 @@ def start(worker: Worker) -> None:
                 worker.patience.started(run.message.id, now - worker.solo_since, now)
             elif run.crashes >= worker.alone_from:
                 _isolate(worker, run)
+                held = 0
                 continue
-            buffer.popleft()
+            if governor is not None and not governor.start(run):
+                held += 1
+                continue
+            del buffer[held]
             worker.active += 1
             worker.starts_left -= 1
             if not worker.starts_left:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ from chronosd.handlers.load import Handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.metrics import End
 from chronosd.ipc.tally import Tally
+from chronosd.worker.auto.governor import Governor
 from chronosd.worker.balance import Balancer
 from chronosd.worker.declared import declared_options
 from chronosd.worker.execution.execute import Executor
@@ -233,6 +234,10 @@ class Worker:
         """How many more runs may start in this process."""
         self.on_spent: Callable[[], object] = lambda: None
         """Called just before the last of them starts, and then with every cycle."""
+        self.governor: Governor | None = None
+        """Set with ``concurrency: auto``, if there are sync handlers."""
+        self.review_at = self.look_at = 0.0
+        """When `chronosd.worker.held` may ask Redis again: about the buffer, and about closed queues."""
         self.is_starting = False
         self.is_working_off = False
         """The loop waits for the buffer to be empty, and not for each end."""
@@ -319,6 +324,35 @@ class Worker:
         """How many more tasks could start at once."""
         return min(self.concurrency - self.active, self.starts_left) - self.unstarted
 
+    @property
+    def is_cpu_limited(self) -> bool:
+        """Whether there is no CPU time for another task that computes."""
+        return self.governor is not None and self.governor.budget.is_spent
+
+    def cpu_rooms(self, governor: Governor) -> dict[int, int]:
+        """For each queue that has work, how many more of its tasks there is CPU time for."""
+        stocked, unstarted = self.picker.stocked_queues(), self.unstarted
+        if not governor.budget.is_spent:
+            return {queue: governor.room(queue, unstarted) for queue in stocked}
+        held, coming = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
+        return {queue: governor.room(queue, coming + held[queue]) for queue in stocked}
+
+    def closed_queues(self) -> set[int]:
+        """The queues whose tasks are left in Redis for lack of CPU time."""
+        if self.governor is None or not self.is_cpu_limited:
+            return set()
+        return {queue for queue, room in self.cpu_rooms(self.governor).items() if not room} - self.paused
+
+    @property
+    def unfetched(self) -> frozenset[int]:
+        """The queues that are paused or closed, or come after a closed one by ``strict_priority``."""
+        closed = self.closed_queues()
+        return self.paused.union(closed, self.picker.ranked_below(closed)) if closed else self.paused
+
+    def is_limited(self, queue: int) -> bool:
+        """Whether a queue has limits of any sort. They are applied at the fetch."""
+        return queue not in self.unlimited or queue in self.key_limited
+
     def holds(self, key: Key) -> bool:
         """Whether an entry is here already, on its way to a run or to its end."""
         return key in self.runs or key in self.unrun or key in self.reading
@@ -334,7 +368,7 @@ class Worker:
 
     def publish_load(self) -> None:
         """Tells the other workers of the pool how many tasks are here, and whether more could start."""
-        is_available = self.room > 0 and self.solo is None and not self.is_draining
+        is_available = self.room > 0 and self.solo is None and not (self.is_draining or self.is_cpu_limited)
         self.balancer.publish(self.active + self.unstarted, is_available)
 
     # -- slots on the board -------------------------------------------------------------------------

@@ -107,6 +107,8 @@ class Daemon:
     """When it wrote this: unix seconds by the server's clock."""
     pools: tuple[DaemonPool, ...] = ()
     """The pools that it runs; empty if its configuration has no ``pools``."""
+    cpu_limited: tuple[str, ...] = ()
+    """The queues of the workers in which ``concurrency: auto`` has no CPU time for another task."""
 
     @property
     def capacity(self) -> int:
@@ -132,7 +134,7 @@ def publish_daemon(namespace: Namespace, daemon: Daemon) -> Command[None]:
             workers = tuple(replace(worker, tasks=worker.tasks[:most]) for worker in daemon.workers)
             text = orjson.dumps(replace(daemon, workers=workers))
     if len(text) > _MOST_BYTES:
-        text = orjson.dumps(replace(daemon, workers=(), queues=(), pools=()))
+        text = orjson.dumps(replace(daemon, workers=(), queues=(), pools=(), cpu_limited=()))
     return plain("SET", namespace.daemon(daemon.name), text, "EX", _KEPT_S, parse=lambda _: None)
 
 

@@ -7,12 +7,14 @@ connection and its maintenance loops, and stuck tasks.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from chronosd.broker.connection.replies import refuses_writes
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
+from chronosd.config.pools import has_named_pools
 from chronosd.inspector.doctor.finding import Finding
 from chronosd.ipc.control_client import BLOCKED_S, DaemonStatus
 from chronosd.wording import counted
@@ -35,8 +37,23 @@ def daemon_findings(answer: DaemonStatus, name_of: NameOf) -> list[Finding]:
     blocked = list(_blocked_loops(answer, name_of))
     known = {finding.task_id for finding in blocked}
     slow = [finding for finding in _slow_tasks(answer, name_of) if finding.task_id not in known]
+    slow += _overloaded(answer)
     state = status_findings(answer, answer["at"])
     return [*_redis(answer["redis"]), *_stuck(answer), *state, *blocked, *slow, *_polling(answer)]
+
+
+def _overloaded(answer: DaemonStatus) -> Iterator[Finding]:
+    pools = Counter(worker["pool"] for worker in answer["workers"] if worker.get("overloaded"))
+    for pool, count in pools.items():
+        of_pool = f" of pool {pool}" if has_named_pools(answer["pools"]) else ""
+        yield Finding(
+            "cpu-overloaded",
+            f"{counted(count, 'worker')}{of_pool} with `concurrency: {answer['pools'][pool]['concurrency']}`"
+            f" {'runs' if count == 1 else 'run'} more computing tasks than there is CPU time for, so each"
+            " task takes several times as long",
+            f"set `concurrency: auto`, then: {command('reload', wait=True, pool=answer.pool)}",
+            is_error=False,
+        )
 
 
 def _polling(answer: DaemonStatus) -> Iterator[Finding]:

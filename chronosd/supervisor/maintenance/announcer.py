@@ -5,14 +5,15 @@ agree. A daemon with a shorter time would take tasks from live workers whose lea
 and those tasks would run twice. Its ``on_dead_letter`` and renamed kinds are published for clients.
 
 The reply says whether any daemon has a console. While one has, and for an hour afterwards, this daemon also
-writes its state, and once a minute the number of attempts that ended on it.
+writes its state, and once a minute the number of attempts that ended on it. Without a console it writes its
+state only while it holds tasks back for lack of CPU time, so that ``task show`` can say so.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,9 +27,11 @@ from chronosd.broker.server import Announced
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.options import Declared
 from chronosd.errors import BrokerError
+from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Values
 from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.processes.worker import Worker
 
 _MOST_QUEUES = 50
 """How many queues are counted by name, over all reloads."""
@@ -83,6 +86,8 @@ class Announcer:
             self._console.confirm((yield self._console.commands(found.at)))
         else:
             self._console.stop()
+            if commands := self._console.cpu_limit_commands(found.at):
+                checked((yield commands))
         return Done(has_progress=True, errors=errors)
 
 
@@ -94,9 +99,14 @@ class ConsoleData:
     Args:
         daemon: the name of this run of the daemon.
         values: returns all counters.
+        workers: those of the daemon, at any time.
     """
 
-    def __init__(self, namespace: Namespace, daemon: str, values: Callable[[], Values]) -> None:
+    def __init__(
+        self, namespace: Namespace, daemon: str, values: Callable[[], Values], workers: Iterable[Worker] = ()
+    ) -> None:
+        self._workers = workers
+        self._was_cpu_limited = False
         self._namespace = namespace
         self.daemon = daemon
         self._values = values
@@ -133,6 +143,11 @@ class ConsoleData:
         self.is_wanted, self._minute = True, minute
         return self._write(at, counts)
 
+    def cpu_limit_commands(self, at: float) -> list[Command[None]]:
+        """Without a console: writes the state while a worker lacks CPU time, and once afterwards."""
+        was_limited, self._was_cpu_limited = self._was_cpu_limited, bool(self._cpu_limited())
+        return self._write(at, Counts()) if was_limited or self._was_cpu_limited else []
+
     def last_commands(self) -> list[Command[None]]:
         """The commands to send before the daemon exits; they include the incomplete minute."""
         at, counts = time.monotonic() + self._ahead_s, self._counts()
@@ -151,10 +166,14 @@ class ConsoleData:
 
     def _write(self, at: float, counts: Counts) -> list[Command[None]]:
         daemon = replace(self.describe(at), name=self.daemon, per_minute=self._rate(at, counts.ended.total()))
-        commands = [publish_daemon(self._namespace, daemon)]
+        commands = [publish_daemon(self._namespace, replace(daemon, cpu_limited=self._cpu_limited()))]
         for minute, new in self._unsent:
             commands += add_history(self._namespace, self.daemon, minute, new)
         return commands
+
+    def _cpu_limited(self) -> tuple[str, ...]:
+        boards = [worker.board for worker in self._workers if worker.board.cells[Cell.CPU_LIMITED]]
+        return tuple(sorted({queue for board in boards for queue in board.queues}))
 
     def _rate(self, at: float, ended: int) -> float:
         """Tasks that have ended per minute."""

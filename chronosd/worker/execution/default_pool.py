@@ -22,6 +22,8 @@ from chronosd.task import Task
 
 R = TypeVar("R")
 
+THREAD_PREFIX = "asyncio"
+
 
 class DefaultPool(ThreadPoolExecutor):
     """Has a thread for each of ``concurrency`` tasks, in addition to those of asyncio's own pool.
@@ -30,7 +32,7 @@ class DefaultPool(ThreadPoolExecutor):
     """
 
     def __init__(self, concurrency: int) -> None:
-        super().__init__(concurrency + min(32, (os.cpu_count() or 1) + 4), thread_name_prefix="asyncio")
+        super().__init__(concurrency + min(32, (os.cpu_count() or 1) + 4), thread_name_prefix=THREAD_PREFIX)
         self._loop = asyncio.get_running_loop()
         self.calls: dict[Task[Any], set[Future[Any]]] = {}
         """The unfinished calls of each task that has any."""

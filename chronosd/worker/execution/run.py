@@ -60,6 +60,12 @@ class Run:
     """The application has been told that the task has failed."""
     dropped: bool = False
     """Its lease is lost: its outcome is not written."""
+    thread: int = 0
+    """The number of the thread that is in its sync handler; 0 before and afterwards."""
+    thread_began_s: float = 0.0
+    """The CPU time of that thread when it entered the handler."""
+    cpu_s: float = 0.0
+    """The CPU time that the thread has used for the handler, once that has returned."""
 
     @property
     def key(self) -> tuple[int, bytes]:

@@ -49,7 +49,7 @@ class Threads:
         self._done: deque[tuple[Run, Outcome | None]] = deque()
         self._active = 0
         self.started: list[threading.Thread] = []
-        self._is_guest = is_guest
+        self.is_guest = is_guest
         self._woken = False
         if not is_guest:
             # called before threads are joined, unlike atexit; ThreadPoolExecutor does the same
@@ -68,7 +68,7 @@ class Threads:
             name = f"handler-{number}"
             try:
                 _refuse_greenlets()
-                thread = threading.Thread(target=work, args=(self, number), name=name, daemon=self._is_guest)
+                thread = threading.Thread(target=work, args=(self, number), name=name, daemon=self.is_guest)
                 thread.start()
                 self.started.append(thread)
             except RuntimeError:  # such as a limit of the system: fewer threads have to do

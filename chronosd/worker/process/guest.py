@@ -155,6 +155,8 @@ class GuestWorker(Lifecycle):
             return
         if self._next_beat is not None:
             self._next_beat.cancel()
+        if self._worker.governor is not None:
+            self._worker.governor.close()
         if self._handler_threads is not None:
             self._handler_threads.end()
             self._worker.step_writer.abandon()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import time
 from abc import ABC, abstractmethod
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from chronosd import log, trace
 from chronosd.client.async_client import AsyncClient
 from chronosd.client.client import Client
+from chronosd.config.cpus import usable_cpus
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError
 from chronosd.handlers import load
@@ -27,11 +29,16 @@ from chronosd.ipc.board import Cell, WorkerState
 from chronosd.ipc.link import LinkEnd, WorkerSpec
 from chronosd.wording import printable
 from chronosd.worker import loop
+from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.governor import Governor
+from chronosd.worker.auto.overload import OverloadCheck
+from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.declared import declared_options
 from chronosd.worker.execution import stacks
 from chronosd.worker.execution.execute import Executor, hide
 from chronosd.worker.execution.isolation import context_factory
 from chronosd.worker.execution.run import Cancelled
+from chronosd.worker.execution.threads import Threads
 from chronosd.worker.process import orders
 from chronosd.worker.process.publication import keep_published
 from chronosd.worker.state import Worker
@@ -105,6 +112,7 @@ class Lifecycle(ABC):
         self._entering: asyncio.Task[Any] | None = None
         self._next_beat: asyncio.TimerHandle | None = None
         self._outbox: OutboxThread | None = None
+        self._check_overload: OverloadCheck | None = None
         self._reported_tasks: int | None = None
         self._is_clean = False
         """Whether the last cycle has ended, so that no command is under way."""
@@ -162,6 +170,7 @@ class Lifecycle(ABC):
             await self._wait_at_gate()
             if not worker.is_draining:
                 self._equip(state)
+                self._watch_cpu()
                 await self._work()
             self._cells[Cell.STATE] = WorkerState.STOPPED
             spec.link.send({"t": "drained", "clean": self._is_clean})
@@ -231,6 +240,19 @@ class Lifecycle(ABC):
             found = databases(config, self._registry.connect)
             self._outbox = OutboxThread(client, found, config.outbox.every, self._spec.link.send)
             self._outbox.start()
+
+    def _watch_cpu(self) -> None:
+        """Sets up the measuring of sync handlers, if any run in a pool of threads."""
+        config, worker, threads = self._config, self._worker, self._worker.executor.threads
+        if not isinstance(threads, Threads) or all(handler.is_async for handler in worker.handlers.values()):
+            return
+        sampler = Sampler(threads.started, is_guest=threads.is_guest)
+        cores = math.ceil(usable_cpus() / config.workers)
+        if config.has_auto_concurrency:
+            budget = Budget(len(worker.queues), cores, worker.is_limited)
+            worker.governor = Governor(budget, sampler, worker.board, worker.executor, worker.wake.set)
+        else:
+            self._check_overload = OverloadCheck(sampler, cores)
 
     async def _work(self) -> None:
         worker = self._worker
@@ -353,4 +375,6 @@ class Lifecycle(ABC):
         if self._reported_tasks:  # in case the link was full
             self._report_last_tasks()
         self._check_overruns()
+        if self._check_overload is not None:
+            self._cells[Cell.OVERLOADED] = self._check_overload(self._worker.executor.running)
         self._next_beat = asyncio.get_running_loop().call_later(BEAT_S, self._beat)

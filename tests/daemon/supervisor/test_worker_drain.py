@@ -16,18 +16,8 @@ from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
 
 HANDLERS = """
-waiting = []
-
 async def tick(task: Task[Any]) -> None:
     ledger.write("start", task.id, task.attempt)
-
-async def waits_once(task: Task[Any]) -> None:
-    with ledger.run(task.id, task.attempt):
-        if not waiting and has_read_ahead():
-            waiting.append(task.id)
-            ledger.write("waits", task.id)
-            while not os.path.exists(ledger.path.parent / "over"):
-                await asyncio.sleep(0.01)
 
 async def sleeps(task: Task[dict[str, float]]) -> None:
     with ledger.run(task.id, task.attempt):
@@ -113,30 +103,6 @@ def test_an_idle_worker_ends_at_once(worker: MakeWorker, redis) -> None:
         return unblock_calls() > before
 
     assert any(interrupts_its_read() for _ in range(5))  # the order can arrive between two reads
-
-
-def test_what_was_read_ahead_is_requeued_when_a_slow_handler_follows(worker: MakeWorker) -> None:
-    """Quick tasks make the worker read ahead. What waits behind a slow one must go back, for others to run.
-
-    How soon it reads ahead depends on the machine: so the first task is slow that has others behind it.
-    """
-    one = worker(HANDLERS, concurrency=1)
-    ids = one.enqueue_many("waits_once", 2300)
-    one.start()
-    wait_until(lambda: one.ledger.entries("waits"), what=one.log_tail())
-    wait_until(lambda: one.pending() == 1, what=one.log_tail())
-    assert one.deliveries() > len(one.ledger.starts())
-    started = one.ledger.starts()
-    rest = [task_id for task_id in ids if task_id not in started]
-    assert one.redis.xlen(one.queue.stream) == len(rest) + 1
-    for task_id in rest:
-        found = one.hash(task_id)
-        assert found["state"] == b"1"
-        assert found.get("sid", b"") == b""
-        assert not {"crashes", "returned", "run"} & set(found)
-    (one.directory / "over").touch()
-    one.wait_settled()
-    assert set(one.ledger.starts().values()) == {1}
 
 
 def test_a_drain_hands_back_what_was_fetched_and_never_started(worker: MakeWorker) -> None:

@@ -87,3 +87,25 @@ def test_worker_numbers_stay_unique_and_worker_0_stays_in_a_pool_that_is_not_rec
     layout.scale("b", change=-5)
     layout.scale("a", count=4)
     assert sorted((place.index, place.pool.name) for place in layout.places) == list(enumerate("baaaa"))
+
+
+@pytest.mark.parametrize(
+    ("top", "own", "expected"),
+    [
+        ("", "null", (64, True)),
+        ("concurrency: 64", "null", (64, False)),
+        ("concurrency: 200", "auto", (64, True)),
+        ("concurrency: auto", "3", (3, False)),
+        ("django: site.settings", "null", (16, True)),
+        ("django: site.settings\nconcurrency: 2", "auto", (16, True)),
+    ],
+)
+def test_a_worker_gets_auto_or_the_number_of_its_pool(top, own, expected):
+    config = read(f"{TOP}{top}\npools: {{heavy: {{queues: [ocr], concurrency: {own}}}}}")
+    worker = worker_config(config, pools_of(config)["heavy"])
+    assert (worker.concurrency, worker.has_auto_concurrency) == expected
+
+
+def test_a_reload_from_auto_to_its_upper_limit_is_a_change():
+    (change,) = difference(read(TOP), read(TOP + "concurrency: 64")).changes
+    assert (change.path, change.old, change.new) == ("concurrency", "auto", "64")

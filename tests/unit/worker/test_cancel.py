@@ -20,10 +20,11 @@ from chronosd.handlers.load import make_handler
 from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.ipc.tally import cells_needed
 from chronosd.task import Task
-from chronosd.worker.blocking import HOARD_S, wait_for_work
+from chronosd.worker.blocking import wait_for_work
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
+from chronosd.worker.held import HOARD_S
 from chronosd.worker.start import start
 from tests.support.state import make_worker
 from tests.support.waiting import LONG_S

@@ -1,0 +1,131 @@
+"""Applies the budget to a worker's runs, and updates it with samples while sync handlers run."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+import time
+from collections.abc import Callable
+from contextvars import Context
+
+from chronosd.ipc.board import Board, Cell
+from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.sampler import Sampler
+from chronosd.worker.execution.execute import Executor
+from chronosd.worker.execution.run import Run
+
+_SHORTEST_INTERVAL_S = 0.03
+_LONGEST_INTERVAL_S = 0.5
+_SAMPLING_SHARE = 0.005  # of a core
+_SAMPLING_SHARE_WHILE_SPENT = 0.05
+
+_LAST_RESORT = 0.9
+"""A task that spins until another has run cannot be told from one that computes. If such a task has kept the
+budget spent, and reaches this share of its timeout, the budget is suspended."""
+
+
+class Governor:
+    """Decides for one worker. It calls ``wake`` when more tasks may be able to start."""
+
+    def __init__(
+        self, budget: Budget, sampler: Sampler, board: Board, executor: Executor, wake: Callable[[], None]
+    ) -> None:
+        self.budget = budget
+        self._cells = board.cells
+        self._executor = executor
+        self._sampler = sampler
+        self._wake = wake
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_at = math.inf
+        self._sampled_at: float | None = None
+        """None after a time without sync handlers."""
+        self._cost_s = 0.0
+        self._is_suspended = False
+        self.spent_since: float | None = None
+        """Monotonic; None while the budget has room."""
+        self.look_ahead: dict[int, int] = {}
+        """By queue, how many tasks the next fetch takes despite the budget: see `chronosd.worker.held`."""
+
+    def room(self, queue: int, unstarted: int) -> int:
+        """How many tasks to fetch from a queue, in addition to those that have yet to start."""
+        if self._is_suspended:
+            return sys.maxsize
+        return max(self.budget.room(queue) - unstarted, self.look_ahead.get(queue, 0))
+
+    def admits(self, run: Run) -> bool:
+        """Whether :meth:`start` would return True."""
+        return run.handler.is_async or self._is_suspended or self.budget.admits(run.queue, run.message.kind)
+
+    def start(self, run: Run) -> bool:
+        """Counts a run as started, unless it has to wait. Returns whether it may start."""
+        budget = self.budget
+        if run.handler.is_async:
+            budget.tasks_per_core[run.queue] += 1
+            return True
+        if not (budget.start(run, run.queue, run.message.kind) or self._is_suspended):
+            return False
+        if self._timer is None or budget.load >= budget.limit:
+            self._sample_in(_SHORTEST_INTERVAL_S)
+        return True
+
+    def end(self, run: Run, took_ns: int) -> None:
+        """A sync run has ended. ``took_ns`` is 0 if its handler was not entered."""
+        self.budget.end(run, run.message.kind, run.cpu_s, took_ns / 1e9)
+        if self.spent_since is not None and not self.budget.is_spent:
+            self.spent_since, self._is_suspended = None, False
+
+    def close(self) -> None:
+        """Stops sampling. A guest's event loop outlives it."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _sample_in(self, delay_s: float) -> None:
+        """Takes the next sample after a delay, or later if samples are costly."""
+        now = time.monotonic()
+        share = _SAMPLING_SHARE_WHILE_SPENT if self.budget.is_spent else _SAMPLING_SHARE
+        affordable_at = (self._sampled_at or 0.0) + self._cost_s / share
+        due_at = max(now + delay_s, min(affordable_at, now + 2 * _LONGEST_INTERVAL_S))
+        if due_at < self._due_at:
+            self.close()
+            self._due_at = due_at
+            self._timer = asyncio.get_running_loop().call_later(due_at - now, self._sample, context=Context())
+
+    def _sample(self) -> None:
+        self._timer, self._due_at = None, math.inf
+        if self.budget.is_spent:
+            self._wake()
+        running = [run for run in self._executor.running if not run.handler.is_async]
+        if not running:
+            self._sampled_at = None
+            self._note_state([])
+            return
+        in_threads = [run for run in running if run.thread]
+        self._observe(in_threads)
+        self._note_state(in_threads)
+        self._sampled_at = now = time.monotonic()
+        youngest_s = min(now - run.started_ns / 1e9 if run.started_ns else 0.0 for run in running)
+        self._sample_in(min(max(youngest_s / 4, _SHORTEST_INTERVAL_S), _LONGEST_INTERVAL_S))
+
+    def _observe(self, runs: list[Run]) -> None:
+        began_s = time.thread_time()
+        for run in runs:
+            self.budget.track(run, run.queue, run.message.kind)
+        sample = self._sampler.sample(runs)
+        if self._sampled_at is not None:  # else it covers the idle time, and only sets the baseline
+            self.budget.observe(sample)
+        self._cost_s = time.thread_time() - began_s
+
+    def _note_state(self, runs: list[Run]) -> None:
+        self._cells[Cell.CPU_LIMITED] = self.budget.is_spent
+        if not self.budget.is_spent:
+            self.spent_since, self._is_suspended = None, False
+            return
+        now = time.monotonic()
+        self.spent_since = since = self.spent_since or now
+        self._is_suspended = any(
+            now - run.started_ns / 1e9 > _LAST_RESORT * run.handler.timeout
+            and now - since > run.handler.timeout / 2
+            and self.budget.may_spin(run)
+            for run in runs
+        )

@@ -1,0 +1,44 @@
+"""Tells `doctor` if a fixed ``concurrency`` lets far more tasks compute than there are cores."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from chronosd.worker.auto.budget import Sample
+from chronosd.worker.auto.sampler import Sampler
+from chronosd.worker.execution.run import Run
+
+_INTERVAL_NS = 2 * 10**9
+_TASKS_PER_CORE = 4
+_COMPUTED_S = 0.02
+
+
+def is_overloaded(sample: Sample, cores: int) -> bool:
+    """Whether the tasks of a sample take several times as long as they would alone."""
+    usages = sample.tasks.values()
+    if sum(usage.children > 0 for usage in usages) >= _TASKS_PER_CORE * cores:
+        return True
+    computing = sum(usage.slices > 0 and usage.cpu_s > _COMPUTED_S for usage in usages)
+    is_saturated = sample.cpu_s + sample.queued_s > 0.8 * sample.span_s
+    return is_saturated and computing >= _TASKS_PER_CORE * max(round(sample.cpu_s / sample.span_s), 1)
+
+
+class OverloadCheck:
+    """Takes a sample now and then, while enough sync handlers run."""
+
+    def __init__(self, sampler: Sampler, cores: int) -> None:
+        self._sampler = sampler
+        self._cores = cores
+        self._due_ns = 0
+        self._is_overloaded = False
+
+    def __call__(self, running: Collection[Run]) -> bool:
+        """Whether the worker was overloaded at the last sample."""
+        if (now_ns := time.monotonic_ns()) >= self._due_ns:
+            self._due_ns = now_ns + _INTERVAL_NS
+            runs = [run for run in running if run.thread]
+            self._is_overloaded = len(runs) >= _TASKS_PER_CORE and is_overloaded(
+                self._sampler.sample(runs), self._cores
+            )
+        return self._is_overloaded

@@ -1,0 +1,58 @@
+"""Reads threads and child processes from Linux's /proc without releasing the GIL.
+
+``os.read`` and ``os.listdir`` release it for each call and entry. Getting it back takes 5 ms for each thread
+that computes, so one pass over 64 threads would block the event loop for seconds.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+_NAME_OFFSET = 19  # of d_name in struct dirent64
+
+
+class Proc:
+    """A file that cannot be read counts as empty: threads and processes end at any time."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+        self._buffer = ctypes.create_string_buffer(4096)
+        self._libc = libc = ctypes.PyDLL(None)
+        self._readdir = getattr(libc, "readdir64", libc.readdir)  # musl's only form is that of 64 bits
+        libc.opendir.restype = self._readdir.restype = ctypes.c_void_p
+        libc.closedir.argtypes = self._readdir.argtypes = [ctypes.c_void_p]
+        libc.read.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t]
+
+    def threads(self, process: str = "self") -> list[int]:
+        """The ids of a process's threads."""
+        directory = self._libc.opendir(os.fsencode(f"{self._root}/{process}/task"))
+        if not directory:
+            return []
+        names = []
+        while entry := self._readdir(directory):
+            names.append(ctypes.string_at(entry + _NAME_OFFSET))
+        self._libc.closedir(directory)
+        return [int(name) for name in names if name.isdigit()]
+
+    def schedstat(self, thread: int) -> list[int]:
+        """A thread's nanoseconds on a core and waiting for one, and how often it was scheduled."""
+        return [int(word) for word in self._read("self", thread, "schedstat").split()[:3]]
+
+    def runnable_children(self, thread: int, process: str = "self") -> int:
+        """How many threads run or wait for a core in the processes that descend from a thread."""
+        count = 0
+        for child in self._read(process, thread, "children").decode().split():
+            for its_thread in self.threads(child):
+                count += self._read(child, its_thread, "stat").rpartition(b") ")[2].startswith(b"R")
+                count += self.runnable_children(its_thread, child)
+        return count
+
+    def _read(self, process: str, thread: int, name: str) -> bytes:
+        path = os.fsencode(f"{self._root}/{process}/task/{thread}/{name}")
+        fd = self._libc.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        if fd < 0:
+            return b""
+        size = self._libc.read(fd, self._buffer, len(self._buffer))
+        self._libc.close(fd)
+        return ctypes.string_at(self._buffer, max(size, 0))

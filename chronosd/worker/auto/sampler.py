@@ -1,0 +1,100 @@
+"""Measures what the threads of a worker and their child processes do.
+
+On Linux, ``schedstat`` says how long a thread has run and has waited for a core, so computing also shows on a
+crowded host and under a CPU quota. Child processes may be too brief for that, and count while they are
+runnable. Without these files, the CPU time of the process and its ended children is shared among all tasks.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Collection, Hashable, Sequence
+from typing import NamedTuple
+
+from chronosd.worker.auto.budget import Sample, Usage
+from chronosd.worker.auto.proc import Proc
+from chronosd.worker.execution.default_pool import THREAD_PREFIX
+from chronosd.worker.execution.run import Run
+
+
+class _Times(NamedTuple):
+    cpu_ns: int = 0
+    queued_ns: int = 0
+    slices: int = 0
+
+
+class Sampler:
+    """Takes samples on the event loop's thread.
+
+    Args:
+        threads: those of sync handlers, by their number less one. The list grows.
+        is_guest: the process is the application's, whose threads do not work for tasks.
+        root: where the kernel describes processes.
+    """
+
+    def __init__(self, threads: Sequence[threading.Thread], *, is_guest: bool, root: str = "/proc") -> None:
+        self._threads = threads
+        self._is_guest = is_guest
+        self._earlier_threads = {thread.native_id for thread in threading.enumerate()}
+        self._proc = Proc(root) if sys.platform == "linux" else None
+        self._times = self._read_times()
+        if not any(times.slices for times in self._times.values()):
+            self._proc = None
+        self._process_s = _process_cpu_s()
+        self._sampled_ns = time.monotonic_ns()
+
+    def sample(self, runs: Collection[Run]) -> Sample:
+        """What has happened since the last call. ``runs`` are those that are in their threads."""
+        now_ns = time.monotonic_ns()
+        span_s, self._sampled_ns = max(now_ns - self._sampled_ns, 1) / 1e9, now_ns
+        if self._proc is not None:
+            return self._sample_threads(self._proc, runs, span_s)
+        before_s, self._process_s = self._process_s, _process_cpu_s()
+        cpu_s = max(self._process_s - before_s, 0.0)
+        queued_s = cpu_s  # unknown; with 0, computing on a shared core would pass for waiting
+        return Sample(span_s, cpu_s, queued_s, cpu_s, 0, {run: Usage(self._age_s(run)) for run in runs})
+
+    def _sample_threads(self, proc: Proc, runs: Collection[Run], span_s: float) -> Sample:
+        before, self._times = self._times, self._read_times()
+        by_thread = {self._threads[number - 1].native_id: run for run in runs if (number := run.thread)}
+        handler_threads = {thread.native_id for thread in self._threads}
+        unrelated = self._unrelated_threads() - handler_threads
+        tasks: dict[Hashable, Usage] = {}
+        cpu_ns = queued_ns = shared_ns = shared_children = 0
+        for thread, times in self._times.items():
+            last = before.get(thread, _Times())
+            ran_ns = max(times.cpu_ns - last.cpu_ns, 0)
+            waited_ns = max(times.queued_ns - last.queued_ns, 0)
+            cpu_ns += ran_ns
+            queued_ns += waited_ns
+            if run := by_thread.get(thread):
+                cpu_s = max(times.cpu_ns / 1e9 - run.thread_began_s, 0.0)
+                slices, children = times.slices - last.slices, proc.runnable_children(thread)
+                tasks[run] = Usage(self._age_s(run), cpu_s, slices, children, waited_ns / 1e9)
+            elif thread not in unrelated:
+                shared_ns += 0 if thread in handler_threads else ran_ns
+                shared_children += proc.runnable_children(thread)
+        return Sample(span_s, cpu_ns / 1e9, queued_ns / 1e9, shared_ns / 1e9, shared_children, tasks)
+
+    def _unrelated_threads(self) -> set[int | None]:
+        """The threads of the application, of the event loop and of async handlers."""
+        threads = threading.enumerate()
+        later = (thread for thread in threads if self._is_guest or thread.name.startswith(THREAD_PREFIX))
+        return self._earlier_threads.union(thread.native_id for thread in later)
+
+    def _read_times(self) -> dict[int, _Times]:
+        if self._proc is None:
+            return {}
+        return {thread: _Times(*self._proc.schedstat(thread)) for thread in self._proc.threads()}
+
+    def _age_s(self, run: Run) -> float:
+        return (self._sampled_ns - run.started_ns) / 1e9
+
+
+def _process_cpu_s() -> float:
+    """The CPU time of the process and its ended children, without the calling thread."""
+    times = os.times()
+    return time.process_time() - time.thread_time() + times.children_user + times.children_system

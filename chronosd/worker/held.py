@@ -1,0 +1,81 @@
+"""Tasks that were fetched and cannot start: long tasks have filled the slots, or there is no CPU time.
+
+A requeued task joins the end of its queue. The worker therefore keeps such a task while the backlog that it
+was fetched from lasts: no other worker is idle then. Afterwards it requeues the task, for any worker to take.
+In a queue with limits it does so at once, because the fetch has counted as the task's start.
+
+While computing tasks keep a queue closed, the worker also looks at the kinds of the queue's next tasks, and
+fetches up to the last one that could start: it may be urgent, or the running tasks may be waiting for it.
+"""
+
+from __future__ import annotations
+
+import time
+
+from chronosd.broker.admin.inspect import list_tasks, queue_stats
+from chronosd.errors import BrokerError
+from chronosd.task import State
+from chronosd.worker.auto.governor import Governor
+from chronosd.worker.start import can_start, has_unverified, postpone_solo, requeue_buffered
+from chronosd.worker.state import Worker
+
+HOARD_S = 0.020
+"""A buffered task that has waited for longer is held."""
+
+_LONGEST_CHECK_S = 0.25
+_LOOK_S = 1.0
+_CLOSED_S = 0.25
+
+
+async def review_buffer(worker: Worker) -> None:
+    """Requeues the buffered tasks that would start sooner in another worker."""
+    now = time.monotonic()
+    waited_s = now - worker.buffer[0].claimed_ns / 1e9
+    if waited_s <= HOARD_S:
+        return
+    postpone_solo(worker)
+    if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
+        return
+    worker.pace.falter(now, waited_s)
+    if worker.solo is not None:
+        requeue_buffered(worker)
+    elif now >= worker.review_at and not can_start(worker):
+        worker.review_at = now + min(waited_s, _LONGEST_CHECK_S)
+        fetched_at = {run.queue: run.claimed_ns / 1e9 for run in reversed(worker.buffer)}
+        for queue, at in fetched_at.items():
+            if worker.is_limited(queue) or not await _has_backlog_from(worker, queue, at):
+                requeue_buffered(worker, [queue])
+
+
+async def _has_backlog_from(worker: Worker, queue: int, at: float) -> bool:
+    """Whether a task that was pending at a monotonic instant still is."""
+    age_s = time.monotonic() - at
+    try:
+        stats = await worker.redis.drive(queue_stats(worker.queues[queue]))
+    except BrokerError:
+        return False
+    return (stats.oldest_pending_s or 0.0) >= age_s
+
+
+async def look_ahead(worker: Worker, governor: Governor) -> None:
+    """Lets the next cycle fetch the tasks of closed queues that could start, with those before them."""
+    now, since = time.monotonic(), governor.spent_since
+    if since is None or now < max(since + _CLOSED_S, worker.look_at) or not worker.is_fetching:
+        return
+    worker.look_at = now + _LOOK_S
+    for queue in worker.closed_queues().difference(worker.failures.resting_queues()):
+        if worker.room <= 0:
+            return
+        depth = 1 if worker.is_limited(queue) else worker.room
+        try:
+            steps = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
+            page = await worker.redis.drive(steps)
+        except BrokerError:  # the cycles report what fails
+            continue
+        if not page.tasks:
+            worker.picker.report(queue, 1, 0)
+        for count, task in enumerate(page.tasks, 1):
+            handler = worker.handlers.get(task.kind)
+            if handler is None or handler.is_async or governor.budget.admits(queue, task.kind):
+                governor.look_ahead[queue] = count
+                worker.look_at = now + HOARD_S
