@@ -2,7 +2,7 @@
 
 A requeued task joins the end of its queue. The worker therefore keeps such a task while the backlog that it
 was fetched from lasts: no other worker is idle then. Afterwards it requeues the task, for any worker to take.
-In a queue with limits it does so at once, because the fetch has counted as the task's start.
+It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks start.
 
 While computing tasks keep a queue closed, the worker also looks at the kinds of the queue's next tasks, and
 fetches up to the last one that could start: it may be urgent, or the running tasks may be waiting for it.
@@ -23,8 +23,9 @@ HOARD_S = 0.020
 """A buffered task that has waited for longer is held."""
 
 _LONGEST_CHECK_S = 0.25
+_INDEXED_S = 1.0  # the task may rank above the whole backlog, so requeueing it may cost nothing
+_FIRST_LOOK_S = 0.25
 _LOOK_S = 1.0
-_CLOSED_S = 0.25
 
 
 async def review_buffer(worker: Worker) -> None:
@@ -43,13 +44,15 @@ async def review_buffer(worker: Worker) -> None:
         worker.review_at = now + min(waited_s, _LONGEST_CHECK_S)
         fetched_at = {run.queue: run.claimed_ns / 1e9 for run in reversed(worker.buffer)}
         for queue, at in fetched_at.items():
-            if worker.is_limited(queue) or not await _has_backlog_from(worker, queue, at):
+            if not await _is_better_kept(worker, queue, now - at):
                 requeue_buffered(worker, [queue])
+                worker.look_at = now + _LOOK_S
 
 
-async def _has_backlog_from(worker: Worker, queue: int, at: float) -> bool:
-    """Whether a task that was pending at a monotonic instant still is."""
-    age_s = time.monotonic() - at
+async def _is_better_kept(worker: Worker, queue: int, age_s: float) -> bool:
+    """Whether to keep the tasks of a queue, the first of which was fetched ``age_s`` ago."""
+    if worker.is_timed(queue) or (queue in worker.indexed and age_s > _INDEXED_S):
+        return False
     try:
         stats = await worker.redis.drive(queue_stats(worker.queues[queue]))
     except BrokerError:
@@ -60,13 +63,14 @@ async def _has_backlog_from(worker: Worker, queue: int, at: float) -> bool:
 async def look_ahead(worker: Worker, governor: Governor) -> None:
     """Lets the next cycle fetch the tasks of closed queues that could start, with those before them."""
     now, since = time.monotonic(), governor.spent_since
-    if since is None or now < max(since + _CLOSED_S, worker.look_at) or not worker.is_fetching:
+    if since is None or now < max(since + _FIRST_LOOK_S, worker.look_at) or not worker.is_fetching:
         return
     worker.look_at = now + _LOOK_S
     for queue in worker.closed_queues().difference(worker.failures.resting_queues()):
         if worker.room <= 0:
             return
-        depth = 1 if worker.is_limited(queue) else worker.room
+        can_keep = not worker.is_timed(queue) and queue not in worker.indexed
+        depth = worker.room if can_keep else 1
         try:
             steps = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
             page = await worker.redis.drive(steps)

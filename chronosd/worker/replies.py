@@ -159,6 +159,10 @@ def _take_fetched(worker: Worker, asks: list[Ask], replies: list[Any], failed: s
             worker.key_limited.add(ask.queue)
         else:
             worker.key_limited.discard(ask.queue)
+        if reply.indexed_to:
+            worker.indexed.add(ask.queue)
+        else:
+            worker.indexed.discard(ask.queue)
         if reply.newest:
             worker.watcher.report(ask.queue, reply)
         receive(worker, ask.queue, reply)

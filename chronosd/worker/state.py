@@ -191,6 +191,9 @@ class Worker:
         self.needs_key_limits = [KeyLimits.of(config.queues[name]) is not None for name in board.queues]
         self.key_limited = {i for i, is_needed in enumerate(self.needs_key_limits) if is_needed}
         """Queues with limits per key or kind: in the file, or in Redis as of their last fetch."""
+        self._rate_limited = {i for i, name in enumerate(board.queues) if config.queues[name].rate_limit}
+        self.indexed: set[int] = set()
+        """Queues with keys or priorities, as of their last fetch."""
 
         config.redis.password()  # a mistake ends the worker at the start
         password, name = password_of(config), f"chronosd:{board.consumer}"
@@ -349,9 +352,9 @@ class Worker:
         closed = self.closed_queues()
         return self.paused.union(closed, self.picker.ranked_below(closed)) if closed else self.paused
 
-    def is_limited(self, queue: int) -> bool:
-        """Whether a queue has limits of any sort. They are applied at the fetch."""
-        return queue not in self.unlimited or queue in self.key_limited
+    def is_timed(self, queue: int) -> bool:
+        """Whether a queue's tasks have to start when they are fetched: a rate or a key's pause may apply."""
+        return queue in self._rate_limited or queue in self.key_limited
 
     def holds(self, key: Key) -> bool:
         """Whether an entry is here already, on its way to a run or to its end."""

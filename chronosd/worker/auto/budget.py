@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -68,6 +68,7 @@ class _Kind:
     cpu_s: float = _SHORTEST_S / 2
     duration_s: float = _SHORTEST_S / 2
     demand: float = 1.0
+    highest_demand: float = 1.0
     longest_wait_s: float = 0.0
     longest_cpu_s: float = 0.0
     running: int = 0
@@ -75,7 +76,7 @@ class _Kind:
     def learn(self, cpu_s: float, wait_s: float) -> None:
         self.cpu_s = _MEMORY * self.cpu_s + cpu_s
         self.duration_s = _MEMORY * self.duration_s + max(cpu_s + wait_s, _SHORTEST_S)
-        self.demand = self.cpu_s / self.duration_s
+        self.demand = min(self.cpu_s / self.duration_s, self.highest_demand)
         self.longest_wait_s = max(_MEMORY * self.longest_wait_s, wait_s)
         self.longest_cpu_s = max(_MEMORY * self.longest_cpu_s, cpu_s)
 
@@ -131,9 +132,10 @@ class _Task:
             self.seen.age_s > _POLLING_AFTER_S and self.recent_cpu_s < self.recent_slices * _POLL_CPU_S
         )
         if is_polling and computes_longer:
-            return self.recent_children_s / recent_s
+            return min(self.recent_children_s / recent_s, kind.highest_demand)
         busy_s = self.recent_children_s + self.recent_cpu_s / speed
-        measured = min(busy_s / recent_s, self.cpu_s / _GRACE_S, 1.0 if computes_longer else kind.demand)
+        highest = kind.highest_demand if computes_longer else kind.demand
+        measured = min(busy_s / recent_s, self.cpu_s / _GRACE_S, highest)
         return measured if waits_longer else max(measured, kind.demand)
 
 
@@ -143,13 +145,17 @@ class Budget:
     Args:
         queues: how many the worker serves.
         cores: its share of the host's CPUs, at least 1.
-        is_limited: whether a queue has limits, so that its tasks cannot wait in the worker.
+        is_timed: whether the tasks of a queue cannot wait in the worker.
+        exempt: kinds that never count, because the operator has chosen how many run at once.
     """
 
-    def __init__(self, queues: int, cores: int, is_limited: Callable[[int], bool]) -> None:
-        self._is_limited = is_limited
+    def __init__(
+        self, queues: int, cores: int, is_timed: Callable[[int], bool], exempt: Collection[str] = ()
+    ) -> None:
+        self._is_timed = is_timed
         self._cores = cores
         self._kinds: defaultdict[str, _Kind] = defaultdict(_Kind)
+        self._kinds.update({kind: _Kind(demand=0.0, highest_demand=0.0) for kind in exempt})
         self._tasks: dict[Hashable, _Task] = {}
         self._queue_loads = [0.0] * queues
         self._recent_s = self._recent_cpu_s = self._recent_queued_s = 0.0
@@ -172,9 +178,9 @@ class Budget:
 
     def admits(self, queue: int, kind: str) -> bool:
         """Whether a task may start. One more core is allowed for a kind that does not run yet, because the
-        running tasks may be waiting for it, and for a queue with limits."""
+        running tasks may be waiting for it, and for a task that cannot wait."""
         known = self._kinds[kind]
-        spare = 1 if not known.running or self._is_limited(queue) else 0
+        spare = 1 if not known.running or self._is_timed(queue) else 0
         return known.demand < _LIGHT or self.load < self.limit + spare
 
     def room(self, queue: int) -> int:

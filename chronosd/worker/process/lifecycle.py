@@ -249,7 +249,9 @@ class Lifecycle(ABC):
         sampler = Sampler(threads.started, is_guest=threads.is_guest)
         cores = math.ceil(usable_cpus() / config.workers)
         if config.has_auto_concurrency:
-            budget = Budget(len(worker.queues), cores, worker.is_limited)
+            limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]
+            exempt = [kind for kind, limit in limits if limit.max_in_flight]
+            budget = Budget(len(worker.queues), cores, worker.is_timed, exempt)
             worker.governor = Governor(budget, sampler, worker.board, worker.executor, worker.wake.set)
         else:
             self._check_overload = OverloadCheck(sampler, cores)

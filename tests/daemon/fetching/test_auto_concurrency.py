@@ -150,3 +150,11 @@ def test_a_number_is_exact_and_doctor_suggests_auto(make, client):
     wait_until(lambda: len(running.ledger.starts()) == 8)
     assert "concurrency: auto" in wait_until(remedies)[0]
     assert len(running.ledger.starts()) == 8
+
+
+def test_a_kind_with_its_own_limit_reaches_it_and_leaves_its_queue_open(make, client):
+    enqueue(client, "spins", 100)
+    ledger = make(queues={"default": {"per_kind": {"spins": {"max_in_flight": 5}}}}).start().ledger
+    wait_until(lambda: len(ledger.starts()) == 5)
+    enqueue(client, "releases", 1)
+    wait_for_ends(ledger, 101)

@@ -48,3 +48,11 @@ def test_an_idle_worker_gets_them_without_a_charge(stalled, worker):
     assert set((process.ledger.starts() + other.ledger.starts()).values()) == {1}
     assert {entry.attempt for entry in other.ledger.entries()} == {1}
     assert len(process.ledger.ends()) == len(process.ledger.starts()) - 1
+
+
+def test_tasks_with_a_priority_do_not_wait_for_the_backlog_to_end(worker):
+    process = worker(HANDLERS, concurrency=1)
+    process.enqueue_many("job", 2300, priority=5)
+    process.start()
+    wait_until(lambda: process.ledger.entries("waits") and process.pending() == 1, what=process.log_tail())
+    assert process.redis.xlen(process.queue.stream) == 2300 - len(process.ledger.ends())

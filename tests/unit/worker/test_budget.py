@@ -126,7 +126,7 @@ def test_only_work_outside_the_gil_gets_further_cores():
 
 
 @pytest.mark.parametrize(("kind", "queue"), [("other", QUEUE), ("report", LIMITED)])
-def test_a_kind_that_does_not_run_or_a_queue_with_limits_gets_one_more_start(kind, queue):
+def test_a_kind_that_does_not_run_or_a_rate_limited_queue_gets_one_more_start(kind, queue):
     budget = new_budget()
     assert [starts(budget, "report"), starts(budget, kind, queue), starts(budget, "third")] == [2, 1, 0]
 
