@@ -35,6 +35,19 @@ _sources: dict[str, bytes | None] = {**_read(_ROOT)} if os.path.isdir(_ROOT) els
 """By path; None once a module has been imported. Empty if the package is imported from an archive."""
 
 
+def checksum() -> str:
+    """Equal in processes that may share boards and pickles. Call it early: imported modules are reread."""
+    import zlib
+
+    total = 0
+    for path, source in _sources.items():
+        if source is None:
+            with open(path, "rb", buffering=0) as file:
+                source = file.readall()
+        total += zlib.crc32(source)
+    return f"{sys.implementation.cache_tag}-{total}"
+
+
 def lua_sources(*folder: str) -> dict[str, bytes]:
     """The Lua files in a folder of the package, by name without the suffix."""
     if _sources:

@@ -73,6 +73,8 @@ def status(config_file: str | None, pool: str | None, as_json: bool) -> None:
     )
     for problem in (last or {}).get("problems", [])[:20]:
         click.echo(f"  {shown_lines(problem)}")
+    for warning in last["warnings"] if last and not last["ok"] else ():
+        click.echo(f"  warning: {shown_lines(warning)}")
     click.echo()
     has_pools = has_named_pools(answer["pools"])
     if has_pools:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from functools import lru_cache
@@ -9,6 +10,7 @@ from itertools import islice
 from stat import S_ISREG
 
 from chronosd.config.passwords import mask
+from chronosd.handlers.kept_source import source_of
 from chronosd.wording import printable
 
 MAX_STACK = 4096
@@ -20,12 +22,15 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 @lru_cache(maxsize=1000)
-def frame(path: str, line: int, function: str) -> str:
+def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
     """Where a call is, and below it the source line if the file can be read. Never raises.
 
     The lines are remembered: a process that outlives changes of the code clears this cache.
+
+    Args:
+        source_folder: the kept source of the process that made the call, if that is another process.
     """
-    source = _read_line(path, line)[:_LONGEST_LINE]
+    source = _read_line(path, line, source_folder)[:_LONGEST_LINE]
     return clean(f'  File "{path}", line {line}, in {function}' + (f"\n    {source}" if source else ""))
 
 
@@ -34,14 +39,15 @@ def clean(text: str) -> str:
     return _CONTROL.sub(lambda found: f"\\x{ord(found[0]):02x}", printable(mask(text)))
 
 
-def _read_line(path: str, line: int) -> str:
+def _read_line(path: str, line: int, source_folder: str) -> str:
     """Not with linecache, which keeps whole files in memory."""
     try:
-        found = os.stat(path)
-        # any code can name /dev/zero or a pipe as its file
-        if not S_ISREG(found.st_mode) or found.st_size > _LONGEST_FILE:
-            return ""
-        with open(path, "rb") as file:
+        if (kept := source_of(path, source_folder)) is None:
+            found = os.stat(path)
+            # any code can name /dev/zero or a pipe as its file
+            if not S_ISREG(found.st_mode) or found.st_size > _LONGEST_FILE:
+                return ""
+        with open(path, "rb") if kept is None else io.BytesIO(kept) as file:
             text = next(islice(file, max(line - 1, 0), None), b"")
     except (OSError, ValueError):
         return ""

@@ -1,7 +1,7 @@
 """The page: the state of the daemon, in memory that the supervisor writes and the web process reads.
 
 The web process never asks the supervisor: a scrape costs the supervisor nothing, and a web process that hangs
-blocks nothing. The page is anonymous shared memory, mapped before the fork, so a restarted web process has
+blocks nothing. The page is a file in memory that the supervisor keeps open, so a restarted web process has
 the same one. Its sequence number is odd while the page is being written, and the reader tries again.
 
 Layout, in native 64-bit cells: sequence, length in bytes, beat (monotonic nanoseconds of the supervisor's
@@ -32,13 +32,14 @@ _PAUSE_S = 0.001
 
 
 class Page:
-    """One writer, any number of readers, in processes forked from where it was made."""
+    """One writer, any number of readers: forks of this process, or processes that map the same ``fd``."""
 
-    def __init__(self, size: int = SIZE) -> None:
-        self._map = mmap.mmap(-1, size)
+    def __init__(self, size: int = SIZE, fd: int = -1) -> None:
+        self._map = mmap.mmap(fd, size)
         self._cells = memoryview(self._map).cast("q")
         self._room = size - _HEADER_CELLS * 8
-        self.beat(time.monotonic_ns())
+        if not self._cells[_BEAT]:
+            self.beat(time.monotonic_ns())
 
     def beat(self, now_ns: int) -> None:
         """The supervisor's loop has turned."""

@@ -19,11 +19,10 @@ import psutil
 import yaml
 
 from chronosd.config.paths import CONTROL_SOCKET, socket_address
-from tests.support import fork_server
+from tests.support import fork_server, shapes
 from tests.support.kinds import KINDS
 from tests.support.ledger import VARIABLE, Ledger
 from tests.support.processes import children_of, gone, wait_gone
-from tests.support.shapes import reshape
 from tests.support.waiting import LONG_S, wait_until
 
 ROOT = fork_server.ROOT
@@ -88,6 +87,8 @@ class Daemon:
             "PYTHONPATH": str(ROOT),
             "PYTHONFAULTHANDLER": "1",
         }
+        if shapes.current == "new-interpreter":
+            self._env["PYTHONPATH"] += f":{directory / 'libraries'}"
         for name, value in (env or {}).items():
             self._env.pop(name, None) if value is None else self._env.__setitem__(name, value)
         self._notify: socket.socket | None = None
@@ -120,14 +121,18 @@ class Daemon:
             "handlers": KINDS,
             "log": {"level": "debug", "format": "json"},
         }
-        self.config_path.write_text(yaml.safe_dump(reshape({**defaults, **keys}), sort_keys=False))
+        self.config_path.write_text(yaml.safe_dump(shapes.reshape({**defaults, **keys}), sort_keys=False))
 
     def write_handlers(self, source: str) -> None:
         """Writes ``handlers.py`` beside the configuration."""
         (self.directory / "handlers.py").write_text(textwrap.dedent(source))
 
-    def start(self, *, wait: bool = True, timeout_s: float = LONG_S) -> Self:
-        """Starts the daemon, by default until it has said READY. It may be started again after its end."""
+    def start(self, *, wait: bool = True, timeout_s: float = LONG_S, launcher: Sequence[str] = ()) -> Self:
+        """Starts the daemon, by default until it has said READY. It may be started again after its end.
+
+        Args:
+            launcher: a command to use instead of ``python -m chronosd``.
+        """
         assert self._process is None or self._process.returncode is not None, "still running"
         self._close_notify()
         # an abstract name: short whatever the directory is called, and nothing to remove afterwards
@@ -143,9 +148,13 @@ class Daemon:
                 env={**self._env, "NOTIFY_SOCKET": "@" + name},
                 stdout=log,
                 stderr=log,
+                launcher=launcher,
             )
         if wait:
             self.wait_notified("READY=1", timeout_s=timeout_s)
+            if shapes.current == "new-interpreter":
+                (self.directory / "libraries").mkdir(exist_ok=True)
+                (self.directory / "libraries/new.pth").touch()
         return self
 
     def wait_notified(self, line: str, *, timeout_s: float = LONG_S) -> str:

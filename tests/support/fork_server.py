@@ -116,13 +116,14 @@ def start(
     stdin: IO[Any] | None = None,
     stdout: IO[Any],
     stderr: IO[Any],
+    launcher: Sequence[str] = (),
 ) -> Process:
     """Starts ``python -m WORDS`` with these files as its streams. It gets SIGTERM if the tests die."""
     with open(os.devnull, "rb") as nothing:
         streams = {"stdin": stdin or nothing, "stdout": stdout, "stderr": stderr}
-        if not enabled or env.get("PYTHONPATH") != str(ROOT):
+        if launcher or not enabled or env.get("PYTHONPATH") != str(ROOT):
             die_with_tests = partial(_die_with, os.getpid())
-            command = [sys.executable, "-m", *words]
+            command = [*launcher, *words[1:]] if launcher else [sys.executable, "-m", *words]
             return subprocess.Popen(command, cwd=cwd, env=env, preexec_fn=die_with_tests, **streams)
         variables = {name: value for name, value in env.items() if name.startswith(_READ_AT_START)}
         with _lock:

@@ -9,8 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from chronosd import Client
 from tests.support.daemon import Daemon
+from tests.support.processes import children_of, wait_gone
 from tests.support.waiting import wait_until
 
 VERSIONED = """
@@ -37,6 +40,15 @@ def last_reload(one: Daemon) -> dict[str, Any]:
     return found
 
 
+def kill_children(one: Daemon, title: str = "") -> None:
+    """Kills all children of the supervisor, or waits for those with this title and kills them."""
+    pids = [child.pid for child in wait_until(lambda: one.children(title))] if title else children_of(one.pid)
+    for pid in pids:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            psutil.Process(pid).kill()
+    wait_gone(pids)
+
+
 def pairs(one: Daemon) -> list[str]:
     """READY, RELOADING and STOPPING as systemd got them, in order."""
     words = ("READY=1", "RELOADING=1", "STOPPING=1")
@@ -46,7 +58,8 @@ def pairs(one: Daemon) -> list[str]:
 class Load:
     """A steady stream of tasks of kind ``v`` from a thread of its own."""
 
-    def __init__(self, client: Client, per_s: float) -> None:
+    def __init__(self, client: Client, per_s: float, max_retry: int = 0) -> None:
+        self._options = {"max_retry": max_retry}
         self.ids: list[str] = []
         self._client = client
         self._per_s = per_s
@@ -58,7 +71,7 @@ class Load:
         while not self._is_over.is_set():
             wanted = int((time.monotonic() - began_at) * self._per_s) - len(self.ids)
             if wanted > 0:
-                found = self._client.enqueue_many([("v", {}, {"max_retry": 0})] * min(wanted, 500))
+                found = self._client.enqueue_many([("v", {}, self._options)] * min(wanted, 500))
                 self.ids.extend(info.id for info in found)
             time.sleep(0.01)
 

@@ -2,13 +2,14 @@
 
 `Daemon` and `Service` pass every configuration that they write through `reshape`. ``pytest --shape pools``
 applies a shape to a whole run; tests/daemon/pools/test_shapes.py repeats a selection in every run.
+With ``new-interpreter``, `Daemon` changes its libraries as soon as it is ready.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-SHAPES = ("pools", "preload", "pools+preload")
+SHAPES = ("pools", "preload", "pools+preload", "new-interpreter")
 
 current = ""
 """One of `SHAPES`, or empty."""

@@ -164,6 +164,9 @@ def status_findings(status: DaemonStatus, now: float) -> Iterator[Finding]:
             f"to resume: {command('resume', pool=pool)}",
             is_error=False,
         )
+    for notice in status.get("needs_restart", ()):  # earlier versions have none
+        problem, _, remedy = notice.rpartition("; ")
+        yield Finding("needs-restart", problem, remedy, is_error=False)
     last = status["reload"]["last"]
     if last is not None and not last["ok"]:
         why = last["problems"][0] if last["problems"] else "no reason given"

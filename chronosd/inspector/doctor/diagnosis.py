@@ -41,7 +41,7 @@ class LocalDaemons:
 
     def _ask(self, daemon: ControlClient) -> None:
         try:
-            answer = daemon.ask("measures", timeout_s=_ANSWER_S)
+            answer = daemon.ask("measures", check_files=True, timeout_s=_ANSWER_S)
         except DaemonNotResponding as error:
             remedy = (
                 "check whether the process is stopped (SIGSTOP) or starved of CPU time; if it still does not"

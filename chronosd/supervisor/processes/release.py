@@ -8,14 +8,21 @@ from __future__ import annotations
 
 import contextlib
 import os
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+from chronosd.broker.connection.credentials import Password
 from chronosd.broker.embedded.url import is_embedded, state_dir
 from chronosd.config import paths, releases
 from chronosd.config.schema import Config
+from chronosd.handlers import kept_source
+from chronosd.handlers.credentials import provider_of
 from chronosd.handlers.imports import prepend_path
 from chronosd.log import get_logger
+from chronosd.supervisor.processes.libraries import Libraries
 from chronosd.supervisor.selector import align_to_tick
 
 log = get_logger("chronosd.supervisor")
@@ -43,21 +50,23 @@ def is_same_file(config: Config, path: str) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Release:
-    """The directories of a worker, with all links resolved.
+    """The directories and libraries of a worker, with all links resolved.
 
     Each start, reload and rolling restart has its own instance: the code in the same directories may differ.
     """
 
     directory: str
     pythonpath: tuple[str, ...]
+    libraries: Libraries
+    began_at_ns: int = field(default_factory=time.time_ns)
 
     @classmethod
-    def current(cls, config: Config) -> Release:
+    def current(cls, config: Config, libraries: Libraries | None = None) -> Release:
         """Where the links lead now."""
         here = os.path.realpath(os.environ.get("PWD", "."))
         base = Path(os.path.abspath(os.path.join(here, config.source))).parent
         moved = (_rebased(Path(folder), config.base, base) for folder in config.pythonpath)
-        return cls(here, tuple(map(os.path.realpath, moved)))
+        return cls(here, tuple(map(os.path.realpath, moved)), libraries or Libraries.current())
 
     @property
     def is_deleted(self) -> bool:
@@ -67,12 +76,37 @@ class Release:
         """This release, or the current one if this has been deleted."""
         return Release.current(config) if self.is_deleted else self
 
-    def enter(self, config: Config) -> Config:
+    def source_folder(self, run_directory: Path | None) -> str:
+        """Where its workers keep the application's source; empty if they do not."""
+        return "" if run_directory is None else str(run_directory / f"source-{self.began_at_ns}")
+
+    def enter(self, config: Config, source_folder: str) -> Config:
         """In a new worker: changes to this release, or to the current one if this has been deleted."""
         release = self.or_current(config)
         with contextlib.suppress(OSError):  # as in follow_directory
             os.chdir(release.directory)
+        if release is self and source_folder:
+            kept_source.serve(source_folder, self.began_at_ns / 1e9, self.pythonpath, _packages(config))
         return config.model_copy(update={"pythonpath": release.pythonpath})
+
+
+def provider_in(release: Release | None, config: Config, run_directory: Path | None) -> Password:
+    """The credential provider, if any, for a child that is to import it as the release's workers do."""
+    if release is None or config.redis.credential_provider is None:
+        return provider_of(config)
+    return partial(_import_provider, release, config, release.source_folder(run_directory))
+
+
+def _import_provider(release: Release, config: Config, source_folder: str) -> Any:
+    provider = provider_of(release.enter(config, source_folder))
+    assert callable(provider)
+    return provider()
+
+
+def _packages(config: Config) -> set[str]:
+    """The top-level packages that have the handlers and Django's settings."""
+    named = (config.django, *config.handler_modules, *(handler.path for handler in config.handlers.values()))
+    return {name.replace(":", ".").partition(".")[0] for name in named if name}
 
 
 def _rebased(path: Path, old: Path, new: Path) -> Path:

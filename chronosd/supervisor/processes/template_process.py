@@ -23,6 +23,7 @@ from chronosd.ipc.board import Board
 from chronosd.ipc.link import Link, WorkerSpec
 from chronosd.log import get_logger
 from chronosd.supervisor.processes import fork
+from chronosd.supervisor.processes.release import Release
 
 log = get_logger("chronosd.template")
 
@@ -51,6 +52,20 @@ class ForkRequest(NamedTuple):
     board_path: Path
     addresses: dict[Address, list[str]]
     """Those that the supervisor has looked up, in case the name service fails."""
+
+
+def serve(
+    application: Application,
+    config: Config,
+    release: Release,
+    source_folder: str,
+    redis_url: str,
+    requests_fd: int,
+    stack_fd: int,
+) -> int:
+    """Runs a template, and returns its exit code. All arguments can be pickled."""
+    own, requests = release.enter(config, source_folder), socket.socket(fileno=requests_fd)
+    return TemplateProcess(application, own, redis_url, requests, stack_fd, os.getppid()).run()
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ outdated template forks nothing, but stays as long as its workers do: its exit h
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from chronosd.config.schema import Config
 from chronosd.log import get_logger
@@ -22,16 +23,23 @@ log = get_logger("chronosd.supervisor")
 
 
 class Templates:
-    """All templates of the daemon; none without ``preload``. Instants are monotonic."""
+    """All templates of the daemon; none without ``preload`` or changed libraries. Instants are monotonic."""
 
     def __init__(
-        self, fleet: Fleet, application: Application | None, redis_url: str, selector: Selector
+        self,
+        fleet: Fleet,
+        application: Application | None,
+        redis_url: str,
+        selector: Selector,
+        run_directory: Path | None,
     ) -> None:
+        self._run_directory = run_directory
         self._fleet = fleet
         self._application = application
         self._redis_url = redis_url
         self._selector = selector
         self._templates: list[Template] = []
+        self._last_ended: Template | None = None
         self._backoff = Backoff()
         self._replace_at = float("inf")
         """When the current template, which has died, is replaced unless a worker needs it earlier."""
@@ -42,19 +50,32 @@ class Templates:
         return (one for one in self._templates if one.exit is None)
 
     def template_for(self, config: Config, release: Release, revision: int) -> Template | None:
-        """The template of a release, started if necessary; None without ``preload``. Raises OSError."""
-        if not config.preload or self._application is None:
+        """The template of a release, started if necessary; None if it needs none. Raises OSError."""
+        is_needed = config.preload or release.or_current(config).libraries.new_interpreter
+        if not is_needed or self._application is None:
             return None
         for template in self:
             if template.release is release and not template.is_ending and not template.is_superseded:
                 if not template.has_lost_files:
                     return template
                 template.is_superseded = True
-        template = Template(self._application, config, release, revision, self._redis_url, self._selector)
+        folder = release.source_folder(self._run_directory)
+        template = Template(
+            self._application, config, release, revision, self._redis_url, self._selector, folder
+        )
         if revision == self._fleet.revision:  # a reload has a limit of its own
             template.kill_at = template.started_at + config.startup_timeout
         self._templates.append(template)
         return template
+
+    @property
+    def notice(self) -> str:
+        """A sentence for the user while the current template's interpreter cannot be used; else empty."""
+        ended, release = self._last_ended, self._fleet.release
+        if ended is None or ended.release is not release or not ended.why_unusable:
+            return ""
+        has_recovered = any(template.release is release and template.state == "ready" for template in self)
+        return "" if has_recovered else f"workers cannot be replaced: {ended.why_unusable}"
 
     @property
     def due_at(self) -> float:
@@ -72,6 +93,7 @@ class Templates:
             if template.exit is not None:
                 self._templates.remove(template)
                 if template.release is self._fleet.release:
+                    self._last_ended = template
                     lived_s = None if template.ready_at is None else now - template.ready_at
                     self._replace_at = now + self._backoff.after_exit(lived_s)
             elif self._is_unused(template):

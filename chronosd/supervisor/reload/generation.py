@@ -22,20 +22,24 @@ STACKS_BEFORE_S = 0.2
 class ReloadFailed(Exception):
     """Why the running configuration stays, as lines, and the exit code for that."""
 
-    def __init__(self, problems: Sequence[str], code: int = EXIT_RUNTIME) -> None:
+    def __init__(
+        self, problems: Sequence[str], code: int = EXIT_RUNTIME, *, needs_restart: bool = False
+    ) -> None:
         super().__init__(problems, code)
         self.problems = tuple(problems) or ("unknown error",)  # without any it would count as a success
         self.code = code
+        self.prevents_start = code != EXIT_RUNTIME and not needs_restart
+        """Whether a new daemon would have the same problem."""
 
 
 class Generation:
     """Workers that load a new configuration. Instants are monotonic."""
 
-    def __init__(self, fleet: Fleet, config: Config, limit_at: float) -> None:
+    def __init__(self, fleet: Fleet, config: Config, release: Release, limit_at: float) -> None:
         self.config = config
         self.layout = Layout(config, fleet.layout)
         self._fleet = fleet
-        self._release = Release.current(config)
+        self._release = release
         self._limit_at = limit_at
         self._has_asked_stacks = False
         self._late: Worker | None = None

@@ -27,7 +27,9 @@ from chronosd.log import get_logger
 from chronosd.supervisor import recycle
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.release import follow_directory
+from chronosd.supervisor.processes.libraries import Libraries
+from chronosd.supervisor.processes.release import Release, follow_directory
+from chronosd.supervisor.processes.web import OwnPort, Web
 from chronosd.supervisor.processes.worker import EXIT_BAD_CONFIG, EXIT_COULD_NOT_LOAD, EXIT_RUNTIME
 from chronosd.supervisor.reload.generation import Generation, ReloadFailed
 from chronosd.supervisor.reload.preflight import Preflight
@@ -41,6 +43,9 @@ _HANGS_AFTER_S = 5.0
 """How long a reload may load before a further request cancels it."""
 _SWITCH_S = 2.0
 """How long to wait until the old workers have stopped fetching: the loop of one may be blocked."""
+
+_NO_RESTART = "a restart would now probably fail, like this reload; fix the error before you stop the daemon"
+_OVERWRITTEN = "libraries have changed in place, so replacement workers may not load until a reload succeeds"
 
 
 class Stage(Enum):
@@ -88,7 +93,9 @@ class Reload:
         notifier: Notifier,
         redis_url: str,
         selector: Selector,
+        web: Web | None,
     ) -> None:
+        self._web = web
         self._fleet = fleet
         self._maintenance = maintenance
         self._notifier = notifier
@@ -159,6 +166,7 @@ class Reload:
         except StopIteration:
             self._finish()
         except ReloadFailed as failure:
+            self._warn_of_consequences(failure)
             self._finish(failure.problems, failure.code)
 
     def _is_stuck(self, now: float) -> bool:
@@ -183,21 +191,29 @@ class Reload:
     def _reload(self) -> _Stages:
         self.stage = Stage.CHECKING
         limit_at = self._began_at + self._fleet.config.reload_timeout
-        config = yield from self._check(limit_at)
-        self._next = Generation(self._fleet, config, limit_at)
+        libraries = Libraries.current()
+        if python := libraries.new_interpreter:
+            log.info("libraries have changed since the start; using a new interpreter", python=python)
+        config = yield from self._check(limit_at, python)
+        self._next = Generation(self._fleet, config, Release.current(config, libraries), limit_at)
         count = self._next.count
         log.info("configuration checked", changes=list(self._changes), workers=count)
         for warning in self._warnings:
             log.warning("reload warning", warning=warning)
         try:
+            self._reserve_address(config)
             self.stage = Stage.WAITING
             if why := (yield from recycle.wait_for_room(self._fleet, self._maintenance.task_lookup, count)):
                 raise ReloadFailed([f"cannot reload yet: {why}"])
             yield from self._start(self._next)
+            if Libraries.current() != libraries:
+                raise ReloadFailed(["libraries changed during the reload; reload when they are installed"])
             old = self._fleet.install(self._next.layout, config)
         except BaseException:  # also if the reload is cancelled
             self._next.discard()
             self._maintenance.queues.forget_preparation()
+            if self._web is not None:
+                self._web.cancel_reservation()
             raise
         finally:
             self._next = None
@@ -207,11 +223,13 @@ class Reload:
         while time.monotonic() < until and any(w.exit is None and w.board.state not in states for w in old):
             yield
 
-    def _check(self, limit_at: float) -> Generator[None, None, Config]:
+    def _check(self, limit_at: float, python: str | None) -> Generator[None, None, Config]:
         """Has a child process check the configuration, and returns that."""
         running, kinds = self._fleet.config, self._fleet.kinds
         try:
-            preflight = Preflight(running, kinds, self._redis_url, limit_at, selector=self._selector)
+            preflight = Preflight(
+                running, kinds, self._redis_url, limit_at, selector=self._selector, python=python
+            )
         except OSError as error:
             raise ReloadFailed([f"cannot fork: {error}"]) from None
         self._preflight = preflight
@@ -224,11 +242,18 @@ class Reload:
             self._preflight = None
         report = found.report
         if report.problems or found.config is None:
-            raise ReloadFailed(
-                report.problems, EXIT_BAD_CONFIG if report.is_permanent else EXIT_COULD_NOT_LOAD
-            )
+            code = EXIT_BAD_CONFIG if report.is_permanent else EXIT_COULD_NOT_LOAD
+            raise ReloadFailed(report.problems, code, needs_restart=found.needs_restart)
         self._changes, self._warnings = found.changes, tuple(report.warnings)
         return found.config
+
+    def _reserve_address(self, config: Config) -> None:
+        try:
+            if self._web is not None:
+                self._web.reserve(config)
+        except OSError as error:
+            problem = f"{config.where('http.listen')}: {error.strerror}"
+            raise ReloadFailed([problem], EXIT_BAD_CONFIG, needs_restart=isinstance(error, OwnPort)) from None
 
     def _start(self, workers: Generation) -> _Stages:
         """Ends when the new workers have loaded their handlers, and new queues have their groups."""
@@ -249,6 +274,14 @@ class Reload:
             yield
 
     # -- ends -----------------------------------------------------------------------------------------
+
+    def _warn_of_consequences(self, failure: ReloadFailed) -> None:
+        warnings = [_NO_RESTART] if failure.prevents_start else []
+        if self._fleet.libraries().are_overwritten():
+            warnings.append(_OVERWRITTEN)
+        for warning in warnings:
+            log.warning("reload warning", warning=warning)
+        self._warnings += tuple(warnings)
 
     def _finish(self, problems: Sequence[str] = (), code: int = EXIT_RUNTIME) -> None:
         if self._stages is not None:

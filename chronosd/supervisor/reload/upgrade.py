@@ -1,7 +1,6 @@
 """Reports that a daemon is outdated, because another version of chronosd has been installed.
 
-The daemon and the processes that it forks keep their version: see :mod:`chronosd.snapshot`. Other packages
-are imported from disk as usual: they may not fit until the daemon is restarted.
+The daemon and the processes that it forks keep their version: see :mod:`chronosd.snapshot`.
 """
 
 from __future__ import annotations
@@ -27,7 +26,8 @@ class Upgrade:
         """A sentence for the user; empty while nothing has changed."""
         self.due_at = time.monotonic() + _EVERY_S
         self.running = version("chronosd")
-        self._files = _files()
+        self._root = os.path.realpath(os.path.dirname(chronosd.__file__))  # a release link may change
+        self._files = _files(self._root)
 
     def tick(self, now: float) -> None:
         """Checks once a minute."""
@@ -36,7 +36,7 @@ class Upgrade:
 
     def check(self) -> str:
         """Checks now, and returns the notice. A new one is logged."""
-        if _files() == self._files:
+        if _files(self._root) == self._files:
             return self.notice
         try:
             installed = version("chronosd")
@@ -53,10 +53,10 @@ class Upgrade:
         return notice
 
 
-def _files() -> dict[str, int]:
+def _files(root: str) -> dict[str, int]:
     """The package's source files, with the time of their last change."""
     found = {}
-    for folder, _, names in os.walk(os.path.dirname(chronosd.__file__)):
+    for folder, _, names in os.walk(root):
         for name in names:
             if name.endswith((".py", ".lua")):
                 path = os.path.join(folder, name)

@@ -17,7 +17,7 @@ from chronosd.config.pools import pool_of
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError
 from chronosd.functions.default_client import use_worker_client
-from chronosd.handlers import load, spans
+from chronosd.handlers import kept_source, load, spans
 from chronosd.handlers.green_threads import check_threads
 from chronosd.handlers.load import HandlerImportError, Registry
 from chronosd.handlers.outcome import describe
@@ -76,6 +76,7 @@ def import_application(config: Config, redis_url: str) -> Registry:
     use_worker_client(_client)
     registry = load.load(config)
     check_threads(config, registry.handlers.values())
+    kept_source.finish_loading()
     return registry
 
 

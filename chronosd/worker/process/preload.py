@@ -39,7 +39,8 @@ _LEAST_ENTROPY = 1 << 64
 class PreloadedApplication:
     """Loaded once in a template, and run in each of its workers."""
 
-    _registry: Registry
+    _registry: Registry | None = None
+    """None without ``preload``: the template then has only chronosd and its libraries."""
     _generators: _Generators
     _executors: list[Executor]
     _listeners: list[QueueListener]
@@ -48,6 +49,10 @@ class PreloadedApplication:
     def load(self, config: Config, redis_url: str, link: Link) -> int:
         """Imports the application. Returns 0, or an exit code after it has sent ``failed``."""
         log.configure(config.log.level, config.log.format, role="template")
+        if not config.preload:
+            importlib.import_module("chronosd.broker.connection.redis_py")  # or each worker would
+            gc.freeze()
+            return 0
         before = inherited.Resources()
         self._generators = _Generators()
         try:
@@ -70,6 +75,8 @@ class PreloadedApplication:
 
     def run_worker(self, spec: WorkerSpec) -> int:
         """In a forked process: runs a worker, and returns its exit code."""
+        if self._registry is None:
+            return main.run(spec)
         forks.is_template = False
         log.set_fields(worker=spec.index)
         self._hooks.enter_worker()
@@ -83,7 +90,8 @@ class PreloadedApplication:
     def close(self) -> None:
         """In the template, after its last worker has ended: runs the exit hooks."""
         forks.is_template = False
-        self._hooks.run_in_template()
+        if self._registry is not None:
+            self._hooks.run_in_template()
 
 
 def _warm_up(config: Config, redis_url: str) -> None:

@@ -172,7 +172,7 @@ def test_a_port_that_is_taken_ends_the_start_with_one_line(daemon: MakeDaemon) -
     assert record["error"].endswith(f"http.listen: cannot listen on {taken}: Address already in use")
 
 
-def test_a_reload_starts_moves_and_stops_it_and_a_taken_port_is_only_logged(daemon: MakeDaemon) -> None:
+def test_a_reload_starts_moves_and_stops_it_and_fails_for_a_taken_port(daemon: MakeDaemon) -> None:
     one = daemon().start()
     assert one.children("web") == []
 
@@ -186,10 +186,14 @@ def test_a_reload_starts_moves_and_stops_it_and_a_taken_port_is_only_logged(daem
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
-        reload({"listen": f"127.0.0.1:{other.getsockname()[1]}"})
-        wait_until(lambda: one.log_records("http address not changed"), what="the refusal in the log")
+        taken = {"listen": f"127.0.0.1:{other.getsockname()[1]}"}
+        one.write_config({"http": taken, "workers": 2})
+        done = one.run_command("reload", "--wait")
+        assert (done.returncode, one.ask("status")["target"]) == (78, 1)
+        assert f"http.listen: cannot listen on {taken['listen']}: Address already in use" in done.stderr
+        reload({"listen": first.replace("127.0.0.1", "localhost")})  # its own port is not taken
         assert get(first, "/livez")[0] == 200
-    reload({"listen": "localhost:0"})
+    reload({"listen": "127.0.0.2:0"})
     second = wait_until(lambda: (found := address(one)) != first and found, what="another address")
     assert get(second, "/readyz")[0] == 200
     reload(None)

@@ -123,12 +123,13 @@ def test_a_waiting_successor_exits_its_lifespan_at_a_reload_and_at_a_stop(preloa
 
 
 def test_a_place_whose_successor_cannot_load_is_not_ready_until_one_can(preloaded):
-    app = preloaded(preload=False, recycle={"max_tasks": 1})
+    source = "assert not os.path.exists('down'), 'no database'\ndef probe(task): return 1"
+    app = preloaded(source, preload=False, recycle={"max_tasks": 1})
     one = app.daemon.start()
     assert "preload: true" in json.loads(one.run_command("check", "--json").stdout)["meaning"]["recycling"]
-    app.write("raise RuntimeError('half deployed')")
+    app.touch("down")
     assert app.call("probe") == 1
-    assert "half deployed" in app.wait_logged("cannot replace worker")["error"]
+    assert "no database" in app.wait_logged("cannot replace worker")["error"]
     assert one.ask("status")["ready"] == 0
-    app.write("def probe(task): return 2")
-    assert app.call("probe") == 2
+    (one.directory / "down").unlink()
+    assert app.call("probe") == 1

@@ -53,25 +53,25 @@ def test_all_pools_share_one_import_until_a_reload_or_a_restart(preloaded):
     wait_gone([template])
 
 
-def test_broken_code_on_disk_matters_only_once_the_template_has_died_and_harms_no_worker(preloaded):
-    app = preloaded()
+def test_a_failing_import_matters_only_once_the_template_has_died_and_harms_no_worker(preloaded):
+    app = preloaded("assert not os.path.exists('down'), 'no database'\ndef probe(task): return 1")
     one = app.daemon.start()
     template = app.template()
-    app.write("raise RuntimeError('half deployed')")
+    app.touch("down")
     for command in ("reload", "restart"):
         answer = one.ask(command, wait=True)
         assert not answer["ok"]
-        assert "half deployed" in str(answer)
+        assert "no database" in str(answer)
     kill_workers(one)
     assert app.call("probe") == 1
     workers = one.worker_pids()
     os.kill(template, signal.SIGKILL)
     wait_until(lambda: len(one.log_records("template could not load")) > 1)
-    app.write("def probe(task): return 2")
+    (one.directory / "down").unlink()
     app.template(other_than=template)
     assert (app.call("probe"), one.worker_pids()) == (1, workers)
     kill_workers(one)
-    assert app.call("probe") == 2
+    assert app.call("probe") == 1
 
 
 def test_a_reload_turns_preloading_on_and_off(daemon):

@@ -98,6 +98,7 @@ def test_a_daemon_says_when_its_files_have_changed_and_the_version_has_not(
     one = daemon(env={"PYTHONPATH": str(site)}).start()
     assert "restart" not in one.ask("status")["status"]
     os.utime(site / "chronosd" / "task.py", (1, 1))
+    assert "have changed since the daemon started; restart the daemon" in one.run_command("doctor").stdout
     notice = f"the files of chronosd {OLD} have changed since the daemon started; restart the daemon"
     assert notice in one.ask("status")["status"]
 

@@ -1,0 +1,107 @@
+"""Continues a forked child in a new interpreter, which imports the libraries that are installed now.
+
+The process keeps its pid, parent, session and tether. It shares boards, pickles and scripts with the
+supervisor, so it exits unless it finds the same chronosd and the same minor version of Python.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import NoReturn
+
+import setproctitle
+
+from chronosd import framework, linux, snapshot
+from chronosd.broker.connection import addresses
+from chronosd.config import command_line
+from chronosd.supervisor import signals
+from chronosd.supervisor.processes import fork
+from chronosd.supervisor.processes.process import Exit
+from chronosd.supervisor.processes.stacks import Stacks
+
+EXIT_BROKEN, EXIT_OTHER_VERSION = UNUSABLE = (79, 80)
+"""The exit codes of a child that cannot use its new interpreter."""
+
+_REPAIR = "repair the installation, then reload or restart the daemon"
+
+# Not a module: the chronosd on disk may be any version, or missing.
+_BOOT = f"""
+import os, sys
+state_fd, stack_fd, checksum = sys.argv[1:]
+sys.path[:] = filter(None, sys.path)
+def fail(code, why):
+    if stack_fd != "None":
+        os.write(int(stack_fd), os.fsencode(f"cannot use {{sys.executable}}: {{why}}"))
+    os._exit(code)
+try:
+    import pickle
+    from chronosd import snapshot
+    if not hasattr(snapshot, "checksum") or snapshot.checksum() != checksum:
+        fail({EXIT_OTHER_VERSION}, "it has another version of chronosd or Python; restart the daemon")
+    with open(int(state_fd), "rb") as file:
+        resume = pickle.load(file)
+except Exception as error:
+    fail({EXIT_BROKEN}, f"{{type(error).__name__}}: {{error}}; {_REPAIR}")
+resume()
+"""
+
+_checksum = ""
+_run_fds: list[int] = []
+
+
+def prepare(lock_fd: int) -> None:
+    """To be called once, before the first fork. Every child has to keep the lock of the run open."""
+    global _checksum
+    _checksum = snapshot.checksum()
+    _run_fds[:] = [lock_fd]
+
+
+def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_fd: int | None = None) -> int:
+    """In a child: calls ``run``, which uses ``fds``. With ``python`` it is pickled, and called there."""
+    if python is None:
+        return run()
+    fds = [*fds, *_run_fds, *([] if stack_fd is None else [stack_fd])]
+    mask = signals.block()  # exec resets the handlers: a SIGHUP to all processes would be fatal
+    steps: list[Callable[[], object]] = [
+        signals.reset_in_child,
+        partial(fork.equip, mask, setproctitle.getproctitle(), stack_fd),
+        partial(framework.plug_in, framework.plugged_in()),
+        partial(command_line.remember, **asdict(command_line.remembered())),
+        *(partial(addresses.remember, *address, found) for address, found in addresses.remembered().items()),
+        *(partial(os.set_inheritable, fd, False) for fd in fds),
+    ]
+    state_fd = linux.memfd_create("chronosd-state")  # not an argument: it holds passwords
+    os.pwrite(state_fd, pickle.dumps(partial(_resume, run, steps, sys.argv)), 0)
+    for fd in (*fds, state_fd):
+        os.set_inheritable(fd, True)
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    if getattr(sys.stdout, "write_through", False):
+        flags.append("-u")
+    try:
+        os.execve(python, [python, *flags, "-c", _BOOT, str(state_fd), str(stack_fd), _checksum], os.environ)
+    except OSError as error:
+        if stack_fd is not None:
+            os.write(stack_fd, os.fsencode(f"cannot use {python}: {error.strerror}; {_REPAIR}"))
+        return EXIT_BROKEN
+
+
+def why_unusable(exit_: Exit | None, stacks: Stacks) -> str:
+    """Why a child could not use its new interpreter; empty if it ended for another reason."""
+    return stacks.read() if exit_ is not None and exit_.code in UNUSABLE else ""
+
+
+def _resume(run: Callable[[], int], steps: Sequence[Callable[[], object]], argv: list[str]) -> NoReturn:
+    def enter() -> None:
+        sys.argv = argv
+        for step in steps:
+            step()
+
+    gc.freeze()  # as a fork does
+    fork.be_child(run, enter)

@@ -1,0 +1,102 @@
+"""Notices when a fork of the supervisor would no longer have the libraries that a restart would have.
+
+chronosd's own files do not count: see :mod:`chronosd.snapshot`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+_INSTALLED = (".pth", ".dist-info", ".egg-info", ".egg-link")
+_SITE_PACKAGES = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+
+_named_python = ""
+"""The interpreter by the name that the daemon was started with, which may lead through a release link."""
+_imported: list[str] = []
+_at_start: Libraries | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Libraries:
+    """The state of an interpreter's libraries at one moment. Only the supervisor can compare them."""
+
+    python: str = ""
+    """Empty outside a daemon."""
+    fingerprint: int = 0
+
+    @classmethod
+    def current(cls) -> Libraries:
+        """Those that a restart would use."""
+        return cls._of(_resolved(_named_python)) if _named_python else cls()
+
+    @classmethod
+    def _of(cls, python: str) -> Libraries:
+        if _at_start is None or python == _at_start.python:
+            files = [*_imported, *_installed(sys.path)]
+        else:
+            files = [*_installed([os.path.join(os.path.dirname(python), "..", _SITE_PACKAGES)])]
+        return cls(python, sum(map(_stamp, files)))
+
+    @property
+    def new_interpreter(self) -> str | None:
+        """The program that a child has to execute to get them; None if it inherits them."""
+        return self.python if self.python and self != _at_start else None
+
+    def are_overwritten(self) -> bool:
+        """Whether they have been changed in place since."""
+        return bool(self.python) and self._of(self.python) != self
+
+
+def remember() -> None:
+    """Notes the supervisor's libraries. To be called before the first fork, once ``$PWD`` is set."""
+    global _named_python, _at_start
+    # pip writes the real path into a script's first line, and Python resolves the working directory
+    program = sys.orig_argv[0] if sys.argv[0].endswith("__main__.py") else sys.argv[0]
+    program = os.path.join(os.environ["PWD"], program)
+    with suppress(OSError):  # such as /usr/local/bin/chronosd
+        if os.path.basename(program) == "chronosd":
+            program = os.path.join(os.path.dirname(program), os.readlink(program))
+    beside = os.path.join(os.path.dirname(program), os.path.basename(sys.executable))
+    _named_python = beside if _resolved(beside) == _resolved(sys.executable) else sys.executable
+    modules = [
+        getattr(module, "__dict__", {})
+        for name, module in list(sys.modules.items())
+        if name.partition(".")[0] not in ("chronosd", "__main__", "__mp_main__")
+    ]
+    # Later imports must not follow a release link to the next virtual environment.
+    prefix, real_prefix = f"{sys.prefix}/", f"{os.path.realpath(sys.prefix)}/"
+
+    def pinned(path: str) -> str:
+        is_linked = prefix != real_prefix and path.startswith(prefix)
+        return real_prefix + path.removeprefix(prefix) if is_linked else path
+
+    for folders in (sys.path, *(module.get("__path__") for module in modules)):
+        if isinstance(folders, list):
+            folders[:] = map(pinned, folders)
+    _imported[:] = [pinned(file) for module in modules if (file := module.get("__file__"))]
+    _at_start = Libraries.current()
+
+
+def _resolved(python: str) -> str:
+    """The file itself stays a link: its target is outside the virtual environment."""
+    return os.path.join(os.path.realpath(os.path.dirname(python)), os.path.basename(python))
+
+
+def _installed(folders: Iterable[str]) -> Iterator[str]:
+    for folder in folders:
+        with suppress(OSError):
+            for name in os.listdir(folder):
+                if name.endswith(_INSTALLED) and not name.startswith(("chronosd-", "chronosd.")):
+                    yield os.path.join(folder, name)
+
+
+def _stamp(path: str) -> int:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return 0
+    return hash(f"{path} {found.st_ino} {found.st_size} {found.st_mtime_ns}")
