@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from chronosd.config.levels import LEVELS
 from chronosd.config.nodes import Problem
-from chronosd.config.report import at
+from chronosd.config.report import at, known_keys
 from chronosd.config.schema import Config, RedisConfig
 from chronosd.config.tree import Loc, Tree
 from chronosd.wording import did_you_mean
@@ -61,12 +61,12 @@ def _concerns(problem: Problem, used: set[str], tree: Tree) -> bool:
         loc and loc[-1] in absent and _is_within(place.path, problem.path)
         for loc, place in tree.places.items()
     )
-    return is_indented_by_mistake or (key not in Config.model_fields and _may_stand_for(key, used, tree))
+    return is_indented_by_mistake or (key not in known_keys(()) and _may_stand_for(key, used, tree))
 
 
 def _may_stand_for(key: str, used: set[str], tree: Tree) -> bool:
     """Whether an unknown top-level key may be meant as one of the used keys, or as a key of ``redis``."""
-    meant = did_you_mean(key.lower(), [*Config.model_fields, *RedisConfig.model_fields], "{}")
+    meant = did_you_mean(key.lower(), [*known_keys(()), *RedisConfig.model_fields], "{}")
     absent = [name for name in _ADDRESS if name not in tree.data]
     if meant in used or meant in RedisConfig.model_fields or did_you_mean(key.lower(), absent):
         return True
