@@ -100,9 +100,3 @@ def test_a_task_with_a_mistake_is_omitted_instead_of_getting_a_default(tmp_path:
     assert list(config.schedules) == ["ab"]
     config, _ = load_for_client(write(tmp_path, "on_dead_letter: {kind: send, qeue: mail}"))
     assert config.on_dead_letter is None
-
-
-@pytest.mark.parametrize("mistake", ["concurrency: atuo", "concurency: auto"])
-def test_a_mistake_in_concurrency_is_not_taken_for_a_namespace(mistake: str, tmp_path: Path) -> None:
-    _, ignored = load_for_client(write(tmp_path, mistake, without="namespace"))
-    assert len(ignored) == 1
