@@ -275,8 +275,9 @@ def test_commands_say_what_they_did(one: Daemon) -> None:
 def test_a_restart_starts_a_worker_that_waits_after_crashes(daemon: MakeDaemon) -> None:
     """It reported a new worker while there was none, and left the next start to its delay."""
     keys = {"handlers": {"fine": "handlers:fine"}, "workers": 1}
-    one = daemon(handlers="def fine(task): pass", config=keys).start()
-    one.write_handlers("import missing_module")
+    source = "import os\nif os.path.exists('broken'): import missing_module\ndef fine(task): pass"
+    one = daemon(handlers=source, config=keys).start()
+    (one.directory / "broken").touch()
     os.kill(one.worker_pids()[0], signal.SIGKILL)
     wait_until(lambda: "worker restart delayed" in one.log_path.read_text(), what="a delayed restart")
     wait_until(

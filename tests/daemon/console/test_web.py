@@ -193,7 +193,7 @@ def test_a_reload_starts_moves_and_stops_it_and_fails_for_a_taken_port(daemon: M
         assert f"http.listen: cannot listen on {taken['listen']}: Address already in use" in done.stderr
         reload({"listen": first.replace("127.0.0.1", "localhost")})  # its own port is not taken
         assert get(first, "/livez")[0] == 200
-    reload({"listen": "127.0.0.2:0"})
+    reload({"listen": "localhost:0"})
     second = wait_until(lambda: (found := address(one)) != first and found, what="another address")
     assert get(second, "/readyz")[0] == 200
     reload(None)
