@@ -10,7 +10,6 @@ from itertools import islice
 from stat import S_ISREG
 
 from chronosd.config.passwords import mask
-from chronosd.handlers.kept_source import source_of
 from chronosd.wording import printable
 
 MAX_STACK = 4096
@@ -41,6 +40,8 @@ def clean(text: str) -> str:
 
 def _read_line(path: str, line: int, source_folder: str) -> str:
     """Not with linecache, which keeps whole files in memory."""
+    from chronosd.handlers.kept_source import source_of  # producers do without it
+
     try:
         if (kept := source_of(path, source_folder)) is None:
             found = os.stat(path)
