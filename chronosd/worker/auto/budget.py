@@ -106,7 +106,8 @@ class _Task:
 
     def note(self, usage: Usage, shared_s: float = 0.0, shared_children: float = 0.0) -> None:
         """Adds what it has used since the last call."""
-        span_s, cpu_s = usage.age_s - self.seen.age_s, usage.cpu_s - self.seen.cpu_s + shared_s
+        span_s = max(usage.age_s - self.seen.age_s, 0.0)  # an application's tests may freeze the clock
+        cpu_s = usage.cpu_s - self.seen.cpu_s + shared_s
         children_s = span_s * min(usage.children + shared_children, 1.0)
         self.seen, self.unscaled = usage, (span_s, children_s)
         self.cpu_s += cpu_s
@@ -187,9 +188,8 @@ class Budget:
         """How many tasks to fetch from a queue. One whose tasks wait stays open beside one that computes."""
         per_core = self.tasks_per_core[queue]
         reserved = int((_HEADROOM - self._queue_loads[queue]) * per_core)
-        return (
-            max(reserved, 0) if self.is_spent else max(reserved, int((self.limit - self.load) * per_core), 1)
-        )
+        unused = 0 if self.is_spent else max(int((self.limit - self.load) * per_core), 1)
+        return max(reserved, unused)
 
     def start(self, key: Hashable, queue: int, kind: str) -> bool:
         """Counts a task as running if it may start. Returns whether it may."""

@@ -8,7 +8,6 @@ runnable. Without these files, the CPU time of the process and its ended childre
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 from collections.abc import Collection, Hashable, Sequence
@@ -39,7 +38,7 @@ class Sampler:
         self._threads = threads
         self._is_guest = is_guest
         self._earlier_threads = {thread.native_id for thread in threading.enumerate()}
-        self._proc = Proc(root) if sys.platform == "linux" else None
+        self._proc = Proc(root) if os.path.exists(f"{root}/thread-self/children") else None
         self._times = self._read_times()
         if not any(times.slices for times in self._times.values()):
             self._proc = None

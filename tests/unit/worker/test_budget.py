@@ -143,3 +143,10 @@ def test_a_queue_of_waiting_tasks_stays_open_beside_one_that_computes():
 @pytest.mark.parametrize("name", ["many_python", "many_blocked", "python", "mixed"])
 def test_only_many_computing_tasks_are_an_overload(name, host):
     assert is_overloaded(recorded(name, host)[-1], cores=1) == (name == "many_python")
+
+
+def test_a_task_ends_although_a_frozen_clock_has_jumped_back():
+    budget = new_budget()
+    budget.start(0, QUEUE, "job")
+    budget.end(0, "job", 0.001, -1e9)
+    assert budget.load == 0
