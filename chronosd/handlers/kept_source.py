@@ -170,7 +170,8 @@ class _Finder:
         while self._newer:
             name, module = self._newer.popitem()
             self.store(tuple(module), name, _digest(module.path))
-        self.store(self._missing - sys.modules.keys(), "-missing")
+        # not a set difference, which would touch every name in sys.modules and so copy shared pages
+        self.store([name for name in self._missing if name not in sys.modules], "-missing")
 
     def store(self, value: Any, *names: str) -> None:
         if os.path.exists(f"{self.folder}/{names[0]}"):
