@@ -23,7 +23,7 @@ from enum import Enum
 from chronosd.config.schema import Config
 from chronosd.ipc.board import WorkerState
 from chronosd.ipc.metrics import RELOADS
-from chronosd.log import get_logger
+from chronosd.log import get_logger, is_watched
 from chronosd.supervisor import recycle
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
@@ -276,7 +276,8 @@ class Reload:
     # -- ends -----------------------------------------------------------------------------------------
 
     def _warn_of_consequences(self, failure: ReloadFailed) -> None:
-        warnings = [_NO_RESTART] if failure.prevents_start else []
+        # `run --reload` starts the daemon again after the next edit
+        warnings = [_NO_RESTART] if failure.prevents_start and not is_watched() else []
         if self._fleet.libraries().are_overwritten():
             warnings.append(_OVERWRITTEN)
         for warning in warnings:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import sys
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -18,6 +19,7 @@ from chronosd.config.schema import Config
 from chronosd.errors import ConfigError
 from chronosd.functions.default_client import use_worker_client
 from chronosd.handlers import kept_source, load, spans
+from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.green_threads import check_threads
 from chronosd.handlers.load import HandlerImportError, Registry
 from chronosd.handlers.outcome import describe
@@ -76,6 +78,8 @@ def import_application(config: Config, redis_url: str) -> Registry:
     use_worker_client(_client)
     registry = load.load(config)
     check_threads(config, registry.handlers.values())
+    with suppress(ConfigError):  # connections report it
+        check_credentials(config)  # so that the provider's source is kept before the worker is ready
     kept_source.finish_loading()
     return registry
 
