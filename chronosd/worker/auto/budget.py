@@ -24,7 +24,7 @@ _SHORTEST_S = 0.5
 """A task's CPU time is spread over at least this long, so that brief tasks are fetched in batches."""
 
 _LIGHT = 0.1  # a task with less demand is never held back
-_NEGLIGIBLE = 0.002  # and with less than this it is not counted
+_NEGLIGIBLE = 0.002  # 64 tasks with this demand hardly add to the load
 _GRACE_S = 0.1  # how much longer than usual a task may wait before it counts as waiting
 _RECENT_S = 1.0  # the time constant of a task's averages
 _MEMORY = 0.9  # the weight that a kind's history keeps with each task that ends
@@ -84,6 +84,7 @@ class _Kind:
 @dataclass(slots=True)
 class _Task:
     queue: int
+    kind_name: str
     kind: _Kind
     demand: float
     seen: Usage = Usage(0.0)  # noqa: RUF009 - a tuple
@@ -161,6 +162,8 @@ class Budget:
         self._queue_loads = [0.0] * queues
         self._recent_s = self._recent_cpu_s = self._recent_queued_s = 0.0
         self._speed = 1.0
+        self.negligible: set[str] = set()
+        """Kinds whose tasks need not be counted unless a sample finds them running."""
         self.load = 0.0
         self.limit = 1 + _HEADROOM
         self.tasks_per_core = [1.0] * queues
@@ -194,10 +197,8 @@ class Budget:
     def start(self, key: Hashable, queue: int, kind: str) -> bool:
         """Counts a task as running if it may start. Returns whether it may."""
         demand = self._kinds[kind].demand
-        if demand < _NEGLIGIBLE:
-            self.tasks_per_core[queue] += 1
-            return True
-        self.tasks_per_core[queue] = min(self.tasks_per_core[queue] + 1, 1 / demand)
+        per_core = math.inf if demand < _NEGLIGIBLE else 1 / demand
+        self.tasks_per_core[queue] = min(self.tasks_per_core[queue] + 1, per_core)
         if is_admitted := self.admits(queue, kind):
             self.track(key, queue, kind)
         return is_admitted
@@ -207,22 +208,22 @@ class Budget:
         if key not in self._tasks:
             known = self._kinds[kind]
             known.running += 1
-            self._tasks[key] = task = _Task(queue, known, 0.0)
+            self._tasks[key] = task = _Task(queue, kind, known, 0.0)
             self._set_demand(task, known.demand)
 
-    def end(self, key: Hashable, kind: str, cpu_s: float, age_s: float) -> None:
+    def end(self, key: Hashable, cpu_s: float, age_s: float) -> None:
         """A task has ended, and its thread has used ``cpu_s``. The age is 0 if it never began."""
-        task = self._tasks.pop(key, None)
-        if task is None:
-            if cpu_s > _NEGLIGIBLE * _SHORTEST_S:
-                self._kinds[kind].learn(cpu_s, max(age_s * self._speed - cpu_s, 0.0))
-            return
+        task = self._tasks.pop(key)
         task.kind.running -= 1
         self._set_demand(task, 0.0)
         if age_s:
             task.note(Usage(age_s, cpu_s, 0, task.seen.children))
             task.scale(self._speed)
             task.kind.learn(task.cpu_s, task.wait_s)
+        if task.kind.demand < _NEGLIGIBLE:
+            self.negligible.add(task.kind_name)
+        else:
+            self.negligible.discard(task.kind_name)
 
     def observe(self, sample: Sample) -> None:
         """Corrects the demands of the running tasks, and the limit."""

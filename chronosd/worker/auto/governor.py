@@ -38,9 +38,8 @@ class Governor:
         self._wake = wake
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = math.inf
-        self._sampled_at: float | None = None
-        """None after a time without sync handlers."""
-        self._cost_s = 0.0
+        self._sampled_at = self._cost_s = 0.0
+        self._was_idle = True
         self._is_suspended = False
         self.spent_since: float | None = None
         """Monotonic; None while the budget has room."""
@@ -59,19 +58,21 @@ class Governor:
 
     def start(self, run: Run) -> bool:
         """Counts a run as started, unless it has to wait. Returns whether it may start."""
-        budget = self.budget
-        if run.handler.is_async:
+        budget, kind = self.budget, run.message.kind
+        if run.handler.is_async or (kind in budget.negligible and self._timer is not None):
             budget.tasks_per_core[run.queue] += 1
             return True
-        if not (budget.start(run, run.queue, run.message.kind) or self._is_suspended):
+        if not (budget.start(run, run.queue, kind) or self._is_suspended):
             return False
-        if self._timer is None or budget.load >= budget.limit:
+        self._measure(run)
+        if self._timer is None or budget.is_spent:
             self._sample_in(_SHORTEST_INTERVAL_S)
         return True
 
     def end(self, run: Run, took_ns: int) -> None:
-        """A sync run has ended. ``took_ns`` is 0 if its handler was not entered."""
-        self.budget.end(run, run.message.kind, run.cpu_s, took_ns / 1e9)
+        """A measured run has ended. ``took_ns`` is 0 if its handler was not entered."""
+        run.is_measured = False
+        self.budget.end(run, run.cpu_s, took_ns / 1e9)
         if self.spent_since is not None and not self.budget.is_spent:
             self.spent_since, self._is_suspended = None, False
 
@@ -80,11 +81,15 @@ class Governor:
         if self._timer is not None:
             self._timer.cancel()
 
+    def _measure(self, run: Run) -> None:
+        run.is_measured = True
+        self.budget.track(run, run.queue, run.message.kind)
+
     def _sample_in(self, delay_s: float) -> None:
         """Takes the next sample after a delay, or later if samples are costly."""
         now = time.monotonic()
         share = _SAMPLING_SHARE_WHILE_SPENT if self.budget.is_spent else _SAMPLING_SHARE
-        affordable_at = (self._sampled_at or 0.0) + self._cost_s / share
+        affordable_at = self._sampled_at + self._cost_s / share
         due_at = max(now + delay_s, min(affordable_at, now + 2 * _LONGEST_INTERVAL_S))
         if due_at < self._due_at:
             self.close()
@@ -97,7 +102,7 @@ class Governor:
             self._wake()
         running = [run for run in self._executor.running if not run.handler.is_async]
         if not running:
-            self._sampled_at = None
+            self._was_idle = True
             self._note_state([])
             return
         in_threads = [run for run in running if run.thread]
@@ -110,11 +115,11 @@ class Governor:
     def _observe(self, runs: list[Run]) -> None:
         began_s = time.thread_time()
         for run in runs:
-            self.budget.track(run, run.queue, run.message.kind)
+            self._measure(run)
         sample = self._sampler.sample(runs)
-        if self._sampled_at is not None:  # else it covers the idle time, and only sets the baseline
+        if not self._was_idle:  # else it covers the idle time, and only sets the baseline
             self.budget.observe(sample)
-        self._cost_s = time.thread_time() - began_s
+        self._was_idle, self._cost_s = False, time.thread_time() - began_s
 
     def _note_state(self, runs: list[Run]) -> None:
         self._cells[Cell.CPU_LIMITED] = self.budget.is_spent

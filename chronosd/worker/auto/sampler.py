@@ -70,6 +70,8 @@ class Sampler:
             cpu_ns += ran_ns
             queued_ns += waited_ns
             if run := by_thread.get(thread):
+                if run.thread_began_s is None:
+                    run.thread_began_s = times.cpu_ns / 1e9 - min(ran_ns / 1e9, self._age_s(run))
                 cpu_s = max(times.cpu_ns / 1e9 - run.thread_began_s, 0.0)
                 slices, children = times.slices - last.slices, proc.runnable_children(thread)
                 tasks[run] = Usage(self._age_s(run), cpu_s, slices, children, waited_ns / 1e9)

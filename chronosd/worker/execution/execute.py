@@ -349,7 +349,9 @@ class Executor:
                 run.handler = replace(run.handler, validate=lambda _: task.args)
                 flask_context.pop()
                 return run, None
-            run.thread_began_s, run.thread = time.thread_time(), thread
+            if run.is_measured:
+                run.thread_began_s = time.thread_time()
+            run.thread = thread
             if thread <= MOST_THREADS:
                 self._board.cells[_THREADS_AT + thread] = run.slot + 1
             value = self._main_thread.call(run, task) if self._main_thread else run.handler.func(task)
@@ -364,7 +366,9 @@ class Executor:
         self._exit_if_forked(None)
         if "flask" in sys.modules:
             flask_context.pop()
-        run.cpu_s, run.thread = time.thread_time() - run.thread_began_s, 0
+        run.thread = 0
+        if run.thread_began_s is not None:
+            run.cpu_s = time.thread_time() - run.thread_began_s
         return run, outcome
 
     def _sync_ended(self, run: Run, outcome: Outcome | None) -> None:

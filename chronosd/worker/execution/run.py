@@ -62,8 +62,10 @@ class Run:
     """Its lease is lost: its outcome is not written."""
     thread: int = 0
     """The number of the thread that is in its sync handler; 0 before and afterwards."""
-    thread_began_s: float = 0.0
-    """The CPU time of that thread when it entered the handler."""
+    is_measured: bool = False
+    """It counts for ``concurrency: auto``. Brief runs do not: to read the CPU time takes a system call."""
+    thread_began_s: float | None = None
+    """The CPU time of its thread when that entered the handler, if it is known."""
     cpu_s: float = 0.0
     """The CPU time that the thread has used for the handler, once that has returned."""
 

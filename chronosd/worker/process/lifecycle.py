@@ -246,6 +246,8 @@ class Lifecycle(ABC):
         config, worker, threads = self._config, self._worker, self._worker.executor.threads
         if not isinstance(threads, Threads) or all(handler.is_async for handler in worker.handlers.values()):
             return
+        if min(config.concurrency, worker.starts_left) <= 2:  # two may always compute
+            return
         sampler = Sampler(threads.started, is_guest=threads.is_guest)
         cores = math.ceil(usable_cpus() / config.workers)
         if config.has_auto_concurrency:

@@ -27,7 +27,7 @@ def replay(budget, name, host="idle", *, kind="", queue=QUEUE, ends=False):
         budget.observe(sample)
         spent.append(budget.is_spent)
     for key, usage in sample.tasks.items() if ends else ():
-        budget.end(key, kind or name, usage.cpu_s, usage.age_s)
+        budget.end(key, usage.cpu_s, usage.age_s)
     return spent
 
 
@@ -39,7 +39,7 @@ def starts(budget, kind, queue=QUEUE):
 def complete(budget, kind, cpu_s, age_s, queue=QUEUE):
     for key in range(100):
         assert budget.start(key, queue, kind)
-        budget.end(key, kind, cpu_s, age_s)
+        budget.end(key, cpu_s, age_s)
 
 
 @pytest.mark.parametrize(("name", "host"), COMPUTING)
@@ -110,7 +110,7 @@ def test_the_number_of_starts_follows_the_share_of_cpu_time(cpu_s, age_s, expect
 def test_one_quick_task_does_not_make_a_new_kind_pass_for_light():
     budget = new_budget()
     budget.start(0, QUEUE, "report")
-    budget.end(0, "report", 0.0, 0.001)
+    budget.end(0, 0.0, 0.001)
     assert starts(budget, "report") == 5
 
 
@@ -148,5 +148,5 @@ def test_only_many_computing_tasks_are_an_overload(name, host):
 def test_a_task_ends_although_a_frozen_clock_has_jumped_back():
     budget = new_budget()
     budget.start(0, QUEUE, "job")
-    budget.end(0, "job", 0.001, -1e9)
+    budget.end(0, 0.001, -1e9)
     assert budget.load == 0
