@@ -146,7 +146,7 @@ class ConsoleData:
     def cpu_limit_commands(self, at: float) -> list[Command[None]]:
         """Without a console: writes the state while a worker lacks CPU time, and once afterwards."""
         was_limited, self._was_cpu_limited = self._was_cpu_limited, bool(self._cpu_limited())
-        return self._write(at, Counts()) if was_limited or self._was_cpu_limited else []
+        return [self._state(at, per_minute=0.0)] if was_limited or self._was_cpu_limited else []
 
     def last_commands(self) -> list[Command[None]]:
         """The commands to send before the daemon exits; they include the incomplete minute."""
@@ -165,11 +165,15 @@ class ConsoleData:
         self._written = counts
 
     def _write(self, at: float, counts: Counts) -> list[Command[None]]:
-        daemon = replace(self.describe(at), name=self.daemon, per_minute=self._rate(at, counts.ended.total()))
-        commands = [publish_daemon(self._namespace, replace(daemon, cpu_limited=self._cpu_limited()))]
+        commands = [self._state(at, self._rate(at, counts.ended.total()))]
         for minute, new in self._unsent:
             commands += add_history(self._namespace, self.daemon, minute, new)
         return commands
+
+    def _state(self, at: float, per_minute: float) -> Command[None]:
+        limited = self._cpu_limited()
+        daemon = replace(self.describe(at), name=self.daemon, per_minute=per_minute, cpu_limited=limited)
+        return publish_daemon(self._namespace, daemon)
 
     def _cpu_limited(self) -> tuple[str, ...]:
         boards = [worker.board for worker in self._workers if worker.board.cells[Cell.CPU_LIMITED]]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from chronosd.broker.admin.daemons import (
 )
 from chronosd.broker.admin.history import Counts, Finished, HistoryPoint, add_history, read_history
 from chronosd.broker.keys import Namespace
+from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import PROCESSED, End
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
@@ -238,3 +241,15 @@ def test_a_daemon_says_how_many_tasks_end_per_minute(
     supervised.bench.run(server.announce(supervised.bench.namespace, "a-1", 30.0))
     (found,) = inspector.daemons()
     assert found.per_minute == 120.0
+
+
+def test_a_report_of_the_cpu_limit_does_not_distort_the_rate_in_a_later_console(supervised):
+    bench = supervised.bench
+    limited = SimpleNamespace(board=SimpleNamespace(cells={Cell.CPU_LIMITED: 1}, queues=["mail"]))
+    supervised.data = ConsoleData(bench.namespace, "a-1", lambda: supervised.totals.values(()), [limited])
+    supervised.end("mail", n=1000)
+    supervised.data.stop()
+    bench.runner.run_many(supervised.data.cpu_limit_commands(595))
+    supervised.announce(10)
+    written = json.loads(bench.redis.get(bench.namespace.daemon("a-1")))
+    assert (written["per_minute"], written["cpu_limited"]) == (0, ["mail"])
