@@ -191,7 +191,6 @@ class Worker:
         self.needs_key_limits = [KeyLimits.of(config.queues[name]) is not None for name in board.queues]
         self.key_limited = {i for i, is_needed in enumerate(self.needs_key_limits) if is_needed}
         """Queues with limits per key or kind: in the file, or in Redis as of their last fetch."""
-        self._rate_limited = {i for i, name in enumerate(board.queues) if config.queues[name].rate_limit}
         self.indexed: set[int] = set()
         """Queues with keys or priorities, as of their last fetch."""
 
@@ -354,7 +353,8 @@ class Worker:
 
     def is_timed(self, queue: int) -> bool:
         """Whether a queue's tasks have to start when they are fetched: a rate or a key's pause may apply."""
-        return queue in self._rate_limited or queue in self.key_limited
+        limit = self.limits[queue]
+        return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def holds(self, key: Key) -> bool:
         """Whether an entry is here already, on its way to a run or to its end."""

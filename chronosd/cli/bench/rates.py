@@ -116,7 +116,7 @@ def only_ceiling(lab: Lab, load: Load) -> Iterator[Figure]:
 DEPTH = 4
 """Cycles under way at once: enough that the server never waits."""
 CYCLE = 64
-"""Tasks per cycle: the default concurrency of a worker."""
+"""Tasks per cycle: the most that a worker runs by default."""
 
 _MARK = b"~end-of-a-cycle~"
 _CONSUMER = "ceiling"

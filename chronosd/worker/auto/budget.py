@@ -60,6 +60,11 @@ class Sample(NamedTuple):
     """Runnable threads in child processes that may work for any task."""
     tasks: Mapping[Hashable, Usage]
 
+    @property
+    def is_saturated(self) -> bool:
+        """Whether its threads delayed each other."""
+        return self.cpu_s + self.queued_s >= _SATURATED * self.span_s
+
 
 @dataclass(slots=True)
 class _Kind:
@@ -248,7 +253,7 @@ class Budget:
         self._recent_cpu_s = kept * self._recent_cpu_s + sample.cpu_s
         self._recent_queued_s = kept * self._recent_queued_s + sample.queued_s
         used, queued = self._recent_cpu_s / self._recent_s, self._recent_queued_s / self._recent_s
-        if max(used + queued, (sample.cpu_s + sample.queued_s) / sample.span_s) < _SATURATED:
+        if used + queued < _SATURATED and not sample.is_saturated:
             self._speed = 1 - queued
         else:  # the lower bound is for many tasks of which none computes all the time
             self._speed = min(max(busiest, used / 4 / (self.limit - _HEADROOM), 0.01), 1.0)

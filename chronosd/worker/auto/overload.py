@@ -20,8 +20,7 @@ def is_overloaded(sample: Sample, cores: int) -> bool:
     if sum(usage.children > 0 for usage in usages) >= _TASKS_PER_CORE * cores:
         return True
     computing = sum(usage.slices > 0 and usage.cpu_s > _COMPUTED_S for usage in usages)
-    is_saturated = sample.cpu_s + sample.queued_s > 0.8 * sample.span_s
-    return is_saturated and computing >= _TASKS_PER_CORE * max(round(sample.cpu_s / sample.span_s), 1)
+    return sample.is_saturated and computing >= _TASKS_PER_CORE * max(round(sample.cpu_s / sample.span_s), 1)
 
 
 class OverloadCheck:
