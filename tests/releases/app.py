@@ -9,7 +9,7 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 
-from chronosd import Group, RetryIn, SkipRetry, Task
+from chronosd import Chain, Group, RetryIn, SkipRetry, Task, TaskFailed
 
 HERE = Path(__file__).parent
 
@@ -108,3 +108,111 @@ async def waits(task):
 
 async def binary(task: Task[bytes]):
     return task.args.hex()
+
+
+async def failures(task):
+    return [task.group_results(), sorted(task.group_failures())]
+
+
+async def subtask(task):
+    await task.step("work", note, task.args)
+    return await postpone(task)
+
+
+def _wait(task):
+    """The wait that the task's arguments name; an awaitable in an async handler."""
+    match task.args:
+        case "sleep" | "early signal" | "failed child":
+            return task.sleep("wait", "1h")
+        case "long sleep":
+            return task.sleep("wait", "30d")
+        case "chain":
+            return task.run("wait", _child(task, "child"))
+        case "group":
+            group = Group().add("effect", f"{task.id}: done").add_chain(_child(task, "child"))
+            return task.run("wait", group)
+        case "grandchild":
+            return task.run("wait", Chain().then("middle", f"{task.id}: child"))
+        case "signal" | "woken":
+            return task.wait_for("go", timeout=None)
+        case "signal in time":
+            return task.wait_for("go", timeout="1d")
+        case "timeout":
+            return task.wait_for("go", timeout="1h")
+
+
+def _child(task, name):
+    return Chain().then("subtask", f"{task.id}: {name}")
+
+
+def _failing_child(task):
+    return Chain().then("effect", f"{task.id}: link").then("fail", discard=True)
+
+
+async def middle(task):
+    return await task.run("wait", Chain().then("subtask", task.args))
+
+
+def sync_sleeper(task):
+    task.step("before", note, f"{task.id}: before")
+    if task.args == "failed child":
+        try:
+            task.run("failing", _failing_child(task))
+        except TaskFailed:
+            task.step("handled", note, f"{task.id}: handled")
+    value = _wait(task)
+    if task.args == "early signal":
+        value = task.wait_for("go", timeout="1h")
+    task.step("after", note, f"{task.id}: after")
+    return None if task.args.endswith(("sleep", "failed child")) else value
+
+
+async def async_sleeper(task):
+    await task.step("before", note, f"{task.id}: before")
+    if task.args == "failed child":
+        try:
+            await task.run("failing", _failing_child(task))
+        except TaskFailed:
+            await task.step("handled", note, f"{task.id}: handled")
+    value = await _wait(task)
+    if task.args == "early signal":
+        value = await task.wait_for("go", timeout="1h")
+    await task.step("after", note, f"{task.id}: after")
+    return value
+
+
+async def unawaited(task):
+    await task.step("before", note, f"{task.id}: before")
+    task.sleep("wait", "1h")
+    await task.step("after", note, f"{task.id}: after")
+
+
+async def cleaner(task):
+    await task.step("before", note, f"{task.id}: before")
+    try:
+        await task.sleep("wait", "1h")
+    finally:
+        await task.step("after", note, f"{task.id}: after")
+
+
+async def gatherer(task):
+    async def nap(name, delay):
+        await task.sleep(name, delay)
+
+    await task.step("before", note, f"{task.id}: before")
+    if task.args == "sleeps":
+        waits = [nap("long", "1h"), nap("short", 0.01)]
+    elif task.args == "bare sleeps":
+        waits = [task.sleep("long", "1h"), task.sleep("short", 0.01)]
+    else:
+        waits = [task.wait_for("go", timeout="1d"), task.wait_for("never", timeout="1h")]
+    if task.args in ("children", "task group"):
+        waits += [task.run(name, _child(task, name)) for name in ("first", "second")]
+    if task.args == "task group":
+        async with asyncio.TaskGroup() as group:
+            branches = [group.create_task(wait) for wait in waits]
+        values = [branch.result() for branch in branches]
+    else:
+        values = await asyncio.gather(*waits)
+    await task.step("after", note, f"{task.id}: after")
+    return values

@@ -21,6 +21,8 @@ from tests.releases.project import Project
 AGE_S = 2 * 3600
 _DAY_S = 86_400
 _INSTANT = re.compile(rb"\d{10,16}(\.\d+)?|\d\.\d+e\+?\d\d?")
+_DEADLINE = re.compile(rb'(?<="until":)[\d.]+(?=.*}\n$)|^[\d.]+(?= $)')
+"""In the step of a wait for a signal, or of a sleep."""
 
 
 def pack(directory, archive):
@@ -60,13 +62,16 @@ def unpack(archive, directory):
 
 
 def _shifted(word, packed_at, shift_s):
-    """Moves a word that is an instant near the recording, in seconds, milliseconds or microseconds."""
+    """Moves a word that is an instant near the recording, in seconds, milliseconds or microseconds.
+
+    Also moves the deadline inside a stored wait or sleep.
+    """
     if _INSTANT.fullmatch(word):
         number = Decimal(word.decode())
         for unit in (1, 1000, 1_000_000):
             if -_DAY_S < number / unit - packed_at < 400 * _DAY_S:
                 return f"{number + shift_s * unit:f}".encode()
-    return word
+    return _DEADLINE.sub(lambda deadline: _shifted(deadline[0], packed_at, shift_s), word)
 
 
 def _with_words(append_only_file, change):
