@@ -14,7 +14,7 @@ from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record, read_result
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
-from chronosd.broker.workflows.waiting import MOST_SIGNAL_BYTES, read_signal, send_signal
+from chronosd.broker.workflows.waiting import MOST_SIGNAL_BYTES, drop_signal, read_signal, send_signal
 from chronosd.client.polling import Poller
 from chronosd.client.settings import ClientSettings
 from chronosd.errors import AmbiguousTask, InvalidTask, PayloadTooLarge, SignalTooLate, TaskNotFound
@@ -67,6 +67,11 @@ class Waits:
         """See `chronosd.broker.workflows.waiting.read_signal`."""
         queue = self._namespace.queue(task.queue)
         return self._patiently(ask(read_signal(queue, task.id, name, is_last=is_last)))
+
+    def drop_signal(self, task: Task[Any], name: str, value: bytes) -> Procedure[None]:
+        """See `chronosd.broker.workflows.waiting.drop_signal`."""
+        queue = self._namespace.queue(task.queue)
+        return self._patiently(ask(drop_signal(queue, task.id, name, value)))
 
     def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
         return self._patiently(find_record(self._namespace, any_id, near))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -13,6 +14,7 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
+from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.client.waiting import Waits
 from chronosd.errors import TaskNotFound
 from chronosd.handlers.outcome import Sleeping
@@ -53,12 +55,17 @@ class RecordedWaits(Waits):
         return woken
 
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:
-        """Stores the wait with which an attempt has ended."""
-        record._fields.update(outcome.fields)
-        if (signal := Field.SIGNAL + outcome.name) in record._fields:  # sent while the attempt was ending
-            self._wake(record, signal)
-        elif outcome.wait and outcome.wait.child:
-            self.wake_parent(outcome.wait.child)
+        """Stores the waits with which an attempt has ended. An empty value deletes its field."""
+        for field, value in {Field.AWAITS: b"", Field.AWAITS_ANY: b"", **outcome.fields}.items():
+            if value:
+                record._fields[field] = value
+            else:
+                record._fields.pop(field, None)
+        for event in awaited_events(record._fields):  # it may have happened during the attempt
+            if event in record._fields:
+                self._wake(record, event)
+            elif not event.startswith(Field.SIGNAL):
+                self.wake_parent(event)
 
     def wake_parent(self, task_id: str) -> None:
         """Wakes the task that waits for this task's workflow, if that has ended."""
@@ -76,8 +83,9 @@ class RecordedWaits(Waits):
                 yield reading
 
     def _wake(self, record: Recorded, event: str) -> None:
-        if record._fields.get(Field.AWAITS) == event.encode():
+        if event in awaited_events(record._fields):
             del record._fields[Field.AWAITS]
+            record._fields.pop(Field.AWAITS_ANY, None)
             self._woken.append(record)
 
     def send_signal(self, task_id: str, queue: str | None, name: str, value: bytes) -> Procedure[str]:
@@ -94,8 +102,12 @@ class RecordedWaits(Waits):
             return state.label if state else "absent"
         if field in record._fields:
             return "timed out" if record._fields[field] == b"null" else "duplicate"
+        name = field.removeprefix(Field.SIGNAL)
+        wait = Wait.of(record._fields.get(Field.STEP + name, b""))
+        if wait and 0 < wait.until <= time.time():
+            return "timed out"
         record._fields[field] = value
-        record.signals[field.removeprefix(Field.SIGNAL)] = decode_args(value)
+        record.signals[name] = decode_args(value)
         self._wake(record, field)
         return "stored"
 
@@ -106,6 +118,14 @@ class RecordedWaits(Waits):
         if is_last:
             fields.setdefault(Field.SIGNAL + name, b"null")
         return without_requests(fields.get(Field.SIGNAL + name))
+
+    def drop_signal(self, task: Task[Any], name: str, value: bytes) -> Procedure[None]:
+        with suppress(TaskNotFound):
+            record = self._find(task.id, task.queue)
+            if record._fields.get(Field.SIGNAL + name) == value:
+                del record._fields[Field.SIGNAL + name]
+                record.signals.pop(name, None)
+        return without_requests(None)
 
     def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
         return without_requests(self._workflows.records.get(workflow_id(any_id)))

@@ -1,15 +1,17 @@
 """Ends the sleep of a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
 
-The event may happen while the task's attempt still runs. lua/retry.lua therefore looks for the signal, or
-requests a check of the child, in the same script that puts the task to sleep.
+A task with several open waits wakes at any of their events. An event may happen while the task's attempt still
+runs. lua/retry.lua therefore looks for the signals, and requests a check of each child, in the same script
+that puts the task to sleep.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, Final
 
-from chronosd.broker.commands import Command, call, plain, text
+from chronosd.broker.commands import Command, call, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
@@ -32,18 +34,25 @@ class Interest(Enum):
     """It has the result, or it is gone, cancelled, completed or restarted."""
 
 
+def awaited_events(fields: Mapping[str, bytes]) -> list[str]:
+    """The events that end a task's sleep, from the fields of its hash: ids of children, fields of signals."""
+    first = text(fields.get(Field.AWAITS))
+    others = text(fields.get(Field.AWAITS_ANY)).split("\n")[:-1]
+    return [*dict.fromkeys([first, *others])] if first else []
+
+
 def read_interest(namespace: Namespace, parent: Parent, root: str) -> Command[Interest]:
     """Asks the parent of the workflow ``root``."""
 
     def parse(reply: Any) -> Interest:
-        state, step, cancel, awaits = reply
+        state, step, cancel, is_awaited = reply
         wait = Wait.of(step or b"")
         if wait is None or wait.child != root or cancel or STATES.get(text(state)) is State.COMPLETED:
             return Interest.NONE
-        return Interest.ASLEEP if text(awaits) == root else Interest.LATER
+        return Interest.ASLEEP if is_awaited else Interest.LATER
 
     key = namespace.queue(parent.queue).task(parent.task_id)
-    return plain("HMGET", key, Field.STATE, Field.STEP + parent.step, Field.CANCEL, Field.AWAITS, parse=parse)
+    return call("read_interest", (key,), [Field.STEP + parent.step, root], parse)
 
 
 def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None]:
@@ -61,3 +70,8 @@ def send_signal(queue: QueueKeys, task_id: str, name: str, value: bytes) -> Comm
 def read_signal(queue: QueueKeys, task_id: str, name: str, *, is_last: bool) -> Command[bytes | None]:
     """The JSON of a signal; None if it has not arrived. After the last read, a signal is rejected as late."""
     return call("read_signal", (queue.task(task_id),), [Field.SIGNAL + name, "1" if is_last else ""])
+
+
+def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes) -> Command[None]:
+    """Deletes a signal if it still has this value, so that another value is accepted. Idempotent."""
+    return call("drop_signal", (queue.task(task_id),), [Field.SIGNAL + name, value])

@@ -70,7 +70,7 @@ local function take_task(entry, id)
     local normal = redis.call('HGET', key, 'normal')
     if normal then drop_pointer(normal, prefix) end
   end
-  if task[12] then redis.call('HDEL', key, 'awaits') end -- or that event could end a later sleep
+  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any') end -- or that event could end a later sleep
   if task[3] or task[4] or task[6] or task[7] or task[10] then
     if task[10] then expiry = expiry_of(task[10]) end
     details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false }
