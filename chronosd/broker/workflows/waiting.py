@@ -1,8 +1,8 @@
 """Ends the sleep of a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
 
-A task with several open waits wakes at any of their events. An event may happen while the task's attempt still
-runs. lua/retry.lua therefore looks for the signals, and requests a check of each child, in the same script
-that puts the task to sleep.
+A task with several open waits wakes at any of their events. An event may happen while the task's attempt
+still runs. lua/retry.lua therefore looks for the signals, and requests a check of each child, in the same
+script that puts the task to sleep.
 """
 
 from __future__ import annotations

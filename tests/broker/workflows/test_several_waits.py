@@ -114,7 +114,7 @@ def test_a_signal_after_the_timeout_is_late_before_the_task_has_woken(flow, pare
 def test_a_recording_client_treats_signals_as_redis_does():
     client = RecordingClient()
     client.enqueue("parent")
-    [record], waits = client.tasks, client._core.waits
+    [record], waits = client.enqueued, client._core.waits
     fields = fields_of({"late": Wait(until=1.0), "go": Wait()})
     waits.put_to_sleep(record, SimpleNamespace(fields=fields))
     with pytest.raises(SignalTooLate, match="timed out"):
