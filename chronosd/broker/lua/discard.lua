@@ -5,6 +5,7 @@
 -- Returns  the entries that were no longer pending (lost): nothing was changed for those
 --#include acknowledge
 --#include follow
+--#include orphans
 --#include owns
 --#include unlock
 --#include workflow_record
@@ -20,6 +21,7 @@ while i <= #ARGV do
     if lock ~= '' and (mine or gone) then unlock(lock, id, prefix) end
     if mine then
       carry(ARGV[i + 4] ~= '0' and prefix .. id)
+      orphan_children(prefix .. id)
       redis.call('DEL', prefix .. id)
       note_loss(stream, id, error)
     end

@@ -1,8 +1,8 @@
 -- Purpose  Reads what a parent holds of one child, without the list of its other events.
 -- KEYS     1 the parent's hash
 -- ARGV     1 the field of the step  2 id of the child
--- Returns  {state, the step, the field `cancel`, 1 if the parent sleeps until this child has ended}
+-- Returns  {state, the step, 1 if the parent sleeps until this child has ended}
 --#include awaited
 local key, field, child = KEYS[1], ARGV[1], ARGV[2]
-local state, step, cancel = unpack(redis.call('HMGET', key, 'state', field, 'cancel'))
-return { state, step, cancel, is_awaited(key, child) and 1 or 0 }
+local state, step = unpack(redis.call('HMGET', key, 'state', field))
+return { state, step, is_awaited(key, child) and 1 or 0 }

@@ -13,6 +13,7 @@
 --#include states
 --#include unique
 --#include forget_steps
+--#include orphans
 --#include workflow_record
 local earlier = earlier_reply()
 if earlier then return earlier end
@@ -30,8 +31,8 @@ local function move(id, sha, msg)
   local key = prefix .. id
   local old = message_of(key)
   if not old then return 'absent' end
-  local task = redis.call('HMGET', key, 'state', 'unique_ttl', 'key', 'priority', 'signals', 'awaits')
-  local state, ttl, task_key, priority, signals, awaits = unpack(task)
+  local task = redis.call('HMGET', key, 'state', 'unique_ttl', 'key', 'priority', 'signals')
+  local state, ttl, task_key, priority, signals = unpack(task)
   if state == PENDING then return 'pending' end
   if state == ACTIVE then return 'active' end
   if sha ~= '' and redis.sha1hex(old) ~= sha then return 'changed' end
@@ -55,6 +56,8 @@ local function move(id, sha, msg)
     end
     return added
   end
+  if from_start then orphan_children(key) end
+  if ended and is_in_child(id) then note_time(key, id, 'rerun') end
   redis.call('HSET', key, 'state', PENDING, 'entry', added)
   if state ~= SCHEDULED then redis.call('HSET', key, 'sid', '') end -- says that a worker has had it
   if msg ~= '' then redis.call('HSET', key, 'msg', msg) end
@@ -69,7 +72,6 @@ local function move(id, sha, msg)
   if from_start or state == COMPLETED then
     forget_steps(key)
     if signals and state ~= SCHEDULED then forget_signals(key) end
-    check_awaited(key, awaits)
   end
   if lock then hold(lock, id, lock_ms(ttl, 3600000), prefix) end
   return 'moved'

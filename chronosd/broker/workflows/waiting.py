@@ -31,7 +31,7 @@ class Interest(Enum):
     LATER = auto()
     """It will read the child, or may do so after a rerun."""
     NONE = auto()
-    """It has the result, or it is gone, cancelled, completed or restarted."""
+    """It has the result, or it is gone, completed or restarted."""
 
 
 def awaited_events(fields: Mapping[str, bytes]) -> list[str]:
@@ -45,9 +45,9 @@ def read_interest(namespace: Namespace, parent: Parent, root: str) -> Command[In
     """Asks the parent of the workflow ``root``."""
 
     def parse(reply: Any) -> Interest:
-        state, step, cancel, is_awaited = reply
+        state, step, is_awaited = reply
         wait = Wait.of(step or b"")
-        if wait is None or wait.child != root or cancel or STATES.get(text(state)) is State.COMPLETED:
+        if wait is None or wait.child != root or STATES.get(text(state)) is State.COMPLETED:
             return Interest.NONE
         return Interest.ASLEEP if is_awaited else Interest.LATER
 

@@ -114,16 +114,16 @@ def test_a_signal_after_the_timeout_is_late_before_the_task_has_woken(flow, pare
 def test_a_recording_client_treats_signals_as_redis_does():
     client = RecordingClient()
     client.enqueue("parent")
-    [record], waits = client.enqueued, client._core.waits
+    [record], waits = client.enqueued, client.core.waits
     fields = fields_of({"late": Wait(until=1.0), "go": Wait()})
     waits.put_to_sleep(record, SimpleNamespace(fields=fields))
     with pytest.raises(SignalTooLate, match="timed out"):
         client.signal(record.id, "late")
     client.signal(record.id, "go", "wrong")
-    assert waits.take_woken() == [record]
+    assert Field.AWAITS not in record._fields
     waits.put_to_sleep(record, SimpleNamespace(fields=fields))
     assert waits.take_woken() == [record], "the signal has arrived during the attempt"
-    client._core.drive(waits.drop_signal(Task(record.id, "parent", "default", None), "go", b'"wrong"'))
+    client.core.drive(waits.drop_signal(Task(record.id, "parent", "default", None), "go", b'"wrong"'))
     waits.put_to_sleep(record, SimpleNamespace(fields=fields_of({"go": Wait()})))
     assert (waits.take_woken(), record.signals) == ([], {})
     assert Field.AWAITS_ANY not in record._fields

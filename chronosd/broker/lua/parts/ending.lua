@@ -3,6 +3,7 @@
 --#include clock
 --#include follow
 --#include unique
+--#include orphans
 --#include other_node
 --#include workflow_record
 local HELD = 31536000 -- seconds for which a group waits for a dead letter to be run again
@@ -39,6 +40,7 @@ local function end_task(prefix, id, archived, reason)
   if lock then unlock(lock, id, prefix) end
   carry(key) -- for the follow-ups of this end
   if has_discard(msg) then
+    orphan_children(key)
     redis.call('DEL', key)
     note_loss(key, id, reason)
     return true

@@ -4,12 +4,12 @@
 --   discarded   it failed with `discard`; the value is its error
 --   result      it is a last task of a child of `task.run`; the value is its result in base64
 --   arrived     it has reached its node of a cluster
--- The field `released` marks a child that a daemon has found without its parent.
+-- Two more fields hold times, in unix seconds:
+--   orphaned    its parent has ended or restarted while waiting for it; deleted once a daemon has cancelled it
+--   rerun       an operator last reran one of its tasks
 -- A note goes into the queue of the given `key`, so never to another node. A damaged hash or set stops no task.
 --#include clock
-local RECORD_TTL = 604800
-
-local function beside(key, name) return string.match(key, '^[^}]*}:') .. name end
+--#include write_note
 
 -- Whether the id of a task begins with a UUID of version 8 that has one of these variants: see workflows/record.py.
 local function is_recorded(id, variants)
@@ -19,26 +19,15 @@ end
 
 local function is_in_child(id) return is_recorded(id, '9b') end
 
-local function check_at(key, id, at)
-  local checks = beside(key, 'workflows')
-  if redis.pcall('ZADD', checks, at, string.sub(id, 1, 36)) == 1 then redis.call('EXPIRE', checks, RECORD_TTL) end
-end
-
 -- Has a daemon check at once whether the child that this task belongs to has ended.
 local function check_child(key, id)
   if is_in_child(id) then check_at(key, id, 0) end
 end
 
--- The same for the child that a parent waits for, by the parent's field `awaits`.
-local function check_awaited(key, awaits)
-  if awaits then check_child(key, awaits .. ':') end
-end
+-- The same for an event that a parent waits for, if it is the id of a child.
+local function check_awaited(key, event) check_child(key, event .. ':') end
 
-local function note(key, id, name, value)
-  local hash = beside(key, 'workflow:' .. string.sub(id, 1, 36))
-  redis.pcall('HSET', hash, name .. ' ' .. string.sub(id, 37), value or '')
-  redis.pcall('EXPIRE', hash, RECORD_TTL)
-end
+local function note(key, id, name, value) write_note(key, id, name .. ' ' .. string.sub(id, 37), value or '') end
 
 -- `error` is given for a task that was discarded.
 local function note_loss(key, id, error)

@@ -1,0 +1,19 @@
+-- Part of other scripts. Marks the children in a task's open waits, so that a daemon cancels them. Call it before
+-- the task is completed, cancelled, deleted or restarted. A child may be on another node, so the mark is in the
+-- parent's queue, whose daemons check that child.
+--#include states
+--#include write_note
+local function orphan_children(key)
+  local task = redis.pcall('HMGET', key, 'steps', 'state', 'cancel')
+  -- An earlier end has marked them, and an operator may have rerun their tasks since.
+  if not task[1] or task[2] == COMPLETED or (task[2] == ARCHIVED and task[3]) then return end
+  local fields = redis.call('HGETALL', key)
+  for f = 1, #fields, 2 do
+    local wait = fields[f + 1] -- see Wait in tasks/steps.py
+    local child = string.sub(fields[f], 1, 5) == 'step:' and string.match(wait, '^{"child":"([%x-]+)"')
+    if child and string.sub(wait, -1) == '\n' and not string.find(wait, '"failed_id":', 1, true) then
+      note_time(key, child, 'orphaned')
+      check_at(key, child, 0)
+    end
+  end
+end
