@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import orjson
 
@@ -20,6 +20,12 @@ from chronosd.broker.tasks.read import Raw, readable
 _SLEEP = re.compile(rb"(\d{1,11}\.\d{3})( ?)")
 _CLOCKS_S = 5.0
 """How far the clocks of a worker and the server are taken to differ at most."""
+
+_ERROR: Final = Field.STEP + "\x1f"
+"""Begins the field of a step's error. No step has such a name, and scripts treat it like a step's field."""
+
+FORGOTTEN: Final = b"{}\n"
+"""Replaces the error of a step that the next attempt is to call again."""
 
 
 class Stored(NamedTuple):
@@ -78,20 +84,23 @@ class Progress:
 
 
 class Wait(NamedTuple):
-    """The step of a `Task.run` or `Task.wait_for` that has no result yet. The result replaces it.
+    """The step of a `Task.run`, `Task.wait_for` or `Task.sleep` without a result. The result replaces it.
 
     It is stored as a JSON object and a line feed, with which no result ends.
     """
 
     child: str = ""
-    """The id of the child; empty in the wait for a signal."""
+    """The id of the child; empty in other waits."""
     is_enqueued: bool = False
     """False while the child may not exist yet."""
     failed_id: str = ""
     """If the child has failed, the task that ``error`` belongs to."""
     error: str = ""
+    """The child's failure, or why the last value of the signal was rejected."""
     until: float = 0.0
-    """When the wait for a signal times out, in unix seconds; 0 for never."""
+    """When the sleep ends or the wait for a signal times out, in unix seconds; 0 for never."""
+    is_timer: bool = False
+    """It is a `Task.sleep`, and waits for no event."""
 
     @classmethod
     def of(cls, stored: bytes) -> Self | None:
@@ -141,6 +150,25 @@ def read_attempt(queue: QueueKeys, task_id: str) -> Command[Found]:
 def is_steps_field(name: str) -> bool:
     """Whether a field of a task's hash holds something that a handler has stored."""
     return name.startswith(Field.STEP) or name in (Field.CURSOR, Field.CURSOR_TYPES, Field.PROGRESS)
+
+
+def error_field(call: str, step: str) -> str:
+    """The field for the error of one call of a step. ``call`` tells the calls apart, and has no space."""
+    return f"{_ERROR}{call} {step}"
+
+
+def is_error_field(name: str) -> bool:
+    """Whether a field of a task's hash is that of a step's error, and so neither a result nor a `Wait`."""
+    return name.startswith(_ERROR)
+
+
+def stored_error(field: str, stored: bytes) -> tuple[str, str] | None:
+    """The name of the step and the text of its error; None if the error is forgotten.
+
+    It is stored like a `Wait` with more keys, so earlier versions pass over it and call the step again.
+    """
+    found = Wait.of(stored)
+    return (field.partition(" ")[2], found.error) if found and found.error else None
 
 
 def sleep_until(end_at: float) -> bytes:
