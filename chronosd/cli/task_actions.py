@@ -56,8 +56,9 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
     same id and its retry count reset; in a chain, its successors follow. On a terminal, repeating a completed
     task requires confirmation. The command fails if another task holds the task's unique lock.
 
-    An archived task resumes after its completed steps. --from-start repeats those steps, and always requires
-    confirmation.
+    An archived task resumes after its completed steps. If it was cancelled in a sleep, it sleeps for the
+    remaining time; a child that was cancelled with it counts as failed. --from-start repeats all steps and
+    children, and always requires confirmation.
 
     \b
     Examples:
@@ -247,10 +248,12 @@ def signal(task_id: str, name: str, value: str, queue: str | None, server: Serve
 def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     """Cancels a task. Without QUEUE, all queues are searched for ID.
 
-    A pending, scheduled or retry task is deleted. An active task is archived with the error "cancelled". An
-    async handler is interrupted at its next `await`. A sync handler is interrupted only in a named pool with
-    `concurrency: 1`; if the handler succeeds, so does the task. --force kills the worker. The worker's other
-    tasks finish within `kill_grace`, or start again without using up a retry.
+    A task that is active, sleeps or has stored steps is archived with the error "cancelled", and `task run`
+    resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too.
+
+    An async handler is interrupted at its next `await`. A sync handler is interrupted only in a named pool
+    with `concurrency: 1`; if the handler succeeds, so does the task. --force kills the worker. The worker's
+    other tasks finish within `kill_grace`, or start again without using up a retry.
 
     \b
     Examples:
@@ -268,7 +271,7 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     if as_json:
         print_json({**asdict(found), "done": word, "cancelled": is_done})
         return OK if is_done else RUNTIME
-    how = operations.cancellation_in_words(found.done, force=force)
+    how = operations.cancellation_in_words(found.done, force=force, is_archived=found.is_archived)
     text = f"task {shown(found.id)} in queue {found.queue}: {how}"
     if not is_done:
         return say([f"chronosd: {text}"], RUNTIME)

@@ -111,6 +111,11 @@ def is_unfinished(record: Recorded) -> bool:
     return (state := state_of(record)) is not None and state not in FINAL_SETS
 
 
+def has_steps(record: Recorded) -> bool:
+    """Whether a task has slept, or has stored a step."""
+    return isinstance(record.outcome, Sleeping) or any(name.startswith(Field.STEP) for name in record._fields)
+
+
 def last_error(record: Recorded) -> str:
     if state_of(record) not in (State.RETRY, State.ARCHIVED, None):
         return ""

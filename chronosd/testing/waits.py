@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from chronosd.broker.commands import Procedure
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.tasks.steps import Wait, is_error_field
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
@@ -54,6 +54,10 @@ class RecordedWaits(Waits):
         woken, self._woken = self._woken, []
         return woken
 
+    def run_soon(self, records: Sequence[Recorded]) -> None:
+        """Has tasks run together with those that were woken."""
+        self._woken += records
+
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:
         """Stores the waits with which an attempt has ended. An empty value deletes its field."""
         for field, value in {Field.AWAITS: b"", Field.AWAITS_ANY: b"", **outcome.fields}.items():
@@ -77,7 +81,7 @@ class RecordedWaits(Waits):
                     self._wake(record, child.id)
 
     def running_children(self, record: Recorded) -> Iterator[Reading]:
-        for wait in map(Wait.of, record._fields.values()):
+        for wait in [Wait.of(raw) for name, raw in record._fields.items() if not is_error_field(name)]:
             child = wait and self._workflows.records.get(wait.child)
             if child and (reading := self._workflows.read(child)).is_running:
                 yield reading

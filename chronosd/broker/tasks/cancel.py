@@ -6,8 +6,8 @@ the worker, its supervisor or its host dies before it could act. The queue's ``c
 second time, so that a supervisor finds them without reading every task.
 
 A task that ran has perhaps done half its work, so it is archived with the error ``cancelled`` (deleted if it
-asked for no dead letter), and an operator can run it again. A run that succeeds before it could be stopped
-has succeeded.
+asked for no dead letter), and an operator can run it again. The same holds for a waiting task that has stored
+steps, as every sleeping task has. A run that succeeds before it could be stopped has succeeded.
 
 chronos-go knows no marks: if one of its servers recovers a task of ours, the task runs again.
 
@@ -25,14 +25,15 @@ from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.once import call_once
 
 CANCELLED = "cancelled"
-"""The error of a task that was cancelled while it ran."""
+"""The error of a task that was cancelled after it had started."""
 
 
 class Cancellation(Enum):
     """The result of a cancellation."""
 
     REMOVED = "removed"
-    """It waited; it is deleted, its lock released, and the group that it was a member of has ended."""
+    """It waited, will not run, and its lock is released. If it slept or had stored steps, it is archived with
+    the error ``cancelled``. Otherwise it is deleted, and the group that it was a member of has ended."""
     MARKED = "marked"
     """It runs; its worker is told within about a second, and it will not run again."""
     FOREIGN = "foreign"

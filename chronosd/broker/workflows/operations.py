@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from chronosd.broker.admin.actions import ToDelete, cancel_task, delete_tasks
+from chronosd.broker.admin.actions import CANCELLED_WORDS, ToDelete, cancel_task, cancel_waiting
 from chronosd.broker.admin.on_dead_letter import for_cancellations
 from chronosd.broker.commands import Command, Steps, ask, ask_all, call, in_parts, plain
 from chronosd.broker.keys import Namespace, QueueKeys
@@ -97,7 +97,8 @@ def _mark_stopped(namespace: Namespace, root: str, queues: Iterable[str]) -> Ste
 def _with_reports(queue: QueueKeys, tasks: Sequence[ToDelete], letters: DeadLetters) -> Steps[list[ToDelete]]:
     found = yield from read_tasks(queue, [task.task_id for task in tasks])
     reports = {id_: letters.withdrawn(queue, id_, CANCELLED, stored.raw) for id_, stored in found.items()}
-    return [task._replace(follow=reports.get(task.task_id, ())) for task in tasks]
+    follow = [reports.get(task.task_id, ()) for task in tasks]
+    return [task._replace(follow=one, if_archived=one) for task, one in zip(tasks, follow, strict=True)]
 
 
 def _cancel_tasks(
@@ -116,12 +117,15 @@ def _cancel_tasks(
         for part in in_parts(tasks):
             if letters:
                 part = yield from _with_reports(queue, part, letters)
-            words = yield from ask(delete_tasks(queue, part))
-            cancelled += words.count("deleted")
-            left += [(name, t.task_id) for t, word in zip(part, words, strict=True) if word != "deleted"]
+            words = yield from ask(cancel_waiting(queue, part))
+            for waiting, word in zip(part, words, strict=True):
+                if word in CANCELLED_WORDS:
+                    cancelled += 1
+                else:
+                    left.append((name, waiting.task_id))
     escaped = []
     for name, task_id in left:
-        done = yield from cancel_task(namespace.queue(name), task_id, force=force, then=then)
+        done = (yield from cancel_task(namespace.queue(name), task_id, force=force, then=then)).done
         cancelled += done in (Cancellation.REMOVED, Cancellation.MARKED)
         if done in (Cancellation.FOREIGN, Cancellation.CHANGED):
             escaped.append(task_id)

@@ -27,7 +27,7 @@ DEATH = Death("worker killed by signal 9", "c1")
 
 
 def cancels(bench: Bench, task_id: str = "a", *, force: bool = False) -> Cancellation:
-    return bench.runner.drive(cancel_task(bench.queue, task_id, force=force))
+    return bench.runner.drive(cancel_task(bench.queue, task_id, force=force)).done
 
 
 def marks(bench: Bench) -> list[Mark]:
@@ -264,7 +264,7 @@ def test_a_member_that_waits_takes_its_group_with_it(flow: Flow) -> None:
     group_id = flow.group(group_of(2))
     queue = flow.queue("default")
     first = f"{group_id}:m0"
-    assert flow.runner.drive(cancel_task(queue, first)) is Cancellation.REMOVED
+    assert flow.runner.drive(cancel_task(queue, first)).done is Cancellation.REMOVED
     assert flow.state(first) is None
     assert flow.state(f"{group_id}:cb", "cbq") is State.ARCHIVED
     callback = flow.message(f"{group_id}:cb", "cbq")
@@ -298,7 +298,7 @@ def test_the_group_of_a_cancelled_member_waits_as_it_does_for_any_dead_letter(
             flow.redis.expire(key, 5)
         msg = (run.msg or b"").replace(b'":', b'"%s:%s' % (blank, blank))
         flow.redis.hset(flow.queue("default").task(run.task_id), "msg", msg)
-        marked = flow.runner.drive(cancel_task(flow.queue("default"), run.task_id))
+        marked = flow.runner.drive(cancel_task(flow.queue("default"), run.task_id)).done
         assert marked is Cancellation.MARKED
         end(flow, run)
         assert flow.state(run.task_id) is State.ARCHIVED
@@ -334,7 +334,7 @@ def test_a_member_that_runs_parks_its_group_until_it_is_run_again(flow: Flow) ->
     group_id = flow.group(group_of(2))
     queue = flow.queue("default")
     first, second = flow.fetch(count=2)
-    assert flow.runner.drive(cancel_task(queue, first.task_id)) is Cancellation.MARKED
+    assert flow.runner.drive(cancel_task(queue, first.task_id)).done is Cancellation.MARKED
     flow.run(finish.requeue(queue, [finish.Requeued(first.entry, first.task_id)]))
     flow.succeed(second, b"2")
     assert flow.state(first.task_id) is State.ARCHIVED

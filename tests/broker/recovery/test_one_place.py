@@ -213,7 +213,7 @@ class OnePlace(RuleBasedStateMachine):
     @rule(task_id=IDS, force=st.booleans())
     def somebody_cancels(self, task_id: str, force: bool) -> None:
         before = self.bench.look()
-        done = self.runner.drive(cancel_task(self.queue, task_id, force=force))
+        done = self.runner.drive(cancel_task(self.queue, task_id, force=force)).done
         if done is Cancellation.REMOVED:
             assert before.hashes[task_id]["state"] not in ("2", "3", "5")
             self.alive.remove(task_id)

@@ -9,8 +9,8 @@ local function orphan_children(key)
   if not task[1] or task[2] == COMPLETED or (task[2] == ARCHIVED and task[3]) then return end
   local fields = redis.call('HGETALL', key)
   for f = 1, #fields, 2 do
-    local wait = fields[f + 1] -- see Wait in tasks/steps.py
-    local child = string.sub(fields[f], 1, 5) == 'step:' and string.match(wait, '^{"child":"([%x-]+)"')
+    local wait = fields[f + 1] -- see Wait and error_field in tasks/steps.py
+    local child = string.find(fields[f], '^step:[^\31]') and string.match(wait, '^{"child":"([%x-]+)"')
     if child and string.sub(wait, -1) == '\n' and not string.find(wait, '"failed_id":', 1, true) then
       note_time(key, child, 'orphaned')
       check_at(key, child, 0)
