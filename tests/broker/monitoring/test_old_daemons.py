@@ -8,6 +8,8 @@ import pytest
 
 from chronosd import Chain, Group
 from chronosd.broker import server
+from chronosd.broker.tasks.finish import Retried, retry
+from chronosd.broker.tasks.steps import Wait, error_field
 from chronosd.config.load import parse
 from chronosd.inspector.doctor.examine import examine
 from chronosd.inspector.doctor.finding import Expected
@@ -66,6 +68,20 @@ def test_a_feature_in_use_names_the_old_daemons_of_its_queue(old_findings, clien
     (problem,) = old_findings()
     assert feature in problem
     assert problem.endswith(": old-1")
+
+
+@pytest.mark.parametrize("field", ["awaits_any", error_field("1", "charge")])
+def test_several_waits_and_stored_errors_name_the_daemons_of_version_0_4(old_findings, bench, field):
+    bench.run(server.announce(bench.namespace, "old-3", 30, ["q"], limits={"q": None}, level=2))
+    bench.run(server.announce(bench.namespace, "new-2", 30, ["q"], limits={"q": None}))
+    bench.add("a")
+    (run,) = bench.fetch()
+    fields = {"step:go": Wait().encode(), "awaits": "signal:go"}
+    bench.run(retry(bench.queue, [Retried(run.entry, "a", None, 3600, fields)]))
+    assert old_findings() == []
+    bench.redis.hset(bench.queue.task("a"), field, "{}\n")
+    (problem,) = old_findings()
+    assert problem.endswith("call the failed steps again: new-1, old-1, old-3")
 
 
 def test_a_daemon_that_announces_no_queues_is_found_by_its_workers(old_findings, client, bench):
