@@ -220,7 +220,7 @@ def print_task(
 ) -> None:
     """Prints the fields, then the attempts that did not succeed, and last the newest stack: the place of the
     error is where one looks first."""
-    from chronosd.inspector.describe import facts_of
+    from chronosd.inspector.describe import errors_in_words, facts_of
 
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
     print_reasons(reasons)
@@ -228,14 +228,19 @@ def print_task(
         click.echo("\nCompleted steps")
         for name, value in steps.items():
             click.echo(shown(f"  {name}  {shortened(json_text(value), _WIDE)}"))
+    if errors := errors_in_words(found):
+        click.echo("\nErrors of steps and signals")
+        for error in errors:
+            click.echo(shown(f"  {shortened(error, 4 * _WIDE)}"))
     if found.subtasks:
         click.echo("\nSubtasks without a result")
         for name, root in found.subtasks.items():
             click.echo(shown(f"  {name}  workflow {root}"))
-    if found.sleeps:
+    open_sleeps = found.open_sleeps
+    if sleeps := {**found.sleeps, **open_sleeps}:
         click.echo("\nSleeps")
-        for name, end_at in found.sleeps.items():
-            when = f"until {_since(end_at)}" if name == found.current_sleep else _ended(end_at)
+        for name, end_at in sleeps.items():
+            when = f"until {_since(end_at)}" if name in open_sleeps else _ended(end_at)
             click.echo(shown(f"  {name}  {when}"))
     if group and group.failed:
         click.echo("\nFailed members of its group")

@@ -73,7 +73,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
         is_done = found.state is State.COMPLETED
         if is_done and not confirmed_on_terminal("repeat", f"{name}, which has already succeeded", yes):
             return RUNTIME
-        has_steps = from_start and (found.steps or found.subtasks or found.signals)
+        has_steps = from_start and found.has_steps
         if has_steps and not confirmed("repeat", f"the steps of {name}", yes):
             return RUNTIME
         is_moved = inspector.run_task(found.id, found.queue, from_start=from_start)

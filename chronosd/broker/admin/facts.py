@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 from binascii import a2b_base64
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import orjson
 
@@ -20,8 +20,16 @@ from chronosd.broker.message import LONGEST, Message, decode
 from chronosd.broker.tasks.attempts import TaskAttempt, read_attempts, read_evidence, read_stack
 from chronosd.broker.tasks.options import OPTIONS
 from chronosd.broker.tasks.read import Raw, read_if_long
-from chronosd.broker.tasks.steps import Progress, Wait, end_of_sleep, is_steps_field
+from chronosd.broker.tasks.steps import (
+    Progress,
+    Wait,
+    end_of_sleep,
+    is_error_field,
+    is_steps_field,
+    stored_error,
+)
 from chronosd.broker.tasks.workflow import is_followed
+from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.errors import MessageError
 from chronosd.headers import decode as decode_headers
 from chronosd.task import State
@@ -97,6 +105,18 @@ class ListedTask:
 
 
 @dataclass(frozen=True, slots=True)
+class OpenWait:
+    """A call of `Task.run`, `Task.wait_for` or `Task.sleep` that has not returned."""
+
+    name: str
+    kind: Literal["subtask", "signal", "sleep"]
+    until: float | None = None
+    """Unix seconds at which the sleep ends, or the wait for the signal times out."""
+    workflow_id: str = ""
+    """The child of `Task.run`."""
+
+
+@dataclass(frozen=True, slots=True)
 class TaskDetails:
     """Everything that Redis stores of one task."""
 
@@ -156,9 +176,30 @@ class TaskDetails:
     signals: Mapping[str, Any] = field(default_factory=dict)
     """The values of the signals that it has received, by name."""
     waits_for: str = ""
-    """The name of the `Task.run` or `Task.wait_for` in which it sleeps."""
+    """The name of the `Task.run` or `Task.wait_for` in which it sleeps; the first of ``waits``."""
     waits_until: float | None = None
     """Unix seconds at which that wait times out."""
+    waits: tuple[OpenWait, ...] = ()
+    """Its open waits. If it sleeps, the end of any of them wakes it."""
+    rejected_signals: Mapping[str, str] = field(default_factory=dict)
+    """By the name of each signal that it still needs, why the last value was rejected."""
+    step_errors: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """By the name of a step, the stored errors of its calls, which later attempts raise again."""
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether running it from its start would forget a step, an error, a wait or a signal."""
+        return bool(self.steps or self.subtasks or self.signals or self.step_errors or self.open_sleeps)
+
+    @property
+    def open_sleeps(self) -> dict[str, float]:
+        """The ends of the sleeps among ``waits``, by name."""
+        return {wait.name: wait.until or 0.0 for wait in self.waits if wait.kind == "sleep"}
+
+    @property
+    def next_deadline(self) -> float | None:
+        """The earliest ``until`` of ``waits``."""
+        return min((wait.until for wait in self.waits if wait.until), default=None)
 
     @property
     def is_sleeping(self) -> bool:
@@ -171,7 +212,7 @@ class TaskDetails:
         wakes_at = self.places.get(State.RETRY)
         if wakes_at is None or not self.is_sleeping or self.waits_for:
             return None
-        return min(self.sleeps, key=lambda name: abs(self.sleeps[name] - wakes_at), default=None)
+        return _nearest(self.sleeps, wakes_at)
 
     @property
     def in_workflow(self) -> bool:
@@ -210,8 +251,10 @@ class TaskDetails:
         progress, cursor = fields.get(Field.PROGRESS), fields.get(Field.CURSOR)
         steps, signals = _with_prefix(fields, Field.STEP), _with_prefix(fields, Field.SIGNAL)
         waits = {name: wait for name, value in steps.items() if (wait := Wait.of(value))}
-        event = text(fields.get(Field.AWAITS)) if state is State.RETRY else ""
-        waits_for = next((name for name, wait in waits.items() if wait.event(name) == event), "")
+        wakes_at = scores.get(State.RETRY) if message and not message.last_err else None
+        sleeps = _sleeps(fields, wakes_at)
+        events = awaited_events(fields) if state is State.RETRY else []
+        waits_for = next(iter(_awaited(waits, events[:1])), "")
         return cls(
             queue,
             task_id,
@@ -235,6 +278,13 @@ class TaskDetails:
             signals={name: _decoded(value)[0] for name, value in signals.items() if value != b"null"},
             waits_for=waits_for,
             waits_until=waits[waits_for].until or None if waits_for else None,
+            waits=() if state is State.COMPLETED else _open_waits(waits, events, sleeps, wakes_at),
+            rejected_signals={
+                name: wait.error
+                for name, wait in waits.items()
+                if wait.error and not wait.child and name not in signals
+            },
+            step_errors=_step_errors(fields),
             cursor=_decoded(cursor)[0] if cursor else None,
             progress=Progress.of(progress) if progress else None,
             returned=number(fields.get(Field.REQUEUES)),
@@ -242,7 +292,7 @@ class TaskDetails:
             unknown_since=seconds(fields.get(Field.UNKNOWN_SINCE), 1),
             error=text(fields.get(Field.ERROR)),
             headers=decode_headers(fields.get(Field.HEADERS)),
-            sleeps=_sleeps(fields, scores.get(State.RETRY) if message and not message.last_err else None),
+            sleeps=sleeps,
             key=text(fields.get(Field.KEY)),
             priority=priority_of(fields.get(Field.PRIORITY)),
             expires_at=seconds(fields.get(Field.EXPIRES_AT), 1000),
@@ -257,15 +307,56 @@ class TaskDetails:
 
 
 def _with_prefix(fields: Mapping[str, Any], prefix: str) -> dict[str, Any]:
-    return {name.removeprefix(prefix): value for name, value in fields.items() if name.startswith(prefix)}
+    return {
+        name.removeprefix(prefix): value
+        for name, value in fields.items()
+        if name.startswith(prefix) and not is_error_field(name)
+    }
+
+
+def _awaited(waits: Mapping[str, Wait], events: Sequence[str]) -> list[str]:
+    """The names of the waits for these events, in their order."""
+    names = {wait.event(name): name for name, wait in waits.items() if not wait.is_timer}
+    return [names[event] for event in events if event in names]
+
+
+def _open_waits(
+    waits: Mapping[str, Wait], events: Sequence[str], sleeps: Mapping[str, float], wakes_at: float | None
+) -> tuple[OpenWait, ...]:
+    """Children and signals, and then sleeps by their ends. ``wakes_at`` is None unless the task sleeps."""
+    timers = {name: wait.until for name, wait in waits.items() if wait.is_timer}
+    if events or wakes_at is not None:  # any other wait was left by a branch that has been cancelled
+        names = _awaited(waits, events)
+    else:
+        names = sorted(name for name, wait in waits.items() if not (wait.is_timer or wait.failed_id))
+    if wakes_at is not None and not events and (current := _nearest(sleeps, wakes_at)):
+        timers[current] = sleeps[current]  # it is stored as done
+    found = []
+    for name in names:
+        wait = waits[name]
+        found.append(OpenWait(name, "subtask" if wait.child else "signal", wait.until or None, wait.child))
+    found += [OpenWait(name, "sleep", timers[name]) for name in sorted(timers, key=timers.__getitem__)]
+    return tuple(found)
+
+
+def _nearest(sleeps: Mapping[str, float], wakes_at: float) -> str | None:
+    return min(sleeps, key=lambda name: abs(sleeps[name] - wakes_at), default=None)
+
+
+def _step_errors(fields: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    errors: dict[str, list[str]] = {}
+    for name in sorted(filter(is_error_field, fields), key=lambda name: (len(name), name)):  # 9 before 10
+        if found := stored_error(name, fields[name]):
+            errors.setdefault(found[0], []).append(found[1])
+    return {step: tuple(errors[step]) for step in sorted(errors)}
 
 
 def _sleeps(fields: Mapping[str, Any], wakes_at: float | None) -> dict[str, float]:
     """The ends of a task's sleeps by name, the earliest first."""
     ends = {
-        name.removeprefix(Field.STEP): end
-        for name, value in fields.items()
-        if name.startswith(Field.STEP) and (end := end_of_sleep(value, wakes_at)) is not None
+        name: end
+        for name, value in _with_prefix(fields, Field.STEP).items()
+        if (end := end_of_sleep(value, wakes_at)) is not None
     }
     return dict(sorted(ends.items(), key=lambda item: item[1]))
 

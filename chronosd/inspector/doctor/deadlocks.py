@@ -10,14 +10,15 @@ from typing import NamedTuple
 from chronosd.broker.commands import Steps, ask, ask_all, in_parts, plain, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.workflows.reader import find_record, read_record
+from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import Index, list_keys
 from chronosd.task import State
 
-_MOST_PARENTS = 200
-"""How many waiting tasks are followed from one queue."""
+_MOST_CHILDREN = 200
+"""How many children of waiting tasks are followed from one queue."""
 
 
 class _Task(NamedTuple):
@@ -29,15 +30,18 @@ def check_deadlocks(queue: QueueKeys, index: Index) -> Steps[list[Finding]]:
     """Follows the waits of the sleeping tasks that block ordered keys. Raises BrokerUnavailable."""
     to_follow = [_Task(queue.name, id_) for id_ in _sleeping_holders(index)]
     waits_for: dict[_Task, list[_Task]] = {}
+    followed = set[str]()
     with suppress(BrokerRefused):  # a key of another type, which is a finding of its own
         children = yield from _children(queue.namespace, to_follow)
-        while children and len(waits_for) < _MOST_PARENTS:
-            parent, root = children.popitem()
-            waits_for[parent] = blockers = yield from _blockers(queue.namespace, root, parent.queue)
-            for task, child in (yield from _children(queue.namespace, blockers)).items():
-                if task not in waits_for:
-                    children.pop(task, None)  # depth first, so that a cycle closes within the limit
-                    children[task] = child
+        while children and len(followed) < _MOST_CHILDREN:
+            root, parent = children.popitem()
+            followed.add(root)
+            blockers = yield from _blockers(queue.namespace, root, parent.queue)
+            waits_for.setdefault(parent, []).extend(blockers)
+            for child, task in (yield from _children(queue.namespace, blockers)).items():
+                if child not in followed:
+                    children.pop(child, None)  # depth first, so that a cycle closes within the limit
+                    children[child] = task
     try:
         TopologicalSorter(waits_for).prepare()
     except CycleError as error:
@@ -56,10 +60,17 @@ def _field(namespace: Namespace, tasks: Sequence[_Task], name: str) -> Steps[lis
     return ask_all([plain("HGET", key, name, parse=text) for key in keys])
 
 
-def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Steps[dict[_Task, str]]:
-    """Those of the tasks that wait for a child, with its id."""
-    events = zip(tasks, (yield from _field(namespace, tasks, Field.AWAITS)), strict=True)
-    return {task: event for task, event in events if event and not event.startswith(Field.SIGNAL)}
+def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Steps[dict[str, _Task]]:
+    """The ids of all children that the tasks wait for, each with its parent."""
+    names = (Field.AWAITS, Field.AWAITS_ANY)
+    keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
+    rows: list[list[bytes]] = yield from ask_all([plain("HMGET", key, *names) for key in keys])
+    return {
+        event: task
+        for task, row in zip(tasks, rows, strict=True)
+        for event in awaited_events(dict(zip(names, row, strict=True)))
+        if not event.startswith(Field.SIGNAL)
+    }
 
 
 def _blockers(namespace: Namespace, root: str, near: str) -> Steps[list[_Task]]:

@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerError
-from chronosd.inspector.describe import facts_of
+from chronosd.inspector.describe import errors_in_words, facts_of
 from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
@@ -58,7 +58,9 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "reasons": [one for one in reasons if one.code != "not-due"],  # the heading has the time
         "buttons": buttons_for(queue, key=task.key),
         "is_sleeping": task.is_sleeping,
-        "current_sleep": task.current_sleep,
+        "sleeps": {**task.sleeps, **task.open_sleeps},
+        "open_sleeps": task.open_sleeps,
+        "step_errors": errors_in_words(task),
         "group": group and replace(group, failed=tuple(map(for_page, group.failed))),
         "cursor": "" if task.cursor is None else pretty(task.cursor),
         "workflow_id": workflow_of(task.id),
@@ -66,7 +68,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "times": [
             (_TIMES[place], at) for place, at in task.places.items() if place in _TIMES and not task.waits_for
         ],
-        "can_restart": bool(task.steps or task.subtasks or task.signals or task.cursor is not None),
+        "can_restart": task.has_steps or task.cursor is not None,
         "details": list(_details(task)),
         "is_cancelled": task.is_cancelled,
         "show_command": command("task show", queue, task_id),

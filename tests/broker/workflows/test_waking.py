@@ -9,6 +9,7 @@ import pytest
 
 from chronosd import Chain, Group, State, Task
 from chronosd.broker import server
+from chronosd.broker.commands import plain
 from chronosd.broker.keys import GROUP
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
@@ -30,14 +31,14 @@ class Parent:
 
     is_lost, is_verified, may_replay = False, True, True
 
-    def __init__(self, flow):
-        self.flow, self.queue = flow, flow.queue("default")
-        self.id = flow.client.enqueue("parent").id
-        self.run = flow.take(self.id)
+    def __init__(self, flow, queue="default", **options):
+        self.flow, self.queue = flow, flow.queue(queue)
+        self.id = flow.client.enqueue("parent", queue=queue, **options).id
+        self.run = flow.take(self.id, queue)
         self.message = decode(self.run.msg)
 
     def store_from_thread(self, field, value):
-        self.flow.redis.hset(self.queue.task(self.id), field, value)
+        self.flow.run(plain("HSET", self.queue.task(self.id), field, value))
 
     store = None
 
@@ -45,7 +46,9 @@ class Parent:
         """The handler's result, or else its outcome."""
         steps = Steps(self.flow.run(read_attempt(self.queue, self.id)).fields, self)
         try:
-            return handler(Task(self.id, "parent", "default", None, client=self.flow.client, stored=steps))
+            return handler(
+                Task(self.id, "parent", self.queue.name, None, client=self.flow.client, stored=steps)
+            )
         except BaseException as error:
             return from_exception(error)
 
