@@ -24,6 +24,11 @@ from tests.broker.workflows.test_waking import CHAIN
 STEP = {Field.STEPS: b"1", "step:charge": b"7"}
 
 
+@pytest.fixture
+def client_url(bench_url):
+    return bench_url
+
+
 def put_to_sleep(flow, fields=STEP, name="default", last_err=""):
     """Ends an attempt at the next task with these fields, for an hour. Returns the task's id."""
     (run,) = flow.fetch(name)

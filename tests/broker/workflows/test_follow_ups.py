@@ -19,6 +19,9 @@ from chronosd.handlers.earlier_results import Earlier
 from chronosd.supervisor.maintenance import follow_ups as maintenance
 from chronosd.supervisor.maintenance.burst import Burst
 from chronosd.supervisor.maintenance.follow_ups import FollowUps
+from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
+from tests.broker.workflows.test_cancelled_sleepers import put_to_sleep
+from tests.broker.workflows.test_several_waits import Gatherer
 from tests.support.cluster import Cluster
 from tests.support.flow import Flow
 from tests.support.passes import run_pass
@@ -506,3 +509,41 @@ def test_a_workflow_runs_while_its_task_is_in_transit_and_no_longer(
         ]
     flow.finish(f"{id_}:2", None, first)
     assert (left(flow, third) > 0, flow.client.status(id_).state) == (True, State.COMPLETED)
+
+
+@pytest.mark.parametrize("end", ["cancel", "delete_task"])
+def test_the_end_of_a_parent_cancels_its_children_on_all_nodes(
+    flow: Flow, queues: list[str], end: str
+) -> None:
+    """The daemon of the parent's queue does it alone. A child that sleeps is archived."""
+    parent = Gatherer(flow, queues[0])
+    waits = {
+        name: parent.attempt(lambda task, name=name: task.run(name, Chain().then("child", queue=name))).wait
+        for name in queues
+    }
+    parent.sleep_in(waits)
+    sleeping = put_to_sleep(flow, name=queues[1])
+    flow.runner.drive(WorkflowRecords().check(parent.queue))
+    assert [flow.client.workflow(wait.child).state for wait in waits.values()] == ["running"] * 3
+    with Inspector.sharing(flow.client) as inspector:
+        getattr(inspector, end)(parent.id, queues[0])
+        flow.runner.drive(WorkflowRecords().check(parent.queue))
+        children = [flow.client.workflow(wait.child).tasks[0] for wait in waits.values()]
+        assert [child.state for child in children] == ["cancelled", "archived", "cancelled"]
+        assert inspector.find_task(sleeping).steps == {"charge": 7}
+    assert flow.client.status(parent.id).error == ("cancelled" if end == "cancel" else None)
+
+
+def test_the_rerun_of_a_dead_letter_on_another_node_outlives_the_parent(
+    flow: Flow, queues: list[str]
+) -> None:
+    parent = Gatherer(flow, queues[0])
+    chain = Chain().then("child", queue=queues[1]).then("next", queue=queues[2])
+    parent.sleep_in(parent.children(1, chain))
+    flow.bury(run := flow.fetch(queues[1])[0], queues[1])
+    flow.client.cancel(parent.id)
+    with Inspector.sharing(flow.client) as inspector:
+        inspector.run_task(run.task_id)
+    for name in queues:
+        flow.runner.drive(WorkflowRecords().check(flow.queue(name)))
+    assert flow.client.workflow(run.task_id).state == "running"

@@ -95,3 +95,20 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
     page.get_by_role("button", name="Run this task").click()
     expect(page.locator(".notice")).not_to_contain_text("failed")
     assert waiting_child() != first
+
+
+def test_a_sleeping_task_is_cancelled_and_resumed(
+    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+) -> None:
+    http = {"listen": "127.0.0.1:0", "console": True}
+    running = daemon(config={"handlers": [jobs.__name__], "http": http}).start()
+    task = client.enqueue(jobs.approve.bind())
+    wait_until(lambda: inspector.find_task(task.id).waits_for)
+    page = tab(width=390)
+    log_in(page, running, f"tasks/default/{task.id}")
+    page.get_by_role("button", name="Cancel").click()
+    page.get_by_role("button", name="Cancel this task").click()
+    expect(page.locator(".notice")).to_contain_text("1 task cancelled, and archived with its steps")
+    page.get_by_role("button", name="Run again").click()
+    expect(page.locator(".notice")).to_be_visible()
+    wait_until(lambda: inspector.find_task(task.id).waits_for)

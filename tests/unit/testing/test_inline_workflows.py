@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from chronosd import Chain, Group, InvalidTask, PayloadTooLarge, TaskNotFound
+from chronosd import Chain, Group, InvalidTask, PayloadTooLarge, State, TaskFailed, TaskNotFound
+from chronosd.inspector import Cancellation
 from chronosd.testing import AsyncRecordingClient, RecordingClient, make_task
 
 
@@ -127,3 +128,47 @@ def test_the_options_count_towards_what_members_carry(begins_with_group):
     RecordingClient().enqueue_chain(chain("short"))
     with pytest.raises(PayloadTooLarge, match="stored with each of its 1000 members"):
         RecordingClient().enqueue_chain(chain("x" * 512))
+
+
+def sleeping_client():
+    handlers = {
+        "sleep": lambda task: task.sleep("nap", "1h"),
+        "signal": lambda task: task.wait_for("go", timeout=None),
+        "child": lambda task: task.run("child", Chain().then("signal")),
+    }
+    return RecordingClient(inline=True, handlers=HANDLERS | handlers)
+
+
+@pytest.mark.parametrize("discard", [False, True])
+@pytest.mark.parametrize("kind", ["sleep", "signal", "child"])
+def test_a_cancelled_sleeper_is_archived_unless_it_has_discard(kind, discard):
+    client = sleeping_client()
+    task = client.enqueue(kind, discard=discard)
+    assert client.cancel(task) is Cancellation.REMOVED
+    with pytest.raises(TaskNotFound if discard else TaskFailed, match="no task" if discard else "cancelled"):
+        client.result(task)
+    statuses = [client.status(record.id) for record in client.enqueued]
+    archived = (not discard) + (kind == "child")
+    assert [(status.state, status.error) for status in statuses] == [(State.ARCHIVED, "cancelled")] * archived
+
+
+@pytest.mark.parametrize("allow_failures", [False, True])
+def test_a_group_treats_a_cancelled_sleeper_as_a_dead_letter(allow_failures):
+    client = sleeping_client()
+    group = (
+        Group().add("seven").add("sleep").on_complete("report", retention=60, allow_failures=allow_failures)
+    )
+    info = client.enqueue_group(group)
+    client.cancel(f"{info.id}:m1")
+    if allow_failures:
+        assert client.result(info) == [[7, None], [[1, "cancelled"]]]
+    else:
+        assert client.workflow(info).state == "blocked"
+        assert client.cancel_workflow(info) == 0
+
+
+def test_a_cancelled_workflow_keeps_its_sleeping_tasks():
+    client = sleeping_client()
+    info = client.enqueue_chain(Chain().then("sleep").then("seven"))
+    assert client.cancel_workflow(info) == 1
+    assert [task.state for task in client.workflow(info).tasks] == ["archived", "cancelled"]
