@@ -18,7 +18,7 @@ from chronosd.broker.workflows.waiting import MOST_SIGNAL_BYTES, drop_signal, re
 from chronosd.client.polling import Poller
 from chronosd.client.settings import ClientSettings
 from chronosd.errors import AmbiguousTask, InvalidTask, PayloadTooLarge, SignalTooLate, TaskNotFound
-from chronosd.handlers.steps import MAX_STEP, check_step_name
+from chronosd.handlers.ledger import MAX_STEP, check_step_name
 from chronosd.task import Task
 from chronosd.values.round_trip import encode_value
 

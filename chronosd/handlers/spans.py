@@ -50,7 +50,7 @@ def _failure(error: BaseException) -> BaseException | None:
     """The error to record for an exception of a handler or step; None if the exception is no failure."""
     if issubclass(type(error), asyncio.CancelledError | Interrupted):
         reason = next(iter(error.args), None)  # the value of chronosd.worker.execution.run.Cancelled
-        if reason in ("drain", "lost", "request"):
+        if reason in ("drain", "lost", "request") or _is_asleep():
             return None
         # a library in between may have dropped the reason
         deadline_at = getattr(running_task.get(None), "deadline_at", None)
@@ -62,6 +62,12 @@ def _failure(error: BaseException) -> BaseException | None:
     outcome = from_exception(error)
     is_pause = isinstance(outcome, Sleeping) or (isinstance(outcome, Postponed) and not outcome.charge)
     return None if is_pause else error
+
+
+def _is_asleep() -> bool:
+    """Whether the running attempt has ended at a wait, which cancels a handler that awaits other branches."""
+    ledger = getattr(getattr(running_task.get(None), "stored", None), "ledger", None)
+    return ledger is not None and ledger.suspension.outcome is not None
 
 
 def around(

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from chronosd.functions.default_client import ClientPair, test_clients
 from chronosd.handlers.load import Handler
 from chronosd.handlers.outcome import SUCCEEDED, Outcome, Rejected, from_exception, from_result
-from chronosd.handlers.steps import Steps
+from chronosd.handlers.steps import Steps, outcome_of_error
 from chronosd.task import Task, running_task
 
 _log = logging.getLogger("chronosd.worker")
@@ -62,10 +62,11 @@ async def attempt_async(
             value = await handler.func(task)
         return _outcome_of_value(handler, value, options)
     except asyncio.CancelledError as exc:
+        outcome = outcome_of_error(task, exc)  # this withdraws the cancellation of a sleep
         current = asyncio.current_task()
         if current is not None and current.cancelling():
             raise  # the test itself was cancelled
-        return from_exception(exc)
+        return outcome
     except BaseException as exc:
         return _outcome_of(handler, task, exc, options)
 
@@ -114,7 +115,8 @@ def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[None
         task.args = handler.validate(payload)
         steps = task.stored
         assert isinstance(steps, Steps)
-        steps.is_sync = not handler.is_async
+        steps.ledger.is_sync = not handler.is_async
+        steps.ledger.suspension.root = asyncio.current_task() if handler.is_async else None
         yield
         steps.check_finished()
     finally:

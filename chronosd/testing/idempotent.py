@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from chronosd.broker.keys import Field
+from chronosd.broker.tasks.steps import is_error_field
 from chronosd.handlers.outcome import Outcome, Sleeping
 from chronosd.handlers.steps import Steps
 from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
@@ -35,21 +36,22 @@ class _Life:
     """The names of the steps in the order in which they were stored."""
     is_lost: bool = False
     may_replay = True
+    stopped_by = ""
     is_verified: bool = True
 
     def store_from_thread(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.steps.Store`."""
+        """See `chronosd.handlers.ledger.Store`."""
         self.fields[name] = value
-        self.stored.append(name.removeprefix(Field.STEP))
+        self.stored.append(name.partition(" ")[2] if is_error_field(name) else name.removeprefix(Field.STEP))
         if len(self.stored) == self.kill_after:
             raise _Killed
 
     async def store(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.steps.Store`."""
+        """See `chronosd.handlers.ledger.Store`."""
         self.store_from_thread(name, value)
 
     def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
-        """See `chronosd.handlers.steps.Store`."""
+        """See `chronosd.handlers.ledger.Store`."""
         self.fields.update(fields)
 
     def run(self, attempt: Attempt) -> Outcome:

@@ -24,6 +24,7 @@ from typing import Any
 from chronosd.config.schema import Config
 from chronosd.handlers.load import Handler, Lifespan, Registry, load
 from chronosd.handlers.outcome import Outcome
+from chronosd.handlers.steps import Steps
 from chronosd.task import Task
 from chronosd.testing.attempt import AttemptOptions, attempt, in_thread
 from chronosd.wording import did_you_mean
@@ -170,6 +171,8 @@ def _call(handler: Handler, task: Task[Any]) -> Any:
 
 
 async def _call_async(handler: Handler, task: Task[Any]) -> tuple[Any, BaseException | None]:
+    if isinstance(task.stored, Steps):
+        task.stored.ledger.suspension.root = asyncio.current_task()  # it may be in another loop by now
     try:
         with _own_flask_context():
             return await handler.func(task), None

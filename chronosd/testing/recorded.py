@@ -69,9 +69,9 @@ class Recorded:
 
 
 class RecordedStore:
-    """Stores the steps and progress of an attempt in its record; see `chronosd.handlers.steps.Store`."""
+    """Stores the steps and progress of an attempt in its record; see `chronosd.handlers.ledger.Store`."""
 
-    is_lost, is_verified, may_replay = False, True, True
+    is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
     def __init__(self, record: Recorded) -> None:
         self._record = record

@@ -1,7 +1,8 @@
--- Purpose  Stores with running tasks what their next attempts are to find: results of steps, a cursor, progress.
+-- Purpose  Stores with running tasks what their next attempts are to find: results and errors of steps, a cursor,
+--          progress.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 task key prefix
---          then per task: entry, id, n, and n times: hash field, value (results of steps come first)
+--          then per task: entry, id, n, and n times: hash field, value
 -- Returns  {entries whose tasks belong to other runs (lost), entries that are gone with their tasks (missing)};
 --          nothing was changed for either
 -- Note     The result of a step proves that the task gets on, so its crashes are forgotten.
@@ -11,13 +12,17 @@
 --#include states
 local argv, stream, group, prefix, lost, missing = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}
 
-local function is_step(field)
-  return string.sub(field, 1, 5) == 'step:'
+local function is_result(field)
+  return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- else the error of a step
 end
 
-local function has_cursor(first, n)
+local function is_cursor(field)
+  return field == 'cursor'
+end
+
+local function has(is_wanted, first, n)
   for f = first, first + 2 * n - 1, 2 do
-    if argv[f] == 'cursor' then return true end
+    if is_wanted(argv[f]) then return true end
   end
   return false
 end
@@ -28,10 +33,10 @@ while i <= #argv do
   local task = redis.pcall('HMGET', key, 'sid', 'state')
   if task[1] == entry and task[2] == ACTIVE then
     -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
-    if is_step(argv[i + 3]) then
+    if has(is_result, i + 3, n) then
       redis.call('HDEL', key, 'crashes', 'expires_at')
     else
-      redis.call('HDEL', key, has_cursor(i + 3, n) and 'expires_at' or 'steps')
+      redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
     end
     redis.call('HSET', key, 'steps', '1', unpack(argv, i + 3, i + 2 + 2 * n))
   elseif redis.call('EXISTS', key) == 1 then

@@ -34,7 +34,7 @@ class Stored(NamedTuple):
     entry: bytes
     task_id: str
     fields: Mapping[str, bytes]
-    """By field of the hash; results of steps come first."""
+    """By field of the hash."""
 
 
 class NotStored(NamedTuple):
@@ -160,6 +160,11 @@ def error_field(call: str, step: str) -> str:
 def is_error_field(name: str) -> bool:
     """Whether a field of a task's hash is that of a step's error, and so neither a result nor a `Wait`."""
     return name.startswith(_ERROR)
+
+
+def is_result_field(name: str) -> bool:
+    """Whether a field of a task's hash is that of a step, and so holds its result or a `Wait`."""
+    return name.startswith(Field.STEP) and not is_error_field(name)
 
 
 def stored_error(field: str, stored: bytes) -> tuple[str, str] | None:

@@ -326,9 +326,11 @@ class Executor:
         handler asks for stands."""
         if run.cancelled is None:
             return run.handler.outcome_of(task, error)
+        outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
         if run.cancelled is Cancelled.REQUEST:
             return CANCELLED
-        outcome = None if isinstance(error, asyncio.CancelledError | Interrupted) else from_exception(error)
+        if outcome is None and not isinstance(error, asyncio.CancelledError | Interrupted):
+            outcome = from_exception(error)
         if outcome is not None and not isinstance(outcome, Failed):
             return outcome
         if run.cancelled is not Cancelled.TIMEOUT:

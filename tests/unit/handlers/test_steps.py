@@ -15,8 +15,9 @@ import pytest
 
 from chronosd import InvalidTask, PayloadTooLarge, SkipRetry, Task
 from chronosd.errors import Sleep
+from chronosd.handlers.ledger import MAX_STEP, MAX_STEPS
 from chronosd.handlers.outcome import Rejected, Sleeping, from_exception
-from chronosd.handlers.steps import MAX_STEP, MAX_STEPS, Steps
+from chronosd.handlers.steps import Steps
 from chronosd.testing import run
 
 

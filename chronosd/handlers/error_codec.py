@@ -1,0 +1,255 @@
+"""Converts the exception of a step to JSON values, and rebuilds it for a replay.
+
+A class is looked up among those that are loaded, and its ``__init__`` is not called: nothing that Redis holds
+is imported or run. An attribute that has no JSON, such as ``error.response``, comes back as a `Remnant`.
+"""
+
+from __future__ import annotations
+
+import base64
+import sys
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import Path
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, NoReturn
+from uuid import UUID
+
+_MOST_VALUES = 1000
+_MOST_DEPTH = 10
+_LONGEST_TEXT = 8192
+_LONGEST_TEXT_OF_REMNANT = 200
+
+_SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    int: (hex, lambda text: int(text, 16)),
+    float: (repr, float),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    date: (date.isoformat, date.fromisoformat),
+    time: (time.isoformat, time.fromisoformat),
+    timedelta: (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds)),
+    Decimal: (str, Decimal),
+    UUID: (str, UUID),
+    type(Path()): (str, Path),
+    bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
+}
+_READERS: dict[str, Callable[[Any], Any]] = {kind.__name__: read for kind, (_, read) in _SCALARS.items()}
+_COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+
+
+class Remnant:
+    """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
+
+    Args:
+        missing: is called when anything else is used, with a description of that.
+    """
+
+    def __init__(
+        self, kind: str, is_true: bool, attributes: dict[str, Any], missing: Callable[[str], NoReturn]
+    ) -> None:
+        vars(self).update(attributes)
+        self._kind, self._is_true, self._missing = kind, is_true, missing
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # loggers and debuggers probe for these
+            raise AttributeError(name)
+        self._missing(f"{self._kind}.{name}")
+
+    def _use(self, *_: object) -> NoReturn:
+        self._missing(f"the content of a {self._kind}")
+
+    __getitem__ = __iter__ = __contains__ = __call__ = _use
+
+    def __bool__(self) -> bool:
+        return self._is_true
+
+    def __repr__(self) -> str:
+        return f"<{self._kind} of an earlier attempt>"
+
+
+def encode_error(error: BaseException) -> dict[str, Any]:
+    """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything."""
+    return _Encoder().error(error, 0)
+
+
+class _Encoder:
+    def __init__(self) -> None:
+        self._left = _MOST_VALUES
+        self._open: set[int] = set()
+
+    def error(self, error: BaseException, depth: int) -> dict[str, Any]:
+        self._open.add(id(error))
+        members = {name: value for name, value in _members(error) if value is not None}
+        form: dict[str, Any] = {
+            "classes": [_name_of(one) for one in type(error).__mro__ if issubclass(one, BaseException)],
+            "text": str(error)[:_LONGEST_TEXT].encode(errors="backslashreplace").decode(),
+            "attributes": {name: self.value(one, depth) for name, one in (members | vars(error)).items()},
+        }
+        if isinstance(error, BaseExceptionGroup):
+            form["group"] = [error.message, [self.error(one, depth + 1) for one in error.exceptions]]
+        else:
+            form["args"] = [self.value(one, depth) for one in error.args]
+        cause = error.__cause__
+        if cause is not None and id(cause) not in self._open and depth < _MOST_DEPTH:
+            form["cause"] = self.error(cause, depth + 1)
+        self._open.discard(id(error))
+        return form
+
+    def value(self, value: Any, depth: int) -> Any:
+        """A JSON scalar, or a list of a tag and its values."""
+        kind = type(value)
+        self._left -= 1
+        if _is_plain(value, _LONGEST_TEXT):
+            return value
+        if kind in _SCALARS and not (kind is bytes and len(value) > _LONGEST_TEXT):
+            return [kind.__name__, _SCALARS[kind][0](value)]
+        if isinstance(value, Enum):
+            return ["enum", _name_of(kind), self.value(value.value, depth + 1)]
+        if depth < _MOST_DEPTH and id(value) not in self._open:
+            if isinstance(value, BaseException):
+                return ["error", self.error(value, depth + 1)]
+            if kind is dict and len(value) < self._left:
+                return ["dict", [[self.value(one, depth + 1) for one in pair] for pair in value.items()]]
+            if kind in _COLLECTIONS.values() and len(value) < self._left:
+                return [kind.__name__, [self.value(one, depth + 1) for one in value]]
+        attributes = {
+            name: one
+            for name, one in (dict(_members(value)) | dict(getattr(value, "__dict__", ()))).items()
+            if not name.startswith("_") and _is_plain(one, _LONGEST_TEXT_OF_REMNANT)
+        }
+        return ["remnant", kind.__qualname__, _is_true(value), attributes]
+
+
+def _is_plain(value: Any, longest: int) -> bool:
+    if type(value) is str:
+        return len(value) <= longest and value == value.encode(errors="replace").decode()
+    return value is None or type(value) is bool or (type(value) in (int, float) and abs(value) < 2**63)
+
+
+def _is_true(value: Any) -> bool:
+    try:
+        return bool(value)
+    except Exception:  # an array, say
+        return True
+
+
+def _members(value: object) -> Iterator[tuple[str, Any]]:
+    """The attributes in ``__slots__`` and in the fields of C types, such as ``OSError.errno``."""
+    for owner in type(value).__mro__:
+        if owner in (BaseException, BaseExceptionGroup):
+            continue
+        for name, member in vars(owner).items():
+            if type(member) is MemberDescriptorType and not name.startswith("__") and hasattr(value, name):
+                yield name, member.__get__(value)
+
+
+def _name_of(kind: type) -> list[str]:
+    return [str(kind.__module__), kind.__qualname__]
+
+
+def rebuild_error(
+    form: dict[str, Any], missing: Callable[[str], NoReturn], warn: Callable[[str], None]
+) -> BaseException:
+    """The exception that `encode_error` was given. Raises any `Exception` if its class cannot be rebuilt.
+
+    Args:
+        missing: see `Remnant`.
+        warn: is given the name of a class that is not loaded. Its base classes stand in for it.
+    """
+    is_built = False
+
+    def lacks(what: str) -> NoReturn:
+        if is_built:
+            missing(what)
+        raise AttributeError(what)
+
+    error = _Decoder(lacks, warn).error(form)
+    is_built = True
+    return error
+
+
+class _Decoder:
+    def __init__(self, missing: Callable[[str], NoReturn], warn: Callable[[str], None]) -> None:
+        self._missing, self._warn = missing, warn
+
+    def error(self, form: dict[str, Any]) -> BaseException:
+        kind, text = self._class(form["classes"]), form["text"]
+        error = self._instance(kind, form)
+        if not _prints_as(error, text):
+            error = self._instance(_subclass(form["classes"][0], [kind], __str__=lambda _: text), form)
+        return error
+
+    def _instance(self, kind: type[BaseException], form: dict[str, Any]) -> BaseException:
+        makers = (vars(one).get("__new__") for one in kind.__mro__)
+        new = next(one for one in makers if isinstance(one, BuiltinFunctionType))
+        if "group" in form:
+            message, errors = form["group"]
+            error: BaseException = new(kind, message, [*map(self.error, errors)])
+        else:
+            error = new(kind)
+            object.__setattr__(error, "args", tuple(map(self.value, form["args"])))
+        for name, value in form["attributes"].items():
+            if type(member := getattr(kind, name, None)) is MemberDescriptorType:
+                member.__set__(error, self.value(value))
+            else:
+                vars(error)[name] = self.value(value)
+        if "cause" in form:
+            try:
+                object.__setattr__(error, "__cause__", self.error(form["cause"]))
+            except Exception:  # the error itself is whole
+                self._warn(".".join(form["cause"]["classes"][0]))
+        return error
+
+    def _class(self, names: list[list[str]]) -> type[BaseException]:
+        found = _loaded(names[0], BaseException)
+        if len(found) == 1:
+            return found[0]
+        if not found:
+            self._warn(".".join(names[0]))
+            found = [one for name in names[1:] for one in _loaded(name, BaseException)]
+        return _subclass(names[0], found)  # a class that a function makes exists once for each call
+
+    def value(self, form: Any) -> Any:
+        match form:
+            case ["error", error]:
+                return self.error(error)
+            case ["dict", pairs]:
+                return {self.value(key): self.value(one) for key, one in pairs}
+            case ["enum", name, value]:
+                return _loaded(name, Enum)[0](self.value(value))
+            case ["remnant", kind, is_true, attributes]:
+                return Remnant(kind, is_true, attributes, self._missing)
+            case [tag, values] if tag in _COLLECTIONS:
+                return _COLLECTIONS[tag](map(self.value, values))
+            case [tag, value]:
+                return _READERS[tag](value)
+        return form
+
+
+def _prints_as(error: BaseException, text: str) -> bool:
+    try:
+        return str(error)[:_LONGEST_TEXT] == text
+    except Exception:
+        return False
+
+
+def _subclass(name: list[str], bases: list[Any], **attributes: Any) -> type[BaseException]:
+    module, qualname = name
+    attributes |= {"__module__": module, "__qualname__": qualname, "_is_stand_in": True}
+    return type(qualname.rpartition(".")[2], tuple(bases), attributes)
+
+
+def _loaded(name: list[str], base: type) -> list[Any]:
+    """The subclasses of ``base`` with this module and qualified name."""
+    owner: Any = sys.modules.get(name[0])
+    for part in name[1].split("."):
+        owner = getattr(owner, "__dict__", {}).get(part)
+    if isinstance(owner, type) and issubclass(owner, base):
+        return [owner]
+    seen, waiting = dict[type, None](), [base]
+    while waiting:
+        more = [one for one in type.__subclasses__(waiting.pop()) if one not in seen]
+        seen |= dict.fromkeys(more)
+        waiting += more
+    return [one for one in seen if _name_of(one) == name and "_is_stand_in" not in vars(one)]

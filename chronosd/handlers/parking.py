@@ -1,0 +1,243 @@
+"""Suspends the waits of an async handler until none of its branches can go on, and then ends the attempt.
+
+A wait that cannot finish parks its branch on a future. Once no step runs and each branch is parked or waits
+for another one, the attempt is frozen and its handler cancelled. An exception that is thrown into the handler
+instead would leave the branches of a ``TaskGroup`` running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar
+from typing import Final
+
+from chronosd.errors import Sleep
+from chronosd.handlers.branches import Branch, Snapshot, branches_of, position
+from chronosd.task import running_task
+
+_log = logging.getLogger("chronosd.worker")
+
+GRACE_S: Final = 5.0
+"""How long a branch may do I/O outside steps after the last step or wait has ended. It cannot be told from an
+endless heartbeat."""
+
+_LOOK_S: Final = 1.0
+_LOOKS_PER_S: Final = 100
+"""While other branches are busy, parked waits look for their events again, but no more often than this."""
+
+_TURNS: Final = 5
+"""Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
+
+_POLL_S: Final = (0.001, 0.05)
+"""The first and the longest interval at which busy branches are checked."""
+
+
+class Work:
+    """A step that runs, or a wait that does I/O. The attempt does not sleep meanwhile.
+
+    As a context manager, it is among ``working``, the work of its attempt.
+    """
+
+    def __init__(self, field: str, working: set[Work], on_end: Callable[[], None]) -> None:
+        self.field = field
+        """Identifies the call: see `chronosd.handlers.step_errors.Call`."""
+        self.began_at = time.monotonic()
+        self._working, self._on_end = working, on_end
+        self._previous = _current_work.get()
+        self.outer = enclosing_work(working)
+        """The step whose function has started it."""
+        self.parked = 0
+        """How many waits within it are parked."""
+        self.is_cut_short = False
+        """The attempt has ended within it, so what it returns or raises does not count."""
+
+    def __enter__(self) -> Work:
+        self._working.add(self)
+        _current_work.set(self)
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self._working.discard(self)
+        if kind is not GeneratorExit:  # the garbage collector closes a coroutine in any context
+            _current_work.set(self._previous)
+            self._on_end()
+
+    def lineage(self) -> Iterator[Work]:
+        """Itself, and the steps around it."""
+        work: Work | None = self
+        while work is not None:
+            yield work
+            work = work.outer
+
+
+_current_work: ContextVar[Work | None] = ContextVar("chronosd_work", default=None)
+
+
+def enclosing_work(working: set[Work]) -> Work | None:
+    """The step or wait of an attempt within which this code runs. An inline child has its own attempt."""
+    work = _current_work.get()
+    return work if work is not None and work._working is working else None
+
+
+class Parking:
+    """The parked waits of one attempt, in one event loop.
+
+    Args:
+        root: the asyncio task that runs the handler; None if a test calls it directly.
+        working: the steps and waits that have begun and not ended.
+        freeze: makes the attempt end with these sleeps, unless it is ending already. Returns its exception.
+    """
+
+    def __init__(
+        self, root: Branch | None, working: set[Work], freeze: Callable[[list[Sleep]], BaseException]
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._root = root if root is not None and root.get_loop() is self.loop else None
+        self._task = running_task.get()
+        self._working, self._freeze = working, freeze
+        self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
+        self._ending: BaseException | None = None
+        self._has_cancelled = False
+        self._handle: asyncio.Handle | None = None
+        self._progressed_at = self._look_at = time.monotonic()
+        self._poll_s = _POLL_S[0]
+
+    @property
+    def sleeps(self) -> list[Sleep]:
+        """What the parked waits wait for."""
+        return [sleep for future, sleep in list(self._parked.values()) if not future.done()]
+
+    async def park(self, work: Work, sleep: Sleep) -> None:
+        """Returns when the wait is to look again. If the attempt ends first, raises what ends it."""
+        branch = asyncio.current_task()
+        assert branch is not None
+        future: asyncio.Future[None] = self.loop.create_future()
+        self._parked[branch] = future, sleep
+        self._look_at = time.monotonic() + max(_LOOK_S, len(self._parked) / _LOOKS_PER_S)
+        for one in work.lineage():
+            one.parked += 1
+        self._check_soon()
+        try:
+            await future
+        except asyncio.CancelledError:
+            if self._ending is None:
+                raise
+            raise self._freeze([]) from None
+        finally:
+            del self._parked[branch]
+            for one in work.lineage():
+                one.parked -= 1
+
+    def note_progress(self) -> None:
+        """A step or wait has ended. From any thread."""
+        self._progressed_at = time.monotonic()
+        self._poll_s = _POLL_S[0]
+        if self._parked and not self.loop.is_closed():
+            self.loop.call_soon_threadsafe(self._check_soon, context=Context())
+
+    def _check_soon(self) -> None:
+        if self._ending is None:
+            self._schedule(0.0, self._check)
+
+    def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        if delay_s:
+            self._handle = self.loop.call_later(delay_s, callback, *args, context=Context())
+        else:
+            self._handle = self.loop.call_soon(callback, *args, context=Context())
+
+    def _after_turns(self, turns: int, callback: Callable[..., None], *args: object) -> None:
+        if turns:
+            self._schedule(0.0, self._after_turns, turns - 1, callback, *args)
+        else:
+            callback(*args)
+
+    def _check(self, earlier: Snapshot | None = None) -> None:
+        """Ends the attempt if it is at rest in two equal snapshots, or if the grace period is over."""
+        if not self._parked:
+            return
+        now = time.monotonic()
+        if len(self.sleeps) < len(self._parked):  # one is about to go on, or was cancelled
+            self._check_soon()
+        elif any(not work.parked for work in list(self._working)):
+            self._wait_for_others(now, self._look_at - now)
+        elif busy := (snapshot := self._snapshot()).busy():
+            if now < self._progressed_at + self._grace_s():
+                self._wait_for_others(now, self._poll_s)
+                self._poll_s = min(2 * self._poll_s, _POLL_S[1])
+            else:
+                self._warn_of(busy)
+                self.end()
+        elif [*snapshot.awaited] == [self._root] or (earlier and earlier.awaited == snapshot.awaited):
+            self.end()
+        else:
+            self._after_turns(_TURNS, self._check, snapshot)
+
+    def _wait_for_others(self, now: float, delay_s: float) -> None:
+        if now < self._look_at:
+            self._schedule(max(delay_s, _POLL_S[0]), self._check)
+            return
+        for future, _ in self._parked.values():
+            future.set_result(None)
+
+    def _snapshot(self) -> Snapshot:
+        branches = {*self._parked, *(() if self._task is None else branches_of(self._task))}
+        return Snapshot(branches if self._root is None else branches | {self._root}, self._parked)
+
+    def _grace_s(self) -> float:
+        """`GRACE_S`, or half of what was left of the attempt's timeout when the last step ended."""
+        if self._task is None or self._task.deadline_at is None:
+            return GRACE_S
+        left_s = self._task.deadline_at - time.time() + time.monotonic() - self._progressed_at
+        return min(GRACE_S, left_s / 2)
+
+    def _warn_of(self, busy: list[Branch]) -> None:
+        assert self._task is not None
+        _log.warning(
+            "task %s of kind %s sleeps while %s is still busy outside a step;"
+            " put its work in task.step, or stop it before the wait",
+            self._task.id,
+            self._task.kind,
+            ", ".join(sorted({"the handler" if one is self._root else position(one) for one in busy})),
+        )
+
+    def end(self) -> None:
+        """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
+        if self._ending is not None:
+            return
+        self._ending = self._freeze(self.sleeps)
+        if len(self._parked) > 1 or self._root not in self._parked:
+            for branch in self._snapshot().leading_to_waits():
+                branch.add_done_callback(_retrieve)
+        if self._root is None or self._root in self._parked:
+            self._fail_parked()
+            return
+        self._has_cancelled = self._root.cancel("sleep")
+        self._after_turns(_TURNS, self._fail_parked)  # those that the cancellation has not reached
+
+    def _fail_parked(self) -> None:
+        for future, _ in self._parked.values():
+            if not future.done():
+                future.set_exception(self._freeze([]))
+
+    def close(self) -> None:
+        """The handler has ended: so do the waits that it has left behind. From any thread."""
+        if self._has_cancelled and self._root is not None:
+            self._has_cancelled = False
+            self._root.uncancel()  # it may be the task of a test, which goes on
+        if self._parked and not self.loop.is_closed():
+            self.loop.call_soon_threadsafe(self._cancel_parked, context=Context())
+
+    def _cancel_parked(self) -> None:
+        for future, _ in self._parked.values():
+            future.cancel()
+
+
+def _retrieve(branch: Branch) -> None:
+    """Keeps asyncio from logging the sleep as an exception that was never retrieved."""
+    if not branch.cancelled():
+        branch.exception()

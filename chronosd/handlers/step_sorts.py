@@ -1,0 +1,50 @@
+"""Reports a name that a deployment has given to another sort of step."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final, Literal, NoReturn
+
+from chronosd.broker.tasks.steps import Wait, end_of_sleep
+from chronosd.errors import SkipRetry
+
+_log = logging.getLogger("chronosd.worker")
+
+Sort = Literal["step", "sleep", "run", "wait_for"]
+"""The method of `chronosd.Task` that makes a step."""
+
+SIGNAL_MARK: Final = b"\t"
+"""Follows the stored value of a signal. JSON readers ignore it, and no step's result has one."""
+
+
+def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:
+    """Whether a call can go on from what an earlier attempt has stored under its name.
+
+    Raises:
+        SkipRetry: the handler would get a wrong value, or would never wake.
+    """
+    earlier = _sort_of(stored)
+    if earlier is None or earlier == sort:
+        return True
+    if earlier == "sleep" or (earlier, sort) == ("run", "wait_for"):
+        refuse_change(name, sort, f"task.{earlier}")
+    _log.warning("%s", _message(name, sort, f"task.{earlier}"))
+    return isinstance(stored, bytes)
+
+
+def refuse_change(name: str, sort: Sort, earlier: str) -> NoReturn:
+    raise SkipRetry(f"{_message(name, sort, earlier)}, and run the task again")
+
+
+def _message(name: str, sort: Sort, earlier: str) -> str:
+    return (
+        f"step {name!r} is now a task.{sort}, but an earlier attempt stored it as {earlier}; rename the step"
+    )
+
+
+def _sort_of(stored: bytes | Wait) -> Sort | None:
+    if isinstance(stored, Wait):
+        return "sleep" if stored.is_timer else "run" if stored.child else "wait_for"
+    if stored.endswith(SIGNAL_MARK):
+        return "wait_for"
+    return "sleep" if stored.endswith(b" ") and end_of_sleep(stored, None) is not None else None
