@@ -59,9 +59,10 @@ class Snapshot:
     def _is_at_rest(self, branch: Branch) -> bool:
         if self.awaited[branch] is None:
             return False
-        if joined := self._joined[branch]:
-            return all(one in self.awaited for one in joined)
-        return id(_primitive(branch)) in self._shared
+        if (primitive := _primitive(branch)) is not None:
+            return id(primitive) in self._shared
+        joined = self._joined[branch]
+        return bool(joined) and all(one in self.awaited for one in joined)
 
     @cached_property
     def _shared(self) -> set[int]:
@@ -97,6 +98,8 @@ def _joined(branch: Branch) -> list[asyncio.Future[Any]]:
         one = waiting.pop()
         if (children := getattr(one, "_children", None)) is not None:  # the future of `gather`
             waiting.extend(children)
+        elif shielded := _shielded(one):
+            waiting.extend(shielded)
         elif not one.done():
             found.append(one)
     return found
@@ -120,15 +123,25 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
     return ()
 
 
+def _shielded(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
+    """What ``shield`` has wrapped in this future."""
+    held = _held_by_callbacks(future, "shield.<locals>._outer_done_callback")
+    return [one for one in held if asyncio.isfuture(one) and one is not future]
+
+
 def _reporting_to(queue: object) -> list[Branch]:
-    """The tasks with a done callback that refers to this queue, which is how ``as_completed`` gets them."""
+    """The tasks whose results ``as_completed`` collects in this queue."""
+    callback = "as_completed.<locals>._on_completion"
+    return [
+        one for one in asyncio.all_tasks() if any(held is queue for held in _held_by_callbacks(one, callback))
+    ]
 
-    def reports(callback: Any) -> bool:
-        cells = getattr(callback, "__closure__", None) or ()
-        return any(one is queue for cell in cells for one in gc.get_referents(cell))
 
-    tasks = asyncio.all_tasks() if queue is not None else ()
-    return [one for one in tasks if any(reports(pair[0]) for pair in getattr(one, "_callbacks", None) or ())]
+def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[object]:
+    """The variables in the closures of a future's done callbacks with this qualified name."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(callback, "__qualname__", "") == name:
+            yield from gc.get_referents(*callback.__closure__ or ())
 
 
 def _primitive(branch: Branch) -> object | None:

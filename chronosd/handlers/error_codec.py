@@ -42,17 +42,23 @@ class Remnant:
     """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
 
     Args:
-        missing: is called when anything else is used, with a description of that.
+        others: the names of its other public attributes.
+        missing: is called when one of those or its content is used, with a description of that.
     """
 
     def __init__(
-        self, kind: str, is_true: bool, attributes: dict[str, Any], missing: Callable[[str], NoReturn]
+        self,
+        kind: str,
+        is_true: bool,
+        attributes: dict[str, Any],
+        others: str,
+        missing: Callable[[str], NoReturn],
     ) -> None:
         vars(self).update(attributes)
-        self._kind, self._is_true, self._missing = kind, is_true, missing
+        self._kind, self._is_true, self._others, self._missing = kind, is_true, others, missing
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # loggers and debuggers probe for these
+        if name.startswith("_") or name not in self._others.split():
             raise AttributeError(name)
         self._missing(f"{self._kind}.{name}")
 
@@ -118,7 +124,8 @@ class _Encoder:
             for name, one in (dict(_members(value)) | dict(getattr(value, "__dict__", ()))).items()
             if not name.startswith("_") and _is_plain(one, _LONGEST_TEXT_OF_REMNANT)
         }
-        return ["remnant", kind.__qualname__, _is_true(value), attributes]
+        others = " ".join(name for name in dir(value) if not name.startswith("_") and name not in attributes)
+        return ["remnant", kind.__qualname__, _is_true(value), attributes, others]
 
 
 def _is_plain(value: Any, longest: int) -> bool:
@@ -202,7 +209,7 @@ class _Decoder:
         return error
 
     def _class(self, names: list[list[str]]) -> type[BaseException]:
-        found = _loaded(names[0], BaseException)
+        found: list[type[BaseException]] = _loaded(names[0], BaseException)
         if len(found) == 1:
             return found[0]
         if not found:
@@ -218,8 +225,8 @@ class _Decoder:
                 return {self.value(key): self.value(one) for key, one in pairs}
             case ["enum", name, value]:
                 return _loaded(name, Enum)[0](self.value(value))
-            case ["remnant", kind, is_true, attributes]:
-                return Remnant(kind, is_true, attributes, self._missing)
+            case ["remnant", kind, is_true, attributes, others]:
+                return Remnant(kind, is_true, attributes, others, self._missing)
             case [tag, values] if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](map(self.value, values))
             case [tag, value]:
@@ -249,7 +256,8 @@ def _loaded(name: list[str], base: type) -> list[Any]:
         return [owner]
     seen, waiting = dict[type, None](), [base]
     while waiting:
-        more = [one for one in type.__subclasses__(waiting.pop()) if one not in seen]
+        subclasses: list[type] = type.__subclasses__(waiting.pop())
+        more = [one for one in subclasses if one not in seen]
         seen |= dict.fromkeys(more)
         waiting += more
     return [one for one in seen if _name_of(one) == name and "_is_stand_in" not in vars(one)]

@@ -100,7 +100,7 @@ class Parking:
         self._working, self._freeze = working, freeze
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
-        self._has_cancelled = False
+        self._has_cancelled = self._is_closed = False
         self._handle: asyncio.Handle | None = None
         self._progressed_at = self._look_at = time.monotonic()
         self._poll_s = _POLL_S[0]
@@ -123,7 +123,7 @@ class Parking:
         try:
             await future
         except asyncio.CancelledError:
-            if self._ending is None:
+            if self._ending is None or self._is_closed:
                 raise
             raise self._freeze([]) from None
         finally:
@@ -158,7 +158,7 @@ class Parking:
 
     def _check(self, earlier: Snapshot | None = None) -> None:
         """Ends the attempt if it is at rest in two equal snapshots, or if the grace period is over."""
-        if not self._parked:
+        if not self._parked or self._is_closed:
             return
         now = time.monotonic()
         if len(self.sleeps) < len(self._parked):  # one is about to go on, or was cancelled
@@ -221,11 +221,12 @@ class Parking:
 
     def _fail_parked(self) -> None:
         for future, _ in self._parked.values():
-            if not future.done():
+            if not (future.done() or self._is_closed):
                 future.set_exception(self._freeze([]))
 
     def close(self) -> None:
         """The handler has ended: so do the waits that it has left behind. From any thread."""
+        self._is_closed = True
         if self._has_cancelled and self._root is not None:
             self._has_cancelled = False
             self._root.uncancel()  # it may be the task of a test, which goes on

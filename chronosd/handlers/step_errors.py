@@ -177,10 +177,10 @@ class StepErrors:
         """
         if not self._unhandled:
             return
-        branch, current = _current_branch(), sys.exception()
-        in_hand = {id(one) for one in _linked(current, stop_at=())}
+        branch, in_hand = _current_branch(), {id(one) for one in _linked(sys.exception(), stop_at=())}
+        collects = branch is root and not any(id(one.error) in in_hand for one in self._raised)
         for raised in list(self._unhandled):
-            is_collected = branch is root and current is None and _has_ended(raised.branch)
+            is_collected = collects and _has_ended(raised.branch)
             if raised.branch == branch or id(raised.error) in in_hand or is_collected:
                 raised.is_handled = True
                 self.reopened.pop(raised.field, None)

@@ -44,6 +44,7 @@ class _Life:
         self.fields[name] = value
         self.stored.append(name.partition(" ")[2] if is_error_field(name) else name.removeprefix(Field.STEP))
         if len(self.stored) == self.kill_after:
+            self.stopped_by = "lost"
             raise _Killed
 
     async def store(self, name: str, value: bytes) -> None:
@@ -57,7 +58,7 @@ class _Life:
     def run(self, attempt: Attempt) -> Outcome:
         """Makes attempts until one is neither interrupted nor sleeps."""
         while True:
-            killed_before = self._is_killed
+            killed_before, self.stopped_by = self._is_killed, ""
             outcome = attempt(_WatchedSteps(self), self.client)
             if isinstance(outcome, Sleeping) and outcome.wait:
                 raise ValueError(

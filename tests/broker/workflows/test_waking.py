@@ -29,7 +29,7 @@ GROUP_OF_TWO = (
 class Parent:
     """An active task, and the `Store` of its steps."""
 
-    is_lost, is_verified, may_replay = False, True, True
+    is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
     def __init__(self, flow, queue="default", **options):
         self.flow, self.queue = flow, flow.queue(queue)

@@ -56,7 +56,7 @@ def running(daemon):
 def test_the_dead_letters_of_a_child_can_be_rerun_after_its_parent_has_completed(
     running, client, inspector, redis, ns
 ):
-    assert client.result(client.enqueue("tolerant"), timeout=LONG_S) == 20
+    assert client.result(client.enqueue("tolerant", retention="1h"), timeout=LONG_S) == 20
     ids = [task.id for task in inspector.list_tasks("members", "archived").tasks]
     (running.directory / "works").touch()
     inspector.pause("members")  # so that a check finds all of them waiting
@@ -83,7 +83,7 @@ def test_cancelling_a_parent_stops_all_gathered_children(running, client, inspec
 
 
 def test_a_cancelled_sleeper_resumes_where_it_stopped(running, client, inspector):
-    task = client.enqueue("sleeper")
+    task = client.enqueue("sleeper", retention="1h")
 
     def waits():
         found = inspector.find_task(task.id)

@@ -196,7 +196,7 @@ def test_a_swallowed_sleep_ends_the_attempt_and_no_later_step_runs_early() -> No
         await task.step("bill", asyncio.to_thread, calls.append, "bill")
 
     assert run(swallows) == run(goes_on) == Sleeping("trial", 60)
-    assert calls == ["unlock", "unlock"]
+    assert calls == []
 
 
 def test_a_handler_that_trips_over_a_sleep_among_its_results_sleeps() -> None:

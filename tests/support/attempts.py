@@ -1,0 +1,47 @@
+"""Makes the attempts at one task in this process, as a worker would, and lets no time pass between them."""
+
+from __future__ import annotations
+
+import time
+
+from chronosd import Task
+from chronosd.handlers.handler import make_handler
+from chronosd.handlers.outcome import Sleeping
+from chronosd.handlers.steps import Steps
+from chronosd.testing.attempt import attempt
+
+
+class Attempts:
+    """What the attempts have stored is in ``fields``."""
+
+    is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
+
+    def __init__(self, func, timeout_s=600.0):
+        self.func, self.timeout_s = func, timeout_s
+        self.fields = {}
+        self.count = 0
+
+    def store_from_thread(self, field, value):
+        self.fields[field] = value
+
+    async def store(self, field, value):
+        self.fields[field] = value
+
+    def store_soon(self, fields, within_s):
+        self.fields.update(fields)
+
+    def one(self):
+        self.count += 1
+        deadline_at = time.time() + self.timeout_s
+        stored = Steps(self.fields, self)
+        task = Task("id", "kind", "default", None, self.count, deadline_at=deadline_at, stored=stored)
+        outcome = attempt(make_handler("kind", self.func), b"null", task)
+        self.fields |= getattr(outcome, "fields", {})
+        return outcome
+
+    def until_awake(self):
+        """The first outcome that is no sleep."""
+        for _ in range(50):
+            if not isinstance(outcome := self.one(), Sleeping):
+                return outcome
+        raise AssertionError("the handler sleeps for ever")
