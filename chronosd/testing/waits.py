@@ -10,11 +10,10 @@ from typing import Any, TypeVar
 from chronosd.broker.commands import Procedure
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.steps import Wait, is_error_field
+from chronosd.broker.tasks.steps import Wait, awaited_events, is_error_field
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
-from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.client.waiting import Waits
 from chronosd.errors import TaskNotFound
 from chronosd.handlers.outcome import Sleeping

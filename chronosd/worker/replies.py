@@ -19,7 +19,7 @@ from chronosd.worker.cycle import Ask, Cycle
 from chronosd.worker.execution.execute import GAP_S
 from chronosd.worker.execution.run import facts_of
 from chronosd.worker.failures import SERVER
-from chronosd.worker.finish import count_expired
+from chronosd.worker.finish import cancel, count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
 from chronosd.worker.state import Batch, Worker
@@ -84,6 +84,8 @@ def _steps_stored(worker: Worker, stored: Sequence[Storing], reply: NotStored, s
             stop_lost(worker, one)
         elif run.entry not in reply.missing or _is_forgotten(worker, steps):
             steps.verified_at = sent_at
+            if run.entry in reply.cancelled:  # before the supervisor's order, so that no further step begins
+                cancel(worker, run)
             if one.results:
                 run.crashes = run.expires_at = 0  # as in its hash
             if worker.confirm is not None and (one.results or (one.waiting and not steps.may_replay)):

@@ -23,13 +23,13 @@ from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.steps import (
     Progress,
     Wait,
+    awaited_events,
     end_of_sleep,
     is_error_field,
     is_steps_field,
     stored_error,
 )
 from chronosd.broker.tasks.workflow import is_followed
-from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.errors import MessageError
 from chronosd.headers import decode as decode_headers
 from chronosd.task import State

@@ -3,14 +3,14 @@
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 task key prefix
 --          then per task: entry, id, n, and n times: hash field, value
--- Returns  {entries whose tasks belong to other runs (lost), entries that are gone with their tasks (missing)};
---          nothing was changed for either
+-- Returns  {entries whose tasks belong to other runs (lost), entries that are gone with their tasks (missing),
+--          entries whose attempts are cancelled}; nothing was changed for the first two
 -- Note     The result of a step proves that the task gets on, so its crashes are forgotten.
 --          A task with a result or a cursor no longer expires: its work must not stay half done.
 --          A missing task was ended by another worker, or the server has lost it: only the lease tells which.
 --          A task without a hash whose entry is still pending was deleted by hand: its run goes on to its end.
 --#include states
-local argv, stream, group, prefix, lost, missing = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}
+local argv, stream, group, prefix, lost, missing, cancelled = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}, {}
 
 local function is_result(field)
   return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- else the error of a step
@@ -30,7 +30,7 @@ end
 local i = 3
 while i <= #argv do
   local entry, key, n = argv[i], prefix .. argv[i + 1], tonumber(argv[i + 2])
-  local task = redis.pcall('HMGET', key, 'sid', 'state')
+  local task = redis.pcall('HMGET', key, 'sid', 'state', 'cancel')
   if task[1] == entry and task[2] == ACTIVE then
     -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
     if has(is_result, i + 3, n) then
@@ -39,6 +39,7 @@ while i <= #argv do
       redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
     end
     redis.call('HSET', key, 'steps', '1', unpack(argv, i + 3, i + 2 + 2 * n))
+    if task[3] == entry then cancelled[#cancelled + 1] = entry end
   elseif redis.call('EXISTS', key) == 1 then
     lost[#lost + 1] = entry
   elseif not redis.pcall('XPENDING', stream, group, entry, entry, 1)[1] then
@@ -46,4 +47,4 @@ while i <= #argv do
   end
   i = i + 3 + 2 * n
 end
-return { lost, missing }
+return { lost, missing, cancelled }

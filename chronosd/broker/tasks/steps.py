@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import orjson
 
-from chronosd.broker.commands import Command, by_name, call, plain
+from chronosd.broker.commands import Command, by_name, call, plain, text
 from chronosd.broker.keys import GROUP, Field, QueueKeys
 from chronosd.broker.tasks.read import Raw, readable
 
@@ -38,12 +38,14 @@ class Stored(NamedTuple):
 
 
 class NotStored(NamedTuple):
-    """The entries for which :func:`store_steps` changed nothing."""
+    """The entries whose handlers :func:`store_steps` cannot simply let go on."""
 
     lost: Sequence[bytes] = ()
     """Their tasks belong to other runs."""
     missing: Sequence[bytes] = ()
     """Their tasks are gone: another worker has ended them, or the server has lost its latest writes."""
+    cancelled: Sequence[bytes] = ()
+    """Their fields are stored, but their tasks have been cancelled."""
 
 
 class Found(NamedTuple):
@@ -150,6 +152,13 @@ def read_attempt(queue: QueueKeys, task_id: str) -> Command[Found]:
 def is_steps_field(name: str) -> bool:
     """Whether a field of a task's hash holds something that a handler has stored."""
     return name.startswith(Field.STEP) or name in (Field.CURSOR, Field.CURSOR_TYPES, Field.PROGRESS)
+
+
+def awaited_events(fields: Mapping[str, bytes]) -> list[str]:
+    """The events that end a task's sleep, from the fields of its hash: ids of children, fields of signals."""
+    first = text(fields.get(Field.AWAITS))
+    others = text(fields.get(Field.AWAITS_ANY)).split("\n")[:-1]
+    return [*dict.fromkeys([first, *others])] if first else []
 
 
 def error_field(call: str, step: str) -> str:

@@ -7,7 +7,6 @@ script that puts the task to sleep.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -32,13 +31,6 @@ class Interest(Enum):
     """It will read the child, or may do so after a rerun."""
     NONE = auto()
     """It has the result, or it is gone, completed or restarted."""
-
-
-def awaited_events(fields: Mapping[str, bytes]) -> list[str]:
-    """The events that end a task's sleep, from the fields of its hash: ids of children, fields of signals."""
-    first = text(fields.get(Field.AWAITS))
-    others = text(fields.get(Field.AWAITS_ANY)).split("\n")[:-1]
-    return [*dict.fromkeys([first, *others])] if first else []
 
 
 def read_interest(namespace: Namespace, parent: Parent, root: str) -> Command[Interest]:

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from chronosd.broker.commands import Steps, ask, ask_all, in_parts, plain, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.tasks.steps import awaited_events
 from chronosd.broker.workflows.reader import find_record, read_record
-from chronosd.broker.workflows.waiting import awaited_events
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.doctor.finding import Finding

@@ -88,9 +88,7 @@ def releases(path: str):
 def two_steps():
     task = current_task()
     task.step("first", lambda: (note("first"), released.wait(LONG_S)))
-    while True:  # the cancellation takes a moment to reach the worker
-        task.cursor = time.time()
-        time.sleep(0.01)
+    task.step("second", note, "second")
 
 
 @handler("rule:drained", **KEPT)
@@ -176,13 +174,14 @@ def test_the_failure_of_a_child_stays_final_once_it_is_handled(running, client, 
     assert effects == ["release"]
 
 
-def test_a_cancelled_sync_handler_stops(running, client):
+def test_a_cancelled_sync_handler_stops_at_its_next_step(running, client):
     task = client.enqueue(two_steps.bind())
     wait_until(lambda: effects)
     client.cancel(task)
     released.set()
     with pytest.raises(TaskFailed, match="cancelled"):
         client.result(task, timeout=LONG_S)
+    assert effects == ["first"]
 
 
 def test_a_wait_that_a_shutdown_interrupts_does_not_clean_up(redis_url, namespace, client):

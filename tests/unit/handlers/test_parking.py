@@ -14,7 +14,7 @@ import uvloop
 from chronosd import current_task
 from chronosd.errors import Sleep
 from chronosd.handlers.outcome import Sleeping, Succeeded
-from chronosd.testing import run_async, make_task, run
+from chronosd.testing import make_task, run, run_async
 from tests.support.attempts import Attempts
 
 DAY = 86400
