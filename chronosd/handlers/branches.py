@@ -111,7 +111,7 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
             continue
         name, variables = frame.f_code.co_name, frame.f_locals
         own = variables.get("self")
-        if isinstance(own, asyncio.TaskGroup):
+        if type(own).__name__ == "TaskGroup" or isinstance(own, asyncio.TaskGroup):  # also that of anyio
             return getattr(own, "_tasks", ())
         if name == "_wait_for_one":  # as_completed: a function until Python 3.12, then a class
             return getattr(own, "_todo", None) or _reporting_to(variables.get("done"))
@@ -161,7 +161,7 @@ def _referred(frame: FrameType) -> Iterator[object]:
 
 
 def _is_of_asyncio(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("asyncio.")
+    return str(frame.f_globals.get("__name__")).startswith(("asyncio.", "anyio._backends._asyncio"))
 
 
 def _frames(branch: Branch) -> Iterator[FrameType]:

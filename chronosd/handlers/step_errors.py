@@ -206,7 +206,7 @@ class StepErrors:
 
     def _within(self, outer_field: str) -> Iterator[str]:
         prefix = error_field(_scope(outer_field), "").rstrip()
-        for field in self._stored:
+        for field in list(self._stored):
             if field.startswith(prefix):
                 yield field
                 yield from self._within(field)

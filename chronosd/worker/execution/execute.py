@@ -391,6 +391,10 @@ class Executor:
         self.expiry_log.write_if_due()
         for run in self.running:  # also while Redis is away, and no cycle ends
             self.arm_timeout(run)
+            if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
+                steps, run.opened = run.opened(), None
+                if steps is not None:  # a stuck thread is killed with its worker, and has no outcome
+                    steps.time_out()
 
     def arm_timeout(self, run: Run) -> None:
         """Arms the timeout of a run, unless it has one. What ends within its first cycle needs none."""

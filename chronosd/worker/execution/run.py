@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
+from weakref import ref
 
 from chronosd.broker.message import Message
 from chronosd.handlers.load import Handler
@@ -43,6 +44,8 @@ class Run:
     open_steps: Callable[[Run], Steps] | None = None
     stored: Mapping[str, bytes] | None = None
     """What earlier attempts have stored, by field of the task's hash; None for nothing."""
+    opened: ref[Steps] | None = None
+    """The steps of a sync handler that has used them, until its timeout."""
     unknown_since: float = 0.0
     headers: Mapping[str, str] | None = None
     task_key: str | None = None
@@ -82,7 +85,10 @@ class Run:
     def open(self) -> Steps:
         """See `chronosd.task.StepsSource`."""
         assert self.open_steps is not None
-        return self.open_steps(self)
+        steps = self.open_steps(self)
+        if not self.handler.is_async:
+            self.opened = ref(steps)
+        return steps
 
 
 def facts_of(run: Run, now_ns: int = 0) -> dict[str, Any]:

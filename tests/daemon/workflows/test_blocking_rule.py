@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from chronosd import State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.options import warn_of_unix_time
+from chronosd.broker.tasks.steps import FORGOTTEN, error_field
 from chronosd.testing import RecordingClient
 from tests.support.waiting import LONG_S, wait_until
 from tests.support.waiting_jobs import KEPT, approve, async_approve, fetch, read, text
@@ -91,14 +92,20 @@ def two_steps():
     task.step("second", note, "second")
 
 
+@handler("rule:polls", timeout="1s", **KEPT)
+def polls():
+    with suppress(ValueError):
+        current_task().step("poll", declines_once)
+    released.wait(LONG_S)
+
+
 @handler("rule:drained", **KEPT)
 async def drained():
     task = current_task()
 
     async def busy():
         note("busy")
-        while not released.is_set():
-            await asyncio.sleep(0.01)
+        await asyncio.sleep(0 if released.is_set() else 3600)
 
     async def waits():
         try:
@@ -123,7 +130,7 @@ def changes(before: str, after: str):
     return value
 
 
-FUNCTIONS = [work, cleans_up, compensates, branches, releases, two_steps, drained, changes]
+FUNCTIONS = [work, cleans_up, compensates, branches, releases, two_steps, polls, drained, changes]
 FUNCTIONS += [approve, async_approve, fetch, read, text]
 
 
@@ -182,6 +189,12 @@ def test_a_cancelled_sync_handler_stops_at_its_next_step(running, client):
     with pytest.raises(TaskFailed, match="cancelled"):
         client.result(task, timeout=LONG_S)
     assert effects == ["first"]
+
+
+def test_a_stuck_thread_forgets_its_unhandled_errors_before_it_is_killed(running, client, redis, ns):
+    key = ns.queue("default").task(client.enqueue(polls.bind()).id)
+    wait_until(lambda: redis.hget(key, error_field("1", "poll")) == FORGOTTEN)
+    assert effects == ["charge"]
 
 
 def test_a_wait_that_a_shutdown_interrupts_does_not_clean_up(redis_url, namespace, client):

@@ -10,7 +10,7 @@ from chronosd.broker.keys import LONGEST_NAME
 from chronosd.broker.tasks import workflow
 from chronosd.client import draft, workflow_drafts, workflows
 from chronosd.config import fields, load
-from chronosd.handlers import outcome, report, steps
+from chronosd.handlers import ledger, outcome, report, step_errors
 from chronosd.values import payload, payload_checks
 from tests.support.documents import DOCUMENTS, blocks
 from tests.support.reference import DESCRIBED_ELSEWHERE, tables, updated
@@ -55,8 +55,13 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
         ("queue name", f"{LONGEST_NAME} bytes"),
         ("stored message", f"{message.LONGEST >> 20} MiB"),
         ("stored error", f"{outcome.MAX_ERROR:,} characters"),
-        ("result of a step or of `task.run`", f"{steps.MAX_STEP >> 10} KiB"),
-        ("all steps of a task", f"{steps.MAX_STEPS >> 20} MiB"),
+        ("result of a step or of `task.run`", f"{ledger.MAX_STEP >> 10} KiB"),
+        ("all steps of a task", f"{ledger.MAX_STEPS >> 20} MiB"),
+        ("error of a step", f"{step_errors.MAX_ERROR_BYTES >> 10} KiB"),
+        (
+            "all errors of a task's steps",
+            f"{step_errors.MOST_ERRORS:,}, or {step_errors.MAX_ERRORS_BYTES >> 10} KiB",
+        ),
         ("with all arguments", f"{workflow_drafts.MOST_BYTES >> 20} MiB"),
         ("members of a group", f"{workflows.MOST_MEMBERS:,}"),
         ("rest of the chain, with their keys)", f"{workflow.MOST_CARRIED >> 20} MiB"),

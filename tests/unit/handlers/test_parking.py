@@ -8,6 +8,7 @@ import gc
 import warnings
 from datetime import UTC, datetime, timedelta
 
+import anyio
 import pytest
 import uvloop
 
@@ -46,6 +47,12 @@ async def with_group():
     async with asyncio.TaskGroup() as group:
         group.create_task(nap("a"))
         group.create_task(nap("b"))
+
+
+async def with_anyio():
+    async with anyio.create_task_group() as group:
+        group.start_soon(nap, "a")
+        group.start_soon(nap, "b")
 
 
 async def with_task():
@@ -196,7 +203,7 @@ def test_a_sleep_ends_in_place_while_a_step_waits_for_it():
 
 def test_a_heartbeat_delays_the_sleep_by_half_of_the_timeout_at_most_and_is_reported(caplog):
     async def heartbeat():
-        while True:
+        for _ in range(60_000):
             await asyncio.sleep(0.01)
 
     async def handler(task):

@@ -13,8 +13,10 @@ from datetime import date
 from decimal import Decimal
 from http import HTTPStatus
 
+import httpx
 import pydantic
 import pytest
+import sqlalchemy
 
 from chronosd import RetryIn
 from chronosd.handlers.outcome import Failed, Postponed, Sleeping, Succeeded
@@ -147,22 +149,31 @@ def test_base_classes_stand_in_for_a_class_that_is_gone(caplog):
     assert "without the class tests.unit.handlers.test_step_errors.Gone" in caplog.text
 
 
-class Response:
-    def __init__(self):
-        self.status_code, self._body = 402, "{}"
-
-    def json(self):
-        return {"reason": "funds"}
-
-
 def fails_with_response():
-    error = OSError("payment required")
-    error.response = Response()
-    raise error
+    request = httpx.Request("POST", "http://shop.example/charges")
+    httpx.Response(402, json={"reason": "funds"}, request=request).raise_for_status()
 
 
-def test_the_numbers_of_an_attached_object_are_replayed():
-    assert seen_in_attempts(fails_with_response, lambda error: error.response.status_code) == ([402, 402], 1)
+def violates_constraint():
+    engine = sqlalchemy.create_engine("sqlite://")
+    try:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("create table t (id integer not null)")
+            connection.exec_driver_sql("insert into t values (null)")
+    finally:
+        engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("func", "use"),
+    [
+        (fails_with_response, lambda error: (error.response.status_code, hasattr(error.response, "ok"))),
+        (violates_constraint, lambda error: (error.statement, error.orig.sqlite_errorname)),
+    ],
+)
+def test_the_errors_of_libraries_are_replayed(func, use):
+    (first, replayed), calls = seen_in_attempts(func, lambda error: (type(error), str(error), use(error)))
+    assert (replayed, calls) == (first, 1)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +216,8 @@ def test_each_call_of_a_step_in_a_loop_has_its_own_error():
             except Declined:
                 task.sleep(f"pause {number}", 1)
             else:
-                return number
+                break
+        return number
 
     assert Attempts(handler).until_awake() == Succeeded(b"2")
     assert service.calls == ["charge"] * 3
