@@ -171,13 +171,16 @@ def _call(handler: Handler, task: Task[Any]) -> Any:
 
 
 async def _call_async(handler: Handler, task: Task[Any]) -> tuple[Any, BaseException | None]:
-    if isinstance(task.stored, Steps):
-        task.stored.ledger.suspension.root = asyncio.current_task()  # it may be in another loop by now
+    assert isinstance(task.stored, Steps)
+    suspension = task.stored.ledger.suspension
+    suspension.root = asyncio.current_task()  # the test may be in another thread, and learns of the end later
     try:
         with _own_flask_context():
             return await handler.func(task), None
     except BaseException as error:  # SystemExit would end the loop
         return None, error
+    finally:
+        suspension.close()
 
 
 @contextmanager

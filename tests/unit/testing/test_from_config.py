@@ -196,3 +196,21 @@ def test_a_recording_client_takes_the_ids_and_the_overdue_expiry_that_a_real_one
     assert client.cancel(task_id) is client.cancel(info) is Cancellation.ENDED
     client.enqueue("k", expires=-5)
     assert client.enqueued[-1].outcome == Rejected("expired")
+
+
+def test_a_wait_that_a_handler_leaves_behind_does_not_put_it_to_sleep(tmp_path, own_application):
+    app = """
+        import asyncio
+        from chronosd import current_task, handler
+
+        @handler("leaves")
+        async def leaves():
+            asyncio.create_task(current_task().wait_for("never", timeout=None))
+            await asyncio.sleep(0)
+    """
+    file = "pythonpath: [.]\nhandlers: [leaving_app]\nqueues: {default: 1}\n"
+    write_files(tmp_path, {"leaving_app.py": app, "chronos.yaml": file})
+    with RecordingClient.from_config(tmp_path / "chronos.yaml", inline=True) as client:
+        for _ in range(20):
+            client.enqueue("leaves")
+    assert [task.outcome for task in client.enqueued] == [Succeeded()] * 20
