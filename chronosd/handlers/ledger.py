@@ -76,7 +76,7 @@ class Ledger:
         self.store = store
         self.is_sync = False
         """Steps return no awaitables, although the thread runs an event loop: that of a test."""
-        self.errors = StepErrors(fields, self._repeat_step)
+        self.errors = StepErrors(fields)
         self.suspension = Suspension()
         self.unawaited = Unawaited()
         self.used: set[str] = set()
@@ -150,6 +150,10 @@ class Ledger:
         self.note_progress()
         if self.errors.discard(call):
             self.store_soon({call.field: FORGOTTEN})
+
+    def replay_error(self, call: Call) -> None:
+        """See `StepErrors.replay`."""
+        self.errors.replay(call, self._repeat_step)
 
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """The handler needs more of a replayed error than is stored: the next attempt repeats the call."""

@@ -57,19 +57,13 @@ class _Raised:
 
 
 class StepErrors:
-    """The errors of the steps of one task.
+    """The errors of the steps of one task. ``fields`` is what earlier attempts have stored."""
 
-    Args:
-        fields: what earlier attempts have stored.
-        repeat: ends the attempt, so that the next one calls a step again. It is given the value to store.
-    """
-
-    def __init__(self, fields: Mapping[str, bytes], repeat: Callable[[Call, bytes], NoReturn]) -> None:
+    def __init__(self, fields: Mapping[str, bytes]) -> None:
         self._stored = {
             name: raw for name, raw in fields.items() if is_error_field(name) and raw != FORGOTTEN
         }
         self._size = sum(map(len, self._stored.values()))
-        self._repeat = repeat
         self._counts: Counter[tuple[str, str]] = Counter()
         self._raised: list[_Raised] = []
         self._unhandled: list[_Raised] = []
@@ -89,8 +83,12 @@ class StepErrors:
         after_s: float | None = self._form(call).get("cancelled_after")
         return after_s
 
-    def replay(self, call: Call) -> None:
-        """Raises the error that an earlier attempt got from this call, if there is one."""
+    def replay(self, call: Call, repeat: Callable[[Call, bytes], NoReturn]) -> None:
+        """Raises the error that an earlier attempt got from this call, if there is one.
+
+        Args:
+            repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
+        """
         form = self._form(call)
         if form.get("repeats"):
             self._repeated.add(call.field)
@@ -100,7 +98,7 @@ class StepErrors:
 
         def missing(what: str) -> NoReturn:
             marked = {"error": form["error"], "repeats": f"the handler uses {what}, which is not stored"}
-            self._repeat(call, _encoded(marked))
+            repeat(call, _encoded(marked))
 
         def warn(kind: str) -> None:
             _log.warning(

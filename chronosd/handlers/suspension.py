@@ -75,14 +75,15 @@ class Suspension:
         return "" if work is None else work.field
 
     def _work_ended(self) -> None:
-        if self._parking is not None:
-            self._parking.note_progress()
+        if (parking := self._parking) is not None:
+            parking.note_progress()
 
     def close(self) -> None:
         """The handler has ended."""
         self.is_over = True
-        if self._parking is not None:
-            self._parking.close()
+        parking, self._parking = self._parking, None  # they would keep each other and the task alive
+        if parking is not None:
+            parking.close()
 
     def _freeze(self, sleeps: list[Sleep]) -> BaseException:
         """Returns a new exception for each caller, because one that is raised collects a traceback."""

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from chronosd.functions.default_client import ClientPair, test_clients
 from chronosd.handlers.load import Handler
-from chronosd.handlers.outcome import SUCCEEDED, Outcome, Rejected, from_exception, from_result
+from chronosd.handlers.outcome import SUCCEEDED, Failed, Outcome, Rejected, from_exception, from_result
 from chronosd.handlers.steps import Steps, outcome_of_error
 from chronosd.task import Task, running_task
 
@@ -62,10 +62,10 @@ async def attempt_async(
             value = await handler.func(task)
         return _outcome_of_value(handler, value, options)
     except asyncio.CancelledError as exc:
-        outcome = outcome_of_error(task, exc)  # this withdraws the cancellation of a sleep
+        outcome = outcome_of_error(task, exc)
         current = asyncio.current_task()
-        if current is not None and current.cancelling():
-            raise  # the test itself was cancelled
+        if isinstance(outcome, Failed) and current is not None and current.cancelling():
+            raise  # the test itself was cancelled, not the handler at a sleep
         return outcome
     except BaseException as exc:
         return _outcome_of(handler, task, exc, options)
