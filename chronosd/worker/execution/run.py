@@ -44,8 +44,6 @@ class Run:
     open_steps: Callable[[Run], Steps] | None = None
     stored: Mapping[str, bytes] | None = None
     """What earlier attempts have stored, by field of the task's hash; None for nothing."""
-    opened: ref[Steps] | None = None
-    """The steps of a sync handler that has used them, until its timeout."""
     unknown_since: float = 0.0
     headers: Mapping[str, str] | None = None
     task_key: str | None = None
@@ -59,6 +57,8 @@ class Run:
     aio: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
     cancelled: Cancelled | None = None
+    opened: ref[Steps] | None = None
+    """The steps of a sync handler that has used them, until its timeout."""
     is_reported: bool = False
     """The application has been told that the task has failed."""
     dropped: bool = False
