@@ -8,7 +8,7 @@ from chronosd.broker.admin import actions
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Retried
-from chronosd.broker.tasks.steps import Found, Stored, found_in, read_attempt, store_steps
+from chronosd.broker.tasks.steps import Found, Stored, error_field, found_in, read_attempt, store_steps
 from tests.support.bench import Bench
 from tests.support.go import Go
 
@@ -16,7 +16,7 @@ CHARGED = {"step:charge": b'"ch_1"'}
 
 
 def store(bench: Bench, run: Fetched, fields: dict[str, bytes]) -> list[bytes]:
-    lost, missing = bench.run(store_steps(bench.queue, [Stored(run.entry, run.task_id, fields)]))
+    lost, missing, _ = bench.run(store_steps(bench.queue, [Stored(run.entry, run.task_id, fields)]))
     assert not missing
     return list(lost)
 
@@ -82,9 +82,9 @@ def test_a_task_that_another_run_has_ended_is_missing(bench: Bench) -> None:
     retry(bench, run)
     assert bench.done(*bench.fetch()) == []
     late = store_steps(bench.queue, [Stored(run.entry, run.task_id, CHARGED)])
-    assert bench.run(late) == ([], [run.entry])
+    assert bench.run(late) == ([], [run.entry], [])
     bench.redis.delete(bench.queue.stream)
-    assert bench.run(late) == ([], [run.entry])
+    assert bench.run(late) == ([], [run.entry], [])
     assert bench.hash() == {}
 
 
@@ -94,8 +94,9 @@ def test_the_result_of_a_step_forgets_crashes_and_a_cursor_does_not(bench: Bench
     run = bench.take()
     bench.redis.hset(bench.queue.task("a"), "crashes", "2")
     store(bench, run, {"cursor": b"1"})
+    store(bench, run, {error_field("1", "charge"): b'{"error":"declined"}\n'})
     assert bench.hash()["crashes"] == "2"
-    store(bench, run, CHARGED)
+    store(bench, run, {"steps": b"1", **CHARGED})
     assert "crashes" not in bench.hash()
 
 

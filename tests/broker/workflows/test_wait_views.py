@@ -32,7 +32,7 @@ def parent(flow):
 
 def store(parent, fields):
     stored = Stored(parent.run.entry, parent.id, fields)
-    assert parent.flow.run(store_steps(parent.queue, [stored])) == ([], [])
+    assert parent.flow.run(store_steps(parent.queue, [stored])) == ([], [], [])
 
 
 def timeout_of(parent):
