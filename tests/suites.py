@@ -42,6 +42,7 @@ CORE = (
     "tests/daemon/scheduling/test_schedules.py",
     "tests/daemon/supervisor/test_stop.py",
     "tests/daemon/supervisor/test_supervisor_process.py",
+    "tests/daemon/workflows/test_random_handlers.py::test_a_daemon_agrees_with_blocking_waits",
     "tests/daemon/workflows/test_workflows.py",
 )
 """Prefixes of test ids. Keep the core suite at about a quarter of the CPU time of all tests."""

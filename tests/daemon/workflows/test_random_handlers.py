@@ -1,0 +1,83 @@
+"""Random handlers have the steps, children and result that they would have if their waits blocked.
+
+A seed repeats a program, but not the timing of its branches. Each test begins at another seed, unless
+``--program-seed N`` is given; with ``--programs 1``, that repeats one program.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+
+import pytest
+
+from chronosd import Client, Worker
+from chronosd.testing import RecordingClient
+from tests.support.differential import jobs
+from tests.support.differential.comparison import Comparison, report
+from tests.support.differential.programs import generate
+from tests.support.waiting import LONG_S, wait_until
+
+CONFIG = {
+    "handlers": [jobs.__name__],
+    "forward_interval": "20ms",
+    "max_crashes": 1000,
+    "log": {"format": "json"},
+}
+PROGRAMS_PER_KILL = 10
+
+
+@pytest.fixture
+def check(request):
+    """Compares ``count`` programs from the seed ``first``, unless the options choose others."""
+
+    def check(comparison, *, first, count, has_timers=True):
+        chosen = request.config.getoption("--program-seed")
+        first = first if chosen is None else chosen
+        seeds = range(first, first + (request.config.getoption("--programs") or count))
+        if found := comparison.disagreements(generate(seed, has_timers=has_timers) for seed in seeds):
+            pytest.fail(report(found), pytrace=False)
+
+    return check
+
+
+def test_a_daemon_agrees_with_blocking_waits(check, daemon, client, tmp_path):
+    daemon(config=CONFIG).start()
+    check(Comparison(client, tmp_path), first=0, count=30)
+
+
+def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
+    running, killed = daemon(config=CONFIG, workers=2).start(), set()
+
+    def kill(ended):
+        if ended % PROGRAMS_PER_KILL == 1:
+            pid = random.choice(wait_until(lambda: [*set(running.worker_pids()) - killed]))
+            killed.add(pid)
+            os.kill(pid, signal.SIGKILL)
+
+    check(Comparison(client, tmp_path, killed=killed, after_program=kill), first=1000, count=80)
+
+
+def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace, tmp_path):
+    queues = [cluster.queue_on(node) for node in cluster.primaries[:2]]
+    daemon(config=CONFIG, redis_url=cluster.url, queues=dict.fromkeys(queues, 1)).start()
+    with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
+        check(Comparison(client, tmp_path, *queues), first=2000, count=60)
+
+
+def test_a_worker_in_the_process_agrees_with_blocking_waits(check, client, redis_url, namespace, tmp_path):
+    with Worker(jobs.FUNCTIONS, redis=redis_url, namespace=namespace, forward_interval="20ms"):
+        check(Comparison(client, tmp_path), first=3000, count=60)
+
+
+@pytest.mark.parametrize("has_config", [True, False])
+def test_the_inline_client_agrees_with_blocking_waits(check, daemon, tmp_path, has_config):
+    path = daemon(config=CONFIG).config_path
+    with (
+        RecordingClient.from_config(path, inline=True)
+        if has_config
+        else RecordingClient(inline=True) as client
+    ):
+        # Time does not pass for inline tasks.
+        check(Comparison(client, tmp_path), first=4000 + 500 * has_config, count=40, has_timers=False)

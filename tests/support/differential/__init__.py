@@ -1,0 +1,10 @@
+"""Checks the rule of waits: a handler does what the same code would do if its waits blocked.
+
+``programs``    generates the source of a handler from a seed
+``world``       the functions that such a program calls, which record their effects
+``blocking``    runs a program with a stand-in for ``task`` whose waits block
+``jobs``        the handlers that run a program in chronosd
+``comparison``  runs programs both ways, and describes the differences
+
+The first three do not import chronosd.
+"""

@@ -1,0 +1,88 @@
+"""The reference: runs a program once, from its first line to its last, and stores nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from tests.support.differential.programs import Program
+from tests.support.differential.world import World, answer, describe
+
+
+class ChildFailed(Exception):
+    """Has the attributes of ``chronosd.TaskFailed``."""
+
+    def __init__(self, cause: Exception) -> None:
+        self.task_id, self.error = "", describe(cause)
+
+
+class BlockingTask:
+    """Stands in for the task of a sync handler. Time passes at once, and requested signals arrive."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        return function(*args, **options)
+
+    def sleep(self, name: str, delay: str) -> None:
+        pass
+
+    def run(self, name: str, child: tuple[str, bool]) -> str:
+        return asyncio.run(AsyncBlockingTask(self._world).run(name, child))
+
+    def wait_for(self, name: str, timeout: str | None) -> str | None:
+        return answer(name) if timeout in (None, "1h") else None
+
+
+class AsyncBlockingTask:
+    """`BlockingTask` for async handlers. Each call lets other branches run for a random number of turns."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._never = asyncio.Event()  # also keeps the collector from destroying branches that wait forever
+
+    async def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        await self._world.io()
+        value = function(*args, **options)
+        return await value if inspect.isawaitable(value) else value
+
+    def sleep(self, name: str, delay: str) -> Awaitable[None]:
+        return asyncio.ensure_future(self._block(name))  # a program may omit `await`
+
+    async def run(self, name: str, child: tuple[str, bool]) -> str:
+        await self._block(name)
+        try:
+            return await self._world.work(*child)
+        except ValueError as error:
+            raise ChildFailed(error) from None
+
+    async def wait_for(self, name: str, **options: Any) -> str | None:
+        await self._block(name)
+        return BlockingTask(self._world).wait_for(name, **options)
+
+    async def _block(self, name: str) -> None:
+        await (self._never.wait() if "never" in name else self._world.io())
+
+
+def run_blocking(program: Program, ledger: Path) -> Any:
+    """The program's result, or None if it has raised. The ledger has its effects and its error."""
+    world = World(ledger, "blocking", pause_s=0)
+
+    async def run_async() -> Any:
+        return await world.run(program.source, AsyncBlockingTask(world), _child, ChildFailed)
+
+    try:
+        with world.noting_end():
+            if program.is_async:
+                return asyncio.run(run_async())
+            return world.run(program.source, BlockingTask(world), _child, ChildFailed)
+    except Exception:
+        return None
+
+
+def _child(name: str, fails: bool = False) -> tuple[str, bool]:
+    return name, fails

@@ -1,0 +1,158 @@
+"""Runs programs in chronosd and with blocking waits, and describes how the two differ."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import combinations, islice
+from pathlib import Path
+from typing import Any
+
+from chronosd import Client, State
+from tests.support.differential import jobs
+from tests.support.differential.blocking import run_blocking
+from tests.support.differential.programs import Program, are_concurrent
+from tests.support.differential.world import answer
+from tests.support.ledger import Entry, Ledger
+from tests.support.waiting import LONG_S
+
+NEVER_ENDS = "never ends"
+
+_AT_ONCE = 24
+_POLL_S = 0.02
+_MOST_SHOWN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Behaviour:
+    """The calls of step functions and children in their order, and how the program has ended."""
+
+    effects: list[str]
+    end: str
+
+
+@dataclass(frozen=True, slots=True)
+class Disagreement:
+    program: Program
+    differences: list[str]
+
+    def __str__(self) -> str:
+        return "\n".join([f"seed {self.program.seed}:", *self.differences, "", self.program.source])
+
+
+def blocking_behaviour(program: Program, ledger: Path) -> Behaviour:
+    result = run_blocking(program, ledger)
+    entries = Ledger(ledger).entries()
+    return Behaviour(_effects(entries, killed=()), _error(entries) or f"returns {result}")
+
+
+def differences(expected: Behaviour, actual: Behaviour) -> list[str]:
+    """Only the effects of concurrent branches may come in another order."""
+    found = []
+    if expected.end != actual.end:
+        found += [f"expected: {expected.end}", f"actual:   {actual.end}"]
+    wanted, done = Counter(expected.effects), Counter(actual.effects)
+    if wanted != done:
+        found.append(f"missing: {[*(wanted - done).elements()]}, extra: {[*(done - wanted).elements()]}")
+    common = [effect for effect in expected.effects if effect in done]
+    for first, second in combinations(common, 2):
+        if actual.effects.index(first) > actual.effects.index(second) and not are_concurrent(first, second):
+            return [*found, f"{second} came before {first}"]
+    return found
+
+
+def report(disagreements: Sequence[Disagreement]) -> str:
+    """Lists all seeds, and shows the shortest programs."""
+    seeds = sorted(disagreement.program.seed for disagreement in disagreements)
+    shortest = sorted(disagreements, key=lambda disagreement: len(disagreement.program.source))
+    return "\n\n".join([f"the programs with these seeds differ: {seeds}", *map(str, shortest[:_MOST_SHOWN])])
+
+
+@dataclass(slots=True)
+class _Run:
+    program: Program
+    ledger: Ledger
+    task: Any
+    sent: set[str] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class Comparison:
+    """Runs programs with a client whose tasks are executed, and sends the signals that they ask for."""
+
+    client: Client
+    directory: Path
+    queue: str = "default"
+    child_queue: str = "default"
+    killed: set[int] = field(default_factory=set)
+    """The pids of killed workers. A call that was in flight in one of them may be repeated."""
+    after_program: Callable[[int], None] = lambda ended: None
+    """Gets the number of programs that have ended."""
+    patience_s: float = LONG_S
+    """If no program ends for this long, the running ones count as endless."""
+
+    def disagreements(self, programs: Iterable[Program]) -> list[Disagreement]:
+        found = []
+        for ended, (run, actual) in enumerate(self._behaviours(programs), 1):
+            self.after_program(ended)
+            expected = blocking_behaviour(run.program, run.ledger.path.with_suffix(".blocking"))
+            if different := differences(expected, actual):
+                found.append(Disagreement(run.program, different))
+        return found
+
+    def _behaviours(self, programs: Iterable[Program]) -> Iterable[tuple[_Run, Behaviour]]:
+        waiting, running, progressed_at = iter(programs), list[_Run](), time.monotonic()
+        while running := [*running, *map(self._start, islice(waiting, _AT_ONCE - len(running)))]:
+            is_stuck = time.monotonic() - progressed_at > self.patience_s
+            for run in [*running]:
+                if end := self._advance(run) or (is_stuck and NEVER_ENDS):
+                    running.remove(run)
+                    yield run, Behaviour(_effects(run.ledger.entries(), self.killed), end)
+                    progressed_at = time.monotonic()
+            time.sleep(_POLL_S)
+
+    def _start(self, program: Program) -> _Run:
+        ledger = Ledger(self.directory / f"{program.seed}.ledger")
+        handler = jobs.run_async if program.is_async else jobs.run_sync
+        call = handler.bind(str(ledger.path), program.source, self.child_queue)
+        return _Run(program, ledger, self.client.enqueue(call, queue=self.queue))
+
+    def _advance(self, run: _Run) -> str:
+        """How the task has ended; empty if it has not."""
+        status = self.client.status(run.task)
+        if status.state is State.COMPLETED:
+            return f"returns {self.client.result(run.task)}"
+        if status.done:
+            return _error(run.ledger.entries()) or f"is archived: {status.error}"
+        if status.state is State.RETRY or random.random() < 0.1:  # some signals arrive during an attempt
+            self._send_signal(run)
+        return ""
+
+    def _send_signal(self, run: _Run) -> None:
+        """Sends one at a time, so that a task that does not wake for each of its waits never ends."""
+        entries = run.ledger.entries()
+        received = {entry.note for entry in entries if entry.what == "received"}
+        asked = {note.removesuffix("?#1") for note in received if note.endswith("?#1")}
+        if asked - run.sent and received.issuperset(map(answer, run.sent)):
+            name = random.choice([*asked - run.sent])
+            run.sent.add(name)
+            self.client.signal(run.task, name, answer(name))
+
+
+def _error(entries: list[Entry]) -> str:
+    errors = [entry.note for entry in entries if entry.what == "ended"]
+    return f"raises {errors[-1]}" if errors and errors[-1] else ""
+
+
+def _effects(entries: list[Entry], killed: Collection[int]) -> list[str]:
+    """Leaves out each call of a killed worker that another worker has repeated for the same task and turn."""
+    calls = [entry for entry in entries if entry.what == "effect"]
+
+    def was_lost(place: int, call: Entry) -> bool:
+        repeats = (later for later in calls[place + 1 :] if (later.id, later.note) == (call.id, call.note))
+        return call.pid in killed and next(repeats, call).pid != call.pid
+
+    return [call.note for place, call in enumerate(calls) if not was_lost(place, call)]

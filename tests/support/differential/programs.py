@@ -1,0 +1,276 @@
+"""Generates the source of random handlers whose effects and result do not depend on timing.
+
+Concurrent branches race only if one fails while another is at work. So a branch of a plain ``gather`` or a
+``TaskGroup`` either catches its errors, or fails once each sibling has ended or reached an endless wait.
+
+The name of a step or wait begins with its branch: ``g1.0/g4.2/s7`` is in branch 2 of the fork ``g4``, which
+branch 0 of ``g1`` has started. The indexes of loops follow colons.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from itertools import count
+
+Lines = list[str]
+
+_DEEPEST = 3
+_STATEMENTS = 14
+"""After this many statements, a program gets no further compound ones."""
+
+_NOTE_ERROR = "seen.append(describe(error))"
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """``source`` defines ``program()``, which uses the names of `World.run`."""
+
+    seed: int
+    is_async: bool
+    source: str
+
+
+def generate(seed: int, *, has_timers: bool = True) -> Program:
+    """Two of three programs are async. Without ``has_timers``, no wait ends because time has passed."""
+    is_async = seed % 3 != 0
+    return Program(seed, is_async, "\n".join(_Writer(seed, is_async, has_timers).program()) + "\n")
+
+
+def are_concurrent(first: str, second: str) -> bool:
+    """Whether two names are in different branches of one fork."""
+    for ours, theirs in zip(first.split("/")[:-1], second.split("/")[:-1], strict=False):
+        if ours != theirs:
+            return ours.partition(".")[0] == theirs.partition(".")[0]
+    return False
+
+
+@dataclass(frozen=True, slots=True)
+class _Scope:
+    branch: str = ""
+    indexes: str = ""
+    depth: int = 0
+    is_guarded: bool = False
+    """An error is probably caught. Elsewhere errors are rare, because they end the program."""
+    may_return: bool = True
+
+    def inner(self, **changes: object) -> _Scope:
+        return replace(self, depth=self.depth + 1, **changes)
+
+
+def _under(header: str, body: Lines) -> Lines:
+    return [header, *(f"    {line}" for line in body)]
+
+
+def _literal(name: str) -> str:
+    return f'f"{name}"' if "{" in name else f'"{name}"'
+
+
+class _Writer:
+    def __init__(self, seed: int, is_async: bool, has_timers: bool) -> None:
+        self.random, self.is_async, self.has_timers = random.Random(seed), is_async, has_timers
+        self.numbers, self.statements = count(1), 0
+        self.async_, self.await_ = ("async ", "await ") if is_async else ("", "")
+
+    def program(self) -> Lines:
+        scope = _Scope()
+        return self.function("program", [*self.block(scope), *self.compound(scope), *self.block(scope)])
+
+    def function(self, name: str, body: Lines) -> Lines:
+        return _under(f"{self.async_}def {name}():", ["seen = []", *body, "return seen"])
+
+    def chance(self, probability: float) -> bool:
+        return self.random.random() < probability
+
+    def name(self, scope: _Scope, letter: str) -> str:
+        return f"{scope.branch}{letter}{next(self.numbers)}{scope.indexes}"
+
+    def block(self, scope: _Scope) -> Lines:
+        return [line for _ in range(self.random.randint(1, 2)) for line in self.statement(scope)]
+
+    def statement(self, scope: _Scope) -> Lines:
+        self.statements += 1
+        if scope.depth < _DEEPEST and self.statements < _STATEMENTS and self.chance(0.4):
+            return self.compound(scope)
+        if self.is_async and self.chance(0.05):
+            return ["await io()"]
+        if self.is_async and self.has_timers and not scope.branch and self.chance(0.03):
+            return [self.sleep(scope)]  # sleeps even without `await`
+        before, call = self.call(scope)
+        return [*before, self.await_ + call if call.startswith("task.sleep") else self.noted(call)]
+
+    def compound(self, scope: _Scope) -> Lines:
+        forms = [self.try_except] * 3 + [self.try_finally, self.with_, self.loop, self.retry, self.outer_step]
+        if self.is_async:
+            forms += [self.gather_calls, self.gather_errors, self.join, self.join, self.failing_fork]
+        return self.random.choice(forms)(scope)
+
+    def noted(self, call: str) -> str:
+        return f"seen.append({self.await_}{call})"
+
+    def call(self, scope: _Scope, *, may_fail: bool = True) -> tuple[Lines, str]:
+        """A step or wait as an expression, and the statements that must precede it."""
+        fails = may_fail and self.chance(0.45 if scope.is_guarded else 0.05)
+        sort = self.random.choices(("step", "child", "timer", "signal"), (5, 2, 2, 1))[0]
+        if sort == "step":
+            return [], self.step(self.name(scope, "s"), self.random.choice((1, 1, 9)) if fails else 0)
+        if sort == "child":
+            return [], self.child(scope, fails)
+        if sort == "timer" and self.has_timers:
+            timeout = f'task.wait_for({_literal(self.name(scope, "w"))}, timeout="20ms")'
+            return [], self.sleep(scope) if self.chance(0.75) else timeout
+        name = self.name(scope, "a")
+        timeout = self.random.choice(("None", '"1h"'))
+        asking = f"{self.await_}task.step({_literal(name + '?')}, act, {_literal(name + '?')})"
+        return [asking], f"task.wait_for({_literal(name)}, timeout={timeout})"
+
+    def step(self, name: str, failures: int) -> str:
+        function = "act_async" if self.is_async and self.chance(0.7) else "act"
+        error = self.random.choice(("", "", ", error=KeyError", ", error=TimeoutError"))
+        options = f", failures={failures}{error}" if failures else ""
+        return f"task.step({_literal(name)}, {function}, {_literal(name)}{options})"
+
+    def child(self, scope: _Scope, fails: bool) -> str:
+        name = _literal(self.name(scope, "c"))
+        return f"task.run({name}, child({name}{', fails=True' if fails else ''}))"
+
+    def sleep(self, scope: _Scope) -> str:
+        return f'task.sleep({_literal(self.name(scope, "t"))}, "{self.random.choice((1, 20, 60))}ms")'
+
+    def failure(self, scope: _Scope) -> str:
+        """A statement that raises."""
+        match self.random.randrange(5):
+            case 0:
+                return f"raise ValueError({_literal(self.name(scope, 'e'))})"
+            case 1 | 2:
+                return self.await_ + self.child(scope, fails=True)
+        return self.await_ + self.step(self.name(scope, "s"), 1)
+
+    def try_except(self, scope: _Scope) -> Lines:
+        guarded = scope.inner(is_guarded=True)
+        body = self.block(guarded) + [self.failure(guarded)] * self.chance(0.5)
+        caught = self.random.choice(("Exception",) * 4 + ("(Declined, TaskFailed)", "BaseException"))
+        handling = [_NOTE_ERROR, *self.block(scope.inner())]
+        if self.chance(0.3 if scope.is_guarded else 0.1):
+            handling.append("raise")
+        elif scope.may_return and self.chance(0.1):
+            handling.append("return seen")
+        lines = _under("try:", body) + _under(f"except {caught} as error:", handling)
+        if self.chance(0.2):
+            lines += _under("else:", self.block(scope.inner()))
+        if self.chance(0.2):
+            lines += _under("finally:", self.block(scope.inner(may_return=False)))
+        return lines
+
+    def try_finally(self, scope: _Scope) -> Lines:
+        body = self.block(scope.inner())
+        return _under("try:", body) + _under("finally:", self.block(scope.inner(may_return=False)))
+
+    def with_(self, scope: _Scope) -> Lines:
+        name, own = f"resource{next(self.numbers)}", scope.inner(may_return=False)
+        body = [*self.block(own), *_under("try:", ["yield"]), *_under("finally:", self.block(own))]
+        return [
+            "@asynccontextmanager" if self.is_async else "@contextmanager",
+            *_under(f"{self.async_}def {name}():", body),
+            *_under(f"{self.async_}with {name}():", self.block(scope.inner())),
+        ]
+
+    def loop(self, scope: _Scope) -> Lines:
+        index = f"i{next(self.numbers)}"
+        body = self.block(scope.inner(indexes=f"{scope.indexes}:{{{index}}}"))
+        return _under(f"for {index} in range(2):", body)
+
+    def retry(self, scope: _Scope) -> Lines:
+        """Calls one step until it succeeds, at most three times."""
+        index = f"i{next(self.numbers)}"
+        step = self.step(self.name(scope, "s"), self.random.randint(1, 3))
+        pause = self.block(scope.inner(indexes=f"{scope.indexes}:{{{index}}}"))
+        return _under(
+            f"for {index} in range(3):",
+            _under("try:", [self.noted(step), "break"])
+            + _under("except Exception as error:", [_NOTE_ERROR, *pause]),
+        )
+
+    def outer_step(self, scope: _Scope) -> Lines:
+        """A step whose function has steps and waits of its own."""
+        function = f"part{next(self.numbers)}"
+        definition = self.function(function, self.block(scope.inner(may_return=True)))
+        return [*definition, self.noted(f"task.step({_literal(self.name(scope, 'p'))}, {function})")]
+
+    def fork(self, scope: _Scope) -> dict[str, _Scope]:
+        """The scopes of two or three branches, by the names of their functions."""
+        number = next(self.numbers)
+        return {
+            f"branch{number}_{place}": scope.inner(
+                branch=f"{scope.branch}g{number}{scope.indexes}.{place}/", is_guarded=True, may_return=False
+            )
+            for place in range(self.random.randint(2, 3))
+        }
+
+    def caught_block(self, scope: _Scope) -> Lines:
+        return _under("try:", self.block(scope)) + _under("except Exception as error:", [_NOTE_ERROR])
+
+    def gather_calls(self, scope: _Scope) -> Lines:
+        """Gathers steps and waits themselves."""
+        returns_errors = self.chance(0.6)
+        calls = [self.call(branch, may_fail=returns_errors) for branch in self.fork(scope).values()]
+        asking = [line for before, _ in calls for line in before]
+        return [*asking, self.gather([call for _, call in calls], returns_errors=returns_errors)]
+
+    def gather_errors(self, scope: _Scope) -> Lines:
+        bodies = {name: self.block(branch) for name, branch in self.fork(scope).items()}
+        return [*self.branches(bodies), self.gather([f"{name}()" for name in bodies], returns_errors=True)]
+
+    def join(self, scope: _Scope) -> Lines:
+        """No branch fails. A semaphore may make them take turns."""
+        bodies = {name: self.caught_block(branch) for name, branch in self.fork(scope).items()}
+        lines = []
+        if self.chance(0.3):
+            limit = f"limit{next(self.numbers)}"
+            lines = [f"{limit} = asyncio.Semaphore({len(bodies) - 1})"]
+            bodies = {name: _under(f"async with {limit}:", body) for name, body in bodies.items()}
+        return lines + self.branches(bodies) + self.joined([*bodies], is_group=self.chance(0.5))
+
+    def failing_fork(self, scope: _Scope) -> Lines:
+        """One branch fails. A ``TaskGroup`` cancels the others' endless waits; ``gather`` leaves them."""
+        scopes, is_group = self.fork(scope), self.chance(0.6)
+        failing = self.random.choice([*scopes])
+        events = {name: name.replace("branch", "ready") for name in scopes if name != failing}
+        bodies = {name: self.caught_block(branch) for name, branch in scopes.items()}
+        for name, event in events.items():
+            bodies[name].append(f"{event}.set()")
+            bodies[failing].append(f"await {event}.wait()")
+            if self.chance(0.6):
+                bodies[name] += self.endless_wait(scopes[name], cleans_up=is_group and self.chance(0.6))
+        bodies[failing].append(self.failure(scopes[failing]))
+        joined = self.joined([*bodies], is_group=is_group)
+        if self.chance(0.85):
+            joined = _under("try:", joined) + _under("except Exception as error:", [_NOTE_ERROR])
+        return [*(f"{event} = asyncio.Event()" for event in events.values()), *self.branches(bodies), *joined]
+
+    def endless_wait(self, scope: _Scope, *, cleans_up: bool) -> Lines:
+        name = _literal(self.name(scope, "never"))
+        wait = [
+            self.random.choice(
+                (f'await task.sleep({name}, "1h")', f"await task.wait_for({name}, timeout=None)")
+            )
+        ]
+        return _under("try:", wait) + _under("finally:", self.caught_block(scope)) if cleans_up else wait
+
+    def branches(self, bodies: dict[str, Lines]) -> Lines:
+        return [line for name, body in bodies.items() for line in self.function(name, body)]
+
+    def joined(self, names: list[str], *, is_group: bool) -> Lines:
+        calls = [f"{name}()" for name in names]
+        if not is_group:
+            return [self.gather(calls, returns_errors=False)]
+        starts = ", ".join(f"group.create_task({call})" for call in calls)
+        return [
+            *_under("async with asyncio.TaskGroup() as group:", [f"started = [{starts}]"]),
+            "seen.append([branch.result() for branch in started])",
+        ]
+
+    def gather(self, calls: list[str], *, returns_errors: bool) -> str:
+        if not returns_errors:
+            return self.noted(f"asyncio.gather({', '.join(calls)})")
+        return f"seen.extend(map(describe, await asyncio.gather({', '.join(calls)}, return_exceptions=True)))"

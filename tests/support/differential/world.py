@@ -1,0 +1,163 @@
+"""What a generated program calls. Each program has a ledger of its own, with these entries:
+
+``effect``    a step's function or a child was called; the note is ``NAME#TURN``
+``received``  the handler got that step's result or error, or the value of a signal
+``ended``     the program returned or raised; the note describes the error
+
+A step's turn advances only when the handler has received its outcome. A call that is lost in a kill therefore
+does not change what the next call does, whereas a call that replaces a received error succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from functools import lru_cache
+from itertools import count
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+from tests.support.ledger import Ledger
+
+
+class Declined(Exception):
+    """Like many errors of libraries, it cannot be rebuilt from its ``args``."""
+
+    def __init__(self, call: str, *, code: int = 0) -> None:
+        super().__init__(call, "declined")
+        self.code = code
+
+
+def describe(value: Any) -> Any:
+    """An error as text that does not depend on ids; any other value as it is."""
+    if isinstance(value, BaseExceptionGroup):
+        return f"group of {sorted(map(describe, value.exceptions))}"
+    if not isinstance(value, BaseException):
+        return value
+    if hasattr(value, "task_id"):
+        return f"child failed: {value.error}"
+    return f"{type(value).__name__}: {value}{vars(value).get('code', '')}"
+
+
+def answer(signal: str) -> str:
+    """The value of a signal that the step ``SIGNAL?`` has asked for."""
+    return f"{signal}!"
+
+
+class World:
+    """The outside world as one task sees it. I/O takes a random time of up to three times ``pause_s``."""
+
+    def __init__(self, ledger: str | Path, task_id: str, pause_s: float) -> None:
+        self._path, self._task_id, self._pause_s = ledger, task_id, pause_s
+
+    def run(self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception]) -> Any:
+        """Calls a program with this ``task``, whose ``run`` takes ``child(...)`` and raises ``failure``."""
+        names = {
+            "task": _WatchedTask(task, self, is_async=source.startswith("async")),
+            "child": child,
+            "TaskFailed": failure,
+            "act": self.act,
+            "act_async": self.act_async,
+            "io": self.io,
+            "describe": describe,
+            "Declined": Declined,
+            "asyncio": asyncio,
+            "contextmanager": contextmanager,
+            "asynccontextmanager": asynccontextmanager,
+        }
+        exec(_compiled(source), names)
+        return names["program"]()
+
+    @contextmanager
+    def noting_end(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.write("ended", describe(error))
+            raise
+        self.write("ended", "")
+
+    def act(self, name: str, failures: int = 0, error: type[Exception] = Declined) -> str:
+        """The function of a step, which raises in its first ``failures`` turns."""
+        turn = self._begin(name)
+        time.sleep(random.random() * self._pause_s)
+        return _outcome(name, turn, failures, error)
+
+    async def act_async(self, name: str, failures: int = 0, error: type[Exception] = Declined) -> str:
+        turn = self._begin(name)
+        await self.io()
+        return _outcome(name, turn, failures, error)
+
+    async def work(self, name: str, fails: bool) -> str:
+        """What a child does."""
+        return await self.act_async(name, int(fails), ValueError)
+
+    async def io(self) -> None:
+        for _ in range(random.randrange(4)):
+            await asyncio.sleep(random.random() * self._pause_s)
+
+    def _begin(self, name: str) -> int:
+        received = {entry.note for entry in Ledger(self._path).entries("received")}
+        turn = next(turn for turn in count(1) if f"{name}#{turn}" not in received)
+        self.write("effect", f"{name}#{turn}")
+        return turn
+
+    def write(self, what: str, note: str) -> None:
+        with closing(Ledger(self._path)) as ledger:
+            ledger.write(what, self._task_id, note=note)
+
+
+class _WatchedTask:
+    """A task that records what the handler receives from its steps and signals."""
+
+    def __init__(self, task: Any, world: World, *, is_async: bool) -> None:
+        self.sleep, self.run = task.sleep, task.run
+        watched = _watched_async if is_async else _watched
+        self.step, self.wait_for = watched(task.step, world), watched(task.wait_for, world)
+
+
+def _watched(method: Callable[..., Any], world: World) -> Callable[..., Any]:
+    def call(*args: Any, **options: Any) -> Any:
+        with _noting_error(world):
+            return _noted(world, method(*args, **options))
+
+    return call
+
+
+def _watched_async(method: Callable[..., Any], world: World) -> Callable[..., Any]:
+    async def call(*args: Any, **options: Any) -> Any:
+        with _noting_error(world):
+            return _noted(world, await method(*args, **options))
+
+    return call
+
+
+@contextmanager
+def _noting_error(world: World) -> Iterator[None]:
+    try:
+        yield
+    except (Declined, KeyError, TimeoutError) as error:
+        _noted(world, error.args[0])
+        raise
+
+
+def _noted(world: World, value: Any) -> Any:
+    if isinstance(value, str):
+        world.write("received", value)
+    return value
+
+
+def _outcome(name: str, turn: int, failures: int, error: type[Exception]) -> str:
+    call = f"{name}#{turn}"
+    if turn <= failures:
+        raise Declined(call, code=402) if error is Declined else error(call)
+    return call
+
+
+@lru_cache(maxsize=100)
+def _compiled(source: str) -> CodeType:
+    return compile(source, "<program>", "exec")
