@@ -9,6 +9,7 @@ Most commands are in a module or package of the same name. The exceptions and su
 
     control                         the commands that use the daemon's control socket
     task_actions, task_errors       the commands that change tasks, and ``task errors``
+    signal_value                    the value of ``task signal``, from its argument or stdin
     drop_index                      ``queue drop-index``
     manual, markdown                ``help``, and its rendering for a terminal
     check_imports, check_meaning    the import check of ``check``, and its explanation of the settings

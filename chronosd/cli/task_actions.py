@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -24,6 +23,7 @@ from chronosd.cli.arguments import (
 from chronosd.cli.failure import OK, RUNTIME, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.output import Progress, instant, note, print_json, print_table, shown
+from chronosd.cli.signal_value import signal_value
 from chronosd.config.durations import is_bare_number
 from chronosd.config.rates import Rate, rate_warning
 from chronosd.errors import InvalidTask
@@ -200,37 +200,42 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
 @click.command("signal", short_help="Send a signal to a task that waits for it.")
 @click.argument("task_id", metavar="ID")
 @click.argument("name")
-@click.argument("value", metavar="[JSON]", default="true")
+@click.argument("value", metavar="[JSON]", required=False)
 @click.option(
     "--queue", metavar="QUEUE", shell_complete=complete_queues, help="Search only this queue for ID."
 )
 @server_options
 @json_option
-def signal(task_id: str, name: str, value: str, queue: str | None, server: Server, as_json: bool) -> int:
+def signal(
+    task_id: str, name: str, value: str | None, queue: str | None, server: Server, as_json: bool
+) -> int:
     """Sends the value JSON, by default true, to a task's `wait_for` with this NAME.
 
     The task keeps the signal if it does not wait for it yet. Only the first value of a NAME counts.
+
+    '-' reads the value from stdin. Without JSON, a piped value is sent too, but a pipe that is empty, or
+    silent for 2 s, sends true: in scripts, pass '-' or the value. Input that the calling script shares is
+    never consumed: a list of ids is ignored, and other input is an error.
 
     \b
     Examples:
       chronosd task signal 5b1c3c9e-... approval
       chronosd task signal refund-7 review '{"approved": false}'
+      ./decide refund-7 | chronosd task signal refund-7 review -
 
     Exit codes: 0 sent; 1 no such task, or it has finished, has stopped waiting or already has this signal;
-    3 Redis is unreachable.
+    2 invalid value; 3 Redis is unreachable.
     """
     from chronosd.inspector.operations import find_task
 
-    try:
-        decoded = json.loads(value)
-    except (ValueError, RecursionError) as error:
-        raise InvalidTask(f"the value is not valid JSON: {error}; write a string as '\"text\"'") from None
+    decoded = signal_value(value)
     with server.inspector() as inspector:
         found = find_task(inspector, server.config, task_id, queue)
         is_sent = inspector.signal(found.id, name, decoded, queue=found.queue)
     task = f"task {shown(found.id)} in queue {found.queue}"
-    if is_sent and found.waits_for not in ("", name, *found.subtasks):
-        note(f"the task is waiting for another signal: {shown(found.waits_for)}")
+    awaited = [wait.name for wait in found.waits if wait.kind == "signal"]
+    if is_sent and awaited and name not in awaited:
+        note(f"the task is waiting for another signal: {', '.join(map(shown, awaited))}")
     if as_json:
         print_json({"id": found.id, "queue": found.queue, "name": name, "sent": is_sent})
     elif is_sent:
