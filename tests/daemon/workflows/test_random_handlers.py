@@ -23,6 +23,7 @@ CONFIG = {
     "handlers": [jobs.__name__],
     "forward_interval": "20ms",
     "max_crashes": 1000,
+    "retry": {"base": "10ms", "cap": "50ms"},
     "log": {"format": "json"},
 }
 PROGRAMS_PER_KILL = 10
@@ -56,7 +57,8 @@ def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
             killed.add(pid)
             os.kill(pid, signal.SIGKILL)
 
-    check(Comparison(client, tmp_path, killed=killed, after_program=kill), first=1000, count=80)
+    comparison = Comparison(client, tmp_path, max_retry=1000, killed=killed, after_program=kill)
+    check(comparison, first=1000, count=80)
 
 
 def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace, tmp_path):

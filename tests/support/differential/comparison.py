@@ -87,6 +87,8 @@ class Comparison:
     directory: Path
     queue: str = "default"
     child_queue: str = "default"
+    max_retry: int = 0
+    """Each kill uses up a retry. The error of a program or child is never retried."""
     killed: set[int] = field(default_factory=set)
     """The pids of killed workers. A call that was in flight in one of them may be repeated."""
     after_program: Callable[[int], None] = lambda ended: None
@@ -118,7 +120,7 @@ class Comparison:
         ledger = Ledger(self.directory / f"{program.seed}.ledger")
         handler = jobs.run_async if program.is_async else jobs.run_sync
         call = handler.bind(str(ledger.path), program.source, self.child_queue)
-        return _Run(program, ledger, self.client.enqueue(call, queue=self.queue))
+        return _Run(program, ledger, self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry))
 
     def _advance(self, run: _Run) -> str:
         """How the task has ended; empty if it has not."""

@@ -2,32 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from chronosd import Chain, TaskFailed, current_task, handler
+from chronosd import Chain, SkipRetry, TaskFailed, current_task, handler
 from tests.support.differential.world import World
 
 _PAUSE_S = 0.004
 
 
-@handler("differential:child", max_retry=0)
+@handler("differential:child")
 async def child(ledger: str, name: str, fails: bool) -> str:
-    return await _world(ledger).work(name, fails)
+    with _errors_are_final():
+        return await _world(ledger).work(name, fails)
 
 
-@handler("differential:sync", max_retry=0, retention="1h")
+@handler("differential:sync", retention="1h")
 def run_sync(ledger: str, source: str, child_queue: str):
-    with _world(ledger).noting_end():
+    with _errors_are_final(), _world(ledger).noting_end():
         return _call(ledger, source, child_queue)
 
 
-@handler("differential:async", max_retry=0, retention="1h")
+@handler("differential:async", retention="1h")
 async def run_async(ledger: str, source: str, child_queue: str):
-    with _world(ledger).noting_end():
+    with _errors_are_final(), _world(ledger).noting_end():
         return await _call(ledger, source, child_queue)
 
 
 FUNCTIONS = (child, run_sync, run_async)
+
+
+@contextmanager
+def _errors_are_final() -> Iterator[None]:
+    """Retries are only for the attempts that a kill interrupts."""
+    try:
+        yield
+    except Exception as error:
+        if current_task().max_retry and not isinstance(error, SkipRetry):
+            raise SkipRetry(error) from error
+        raise
 
 
 def _world(ledger: str) -> World:
@@ -35,7 +49,9 @@ def _world(ledger: str) -> World:
 
 
 def _call(ledger: str, source: str, child_queue: str) -> Any:
-    def bind(name: str, fails: bool = False) -> Chain:
-        return Chain().then(child.bind(ledger, name, fails), queue=child_queue)
+    task = current_task()
 
-    return _world(ledger).run(source, current_task(), bind, TaskFailed)
+    def bind(name: str, fails: bool = False) -> Chain:
+        return Chain().then(child.bind(ledger, name, fails), queue=child_queue, max_retry=task.max_retry)
+
+    return _world(ledger).run(source, task, bind, TaskFailed)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import lru_cache
 from itertools import count
@@ -129,11 +129,11 @@ def _watched(method: Callable[..., Any], world: World) -> Callable[..., Any]:
 
 
 def _watched_async(method: Callable[..., Any], world: World) -> Callable[..., Any]:
-    async def call(*args: Any, **options: Any) -> Any:
+    async def receive(pending: Awaitable[Any]) -> Any:
         with _noting_error(world):
-            return _noted(world, await method(*args, **options))
+            return _noted(world, await pending)
 
-    return call
+    return lambda *args, **options: receive(method(*args, **options))
 
 
 @contextmanager
