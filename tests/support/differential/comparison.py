@@ -94,7 +94,7 @@ class Comparison:
     after_program: Callable[[int], None] = lambda ended: None
     """Gets the number of programs that have ended."""
     patience_s: float = LONG_S
-    """If no program ends for this long, the running ones count as endless."""
+    """If no program ends for this long, the running ones count as endless, and no more are started."""
 
     def disagreements(self, programs: Iterable[Program]) -> list[Disagreement]:
         found = []
@@ -114,6 +114,8 @@ class Comparison:
                     running.remove(run)
                     yield run, Behaviour(_effects(run.ledger.entries(), self.killed), end)
                     progressed_at = time.monotonic()
+            if is_stuck:
+                return
             time.sleep(_POLL_S)
 
     def _start(self, program: Program) -> _Run:
