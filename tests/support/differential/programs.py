@@ -229,7 +229,15 @@ class _Writer:
             limit = f"limit{next(self.numbers)}"
             lines = [f"{limit} = asyncio.Semaphore({len(bodies) - 1})"]
             bodies = {name: _under(f"async with {limit}:", body) for name, body in bodies.items()}
-        return lines + self.branches(bodies) + self.joined([*bodies], is_group=self.chance(0.5))
+        lines += self.branches(bodies)
+        if self.chance(0.25):
+            return lines + self.awaited_tasks([*bodies])
+        return lines + self.joined([*bodies], is_group=self.chance(0.5))
+
+    def awaited_tasks(self, names: list[str]) -> Lines:
+        starts = ", ".join(f"asyncio.create_task({name}())" for name in names)
+        waiting = ["await asyncio.wait(started)"] * self.chance(0.5)
+        return [f"started = [{starts}]", *waiting, "seen.append([await branch for branch in started])"]
 
     def failing_fork(self, scope: _Scope) -> Lines:
         """One branch fails. A ``TaskGroup`` cancels the others' endless waits; ``gather`` leaves them."""
