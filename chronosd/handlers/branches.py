@@ -24,6 +24,7 @@ _JOINS = {"_wait": "fs", "wait_for": "fut", "_cancel_and_wait": "fut"}
 """Functions of asyncio that wait for futures, and the variable that holds those."""
 
 _MOST_FRAMES = 200
+_MOST_MEMBERS = 100
 
 
 def branches_of(task: Task[Any]) -> list[Branch]:
@@ -76,6 +77,25 @@ class Snapshot:
         while more := {one for one, ends in self._joined.items() if one not in found and found & set(ends)}:
             found |= more
         return found
+
+    def owned_by(self, root: Branch) -> list[Branch]:
+        """The branches that end with the handler. None of them is a library's.
+
+        They lead to a wait, are at rest and known to a variable of the code around a wait, or are awaited by
+        one of these.
+        """
+        leading = self.leading_to_waits() | {root}
+        known = {id(one) for branch in leading for frame in _frames(branch) for one in _variables(frame)}
+        resting = [
+            one for one in self._joined if self._is_at_rest(one) and {id(one), id(_primitive(one))} & known
+        ]
+        owned, seen = [*dict.fromkeys([root, *leading, *resting])], {*leading, *resting}
+        for branch in owned:  # it grows meanwhile
+            for one in self._joined.get(branch, ()):
+                if isinstance(one, asyncio.Task) and one in self.awaited and one not in seen:
+                    seen.add(one)
+                    owned.append(one)
+        return owned
 
 
 def position(branch: Branch) -> str:
@@ -150,12 +170,21 @@ def _primitive(branch: Branch) -> object | None:
     return next((one for one in owners if isinstance(one, _PRIMITIVES)), None)
 
 
+def _variables(frame: FrameType) -> Iterator[object]:
+    """The variables of a frame that are not None, and the members of those that are collections."""
+    for value in frame.f_locals.values():
+        members = gc.get_referents(value)[:_MOST_MEMBERS] if type(value) in (list, tuple, set, dict) else ()
+        yield from (one for one in (value, *members) if one is not None)
+
+
 def _referred(frame: FrameType) -> Iterator[object]:
     """The variables of a frame, their attributes, and the globals that its code names."""
     for value in frame.f_locals.values():
         yield value
         if not isinstance(value, type):
-            for held in gc.get_referents(value)[:100]:  # unlike getattr, this runs no code of the object
+            for held in gc.get_referents(value)[
+                :_MOST_MEMBERS
+            ]:  # unlike getattr, this runs no code of the object
                 yield from held.values() if type(held) is dict else (held,)
     yield from map(frame.f_globals.get, frame.f_code.co_names)
 

@@ -104,7 +104,8 @@ class Ledger:
 
     def begin(self, name: str, sort: Sort) -> Call:
         """Checks the name of a step: it is the first of that name in this attempt, and of the same sort."""
-        self.check_running()
+        if not self.is_async():  # else when it is awaited
+            self.check_running()
         check_step_name("step", name)
         if name in self.used:
             raise InvalidTask(

@@ -100,6 +100,8 @@ class Parking:
         self._working, self._freeze = working, freeze
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
+        self._owned: dict[Branch, int] = {}
+        """The branches that are to end with the handler, and how often each had been cancelled before."""
         self._has_cancelled = self._is_closed = False
         self._handle: asyncio.Handle | None = None
         self._progressed_at = self._look_at = time.monotonic()
@@ -171,9 +173,9 @@ class Parking:
                 self._poll_s = min(2 * self._poll_s, _POLL_S[1])
             else:
                 self._warn_of(busy)
-                self.end()
+                self._end(snapshot)
         elif [*snapshot.awaited] == [self._root] or (earlier and earlier.awaited == snapshot.awaited):
-            self.end()
+            self._end(snapshot)
         else:
             self._after_turns(_TURNS, self._check, snapshot)
 
@@ -205,24 +207,35 @@ class Parking:
             ", ".join(sorted({"the handler" if one is self._root else position(one) for one in busy})),
         )
 
-    def end(self) -> None:
+    def _end(self, snapshot: Snapshot) -> None:
         """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
-        if self._ending is not None:
-            return
         self._ending = self._freeze(self.sleeps)
-        if len(self._parked) > 1 or self._root not in self._parked:
-            for branch in self._snapshot().leading_to_waits():
-                branch.add_done_callback(_retrieve)
-        if self._root is None or self._root in self._parked:
-            self._fail_parked()
+        if self._root is None:
+            self._fail(*self._parked)
             return
-        self._has_cancelled = self._root.cancel("sleep")
-        self._after_turns(_TURNS, self._fail_parked)  # those that the cancellation has not reached
+        self._owned = {
+            one: one.cancelling() for one in snapshot.owned_by(self._root) if one is not self._root
+        }
+        for branch in self._owned:
+            branch.add_done_callback(retrieve_exception)
+        if self._root in self._parked:
+            self._fail(self._root)
+        else:
+            self._has_cancelled = self._root.cancel("sleep")
+        self._after_turns(_TURNS, self._cancel_others)
 
-    def _fail_parked(self) -> None:
+    def _fail(self, *branches: Branch) -> None:
+        for branch in branches:
+            self._parked[branch][0].set_exception(self._freeze([]))
+
+    def _cancel_others(self) -> None:
+        """Ends the branches that the handler's cancellation has not reached, as under ``asyncio.wait``."""
+        owned, self._owned = self._owned, {}
+        for branch, requests in owned.items():
+            if branch.cancelling() == requests:
+                branch.cancel("sleep")
         for future, _ in self._parked.values():
-            if not (future.done() or self._is_closed):
-                future.set_exception(self._freeze([]))
+            future.cancel()
 
     def close(self) -> None:
         """The handler has ended: so do the waits that it has left behind. From any thread."""
@@ -230,15 +243,11 @@ class Parking:
         if self._has_cancelled and self._root is not None:
             self._has_cancelled = False
             self._root.uncancel()  # it may be the task of a test, which goes on
-        if self._parked and not self.loop.is_closed():
-            self.loop.call_soon_threadsafe(self._cancel_parked, context=Context())
-
-    def _cancel_parked(self) -> None:
-        for future, _ in self._parked.values():
-            future.cancel()
+        if (self._parked or self._owned) and not self.loop.is_closed():
+            self.loop.call_soon_threadsafe(self._cancel_others, context=Context())
 
 
-def _retrieve(branch: Branch) -> None:
+def retrieve_exception(branch: Branch) -> None:
     """Keeps asyncio from logging the sleep as an exception that was never retrieved."""
     if not branch.cancelled():
         branch.exception()

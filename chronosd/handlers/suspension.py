@@ -7,12 +7,13 @@ frozen: each later step, wait and cursor raises, and what the handler returns or
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import NoReturn
 
 from chronosd.errors import RetryIn, Sleep
 from chronosd.handlers.branches import Branch
 from chronosd.handlers.outcome import Outcome, from_exception
-from chronosd.handlers.parking import Parking, Work, enclosing_work
+from chronosd.handlers.parking import Parking, Work, enclosing_work, retrieve_exception
 
 
 class Suspension:
@@ -93,6 +94,9 @@ class Suspension:
         if (work := enclosing_work(self._working)) is not None:
             for one in work.lineage():
                 one.is_cut_short = True
+        with suppress(RuntimeError):  # in a thread
+            if (branch := asyncio.current_task()) is not None and branch is not self.root:
+                branch.add_done_callback(retrieve_exception)
         ending = self._ending
         assert ending is not None
         if isinstance(ending, Sleep):

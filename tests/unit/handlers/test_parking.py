@@ -17,6 +17,7 @@ from chronosd.errors import Sleep
 from chronosd.handlers.outcome import Sleeping, Succeeded
 from chronosd.testing import make_task, run, run_async
 from tests.support.attempts import Attempts
+from tests.support.waiting import LONG_S
 
 DAY = 86400
 
@@ -297,3 +298,77 @@ def test_a_sleep_after_a_failed_group_is_not_taken_for_the_cancellation_of_the_t
         await with_gather()
 
     assert run(handler).delay_s == DAY
+
+
+async def joined_by_wait(first, second):
+    await asyncio.wait([first, second])
+
+
+async def joined_in_turn(first, second):
+    await first
+    await second
+
+
+async def only_one_joined(first, second):
+    await first
+
+
+@pytest.mark.parametrize("join", [joined_by_wait, joined_in_turn, only_one_joined])
+def test_a_branch_at_rest_ends_with_its_attempt_and_releases_what_it_holds(join):
+    lock = asyncio.Lock()
+
+    async def handler(task):
+        ready = asyncio.Event()
+
+        async def first():
+            await nap()
+            ready.set()
+
+        async def second():
+            async with lock:
+                await ready.wait()
+
+        await join(asyncio.create_task(first()), asyncio.create_task(second()))
+
+    async def main():
+        outcome = await run_async(handler)
+        await asyncio.wait_for(lock.acquire(), LONG_S)
+        return outcome
+
+    assert asyncio.run(main()) == Sleeping("nap", DAY)
+
+
+def test_the_consumer_of_a_library_is_not_taken_for_a_branch_at_rest():
+    class Library:
+        def start(self):
+            self.queue = asyncio.Queue()
+            self.consumer = asyncio.create_task(self.queue.get())
+
+    library = Library()
+
+    async def handler(task):
+        library.start()
+        await with_group()
+
+    async def main():
+        await run_async(handler)
+        await asyncio.sleep(0.01)
+        return library.consumer.done()
+
+    assert not asyncio.run(main())
+
+
+def test_branches_that_a_frozen_attempt_starts_end_quietly():
+    calls = []
+
+    async def handler(task):
+        async def branch(name):
+            await task.step(name, calls.append, name)
+
+        try:
+            await nap()
+        finally:
+            await asyncio.wait([asyncio.create_task(branch("a"))])
+            await asyncio.gather(branch("b"), task.step("c", calls.append, "c"))
+
+    assert (run(handler), calls) == (Sleeping("nap", DAY), [])
