@@ -22,7 +22,7 @@ from chronosd.handlers import kept_source, load, spans
 from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.green_threads import check_threads
 from chronosd.handlers.load import Registry
-from chronosd.handlers.outcome import describe
+from chronosd.handlers.outcome import Sleeping, describe, from_exception
 from chronosd.ipc.board import Cell, WorkerState
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
@@ -164,6 +164,8 @@ class _Process(Lifecycle):
 def _complain(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """An exception that was never awaited, from a task that a handler created: logged, and nothing else."""
     error = context.get("exception")
+    if isinstance(error, BaseException) and isinstance(from_exception(error), Sleeping):
+        return  # a branch of a handler that has gone to sleep
     text = describe(error) if isinstance(error, BaseException) else ""
     message = str(context.get("message", ""))[:500]
     _log.error("unhandled exception in event loop", message=message, error=text)

@@ -44,8 +44,10 @@ def check(request):
 
 
 def test_a_daemon_agrees_with_blocking_waits(check, daemon, client, tmp_path):
-    daemon(config=CONFIG).start()
+    running = daemon(config=CONFIG).start()
     check(Comparison(client, tmp_path), first=0, count=30)
+    unhandled = running.log_records("unhandled exception in event loop")
+    assert [one for one in unhandled if "Sleep" in one["error"]] == []
 
 
 def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
