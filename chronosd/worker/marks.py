@@ -1,8 +1,9 @@
-"""In the application's process, marks a run as running in Redis before its handler is entered.
+"""Marks a run as running in Redis before its handler is entered.
 
-A daemon's supervisor reads from the board which tasks were running when a worker died. Here the supervisor
-dies too, and the recoverer has only the marks: without one, a task that kills the process at once would look
-unstarted, and run again without using up a retry.
+A daemon's supervisor reads from the board which tasks were running when a worker died. If the supervisor dies
+too, the recoverer has only the marks: without one, a task that kills the process or the host at once would
+look unstarted, and run again without using up a retry. A worker in the application's process therefore marks
+every run first. A daemon's worker does so only for a task whose workers have died repeatedly.
 
 A crash is also charged to runs that were marked and not yet entered. So a run that this would archive is
 marked alone, in the cycle that writes the ends of the runs before it.

@@ -252,7 +252,7 @@ class Worker:
         self.marks_first = False
         """Whether Redis hears of each start before it happens: see :mod:`chronosd.worker.marks`."""
         self.starting: list[Run] = []
-        """Active runs that wait for that."""
+        """Active runs that wait for their marks."""
         self.started: list[Run] = []
         """Runs started since the last cycle was sent."""
         self.unmarked: list[Run] = []

@@ -54,6 +54,8 @@ class Fetched(NamedTuple):
     flow: FlowFacts = NO_FLOW
     defaults: str = ""
     """Marks the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
+    requeues: int = 0
+    """How often it was requeued uncharged after a worker's death."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +108,7 @@ def parse_delivery(reply: Any) -> Delivery:
             continue
         if task_id and task_id.isascii():
             # the common task, without the constructor's Python frame
-            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "")
+            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0)
             tasks.append(tuple.__new__(Fetched, fields))
         else:
             task_id, msg = id_and_message(task_id, msg)
@@ -119,7 +121,7 @@ def parse_delivery(reply: Any) -> Delivery:
 
 
 def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]) -> Fetched:
-    key, slot, expires_at, crashes, unknown_since, free_starts, attached = details
+    key, slot, expires_at, crashes, unknown_since, free_starts, attached, requeues = details
     history = number(crashes), _float(unknown_since), number(free_starts)
     defaults = b""
     if attached and attached.count(b"\n") > 1:  # see lua/parts/trace.lua
@@ -127,7 +129,7 @@ def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]
     trace, headers = detach(attached) if attached else ("", None)
     flow = FlowFacts(text(key) or None, expires_at, slot) if key or expires_at or slot else NO_FLOW
     name, msg = id_and_message(task_id, msg)
-    return Fetched(entry, name, msg, *history, trace, headers, flow, text(defaults))
+    return Fetched(entry, name, msg, *history, trace, headers, flow, text(defaults), number(requeues))
 
 
 def _float(value: Any) -> float:

@@ -1,7 +1,7 @@
 """Decides whether the task of a dead worker runs again, is archived or has ended. No I/O.
 
-A crash is charged to the task that ran, for it may be the cause. What had not started runs again uncharged,
-unless that happens again and again.
+A crash is charged to the task that ran, for it may be the cause. A task that had not started is requeued
+uncharged, however often that happens, unless reading its message may be what ends its workers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any, Literal, NamedTuple
 
-from chronosd.broker.commands import number, text
+from chronosd.broker.commands import BATCH_BYTES, number, text
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.attempts import Outcome, attempt_fields
@@ -40,7 +40,8 @@ OVERRAN = "ran past its timeout, so its worker was killed"
 """In `Death.culprits`."""
 
 MAX_REQUEUES = 3
-"""A task that settlements have requeued this often is charged: something about it kills workers."""
+"""A task whose worker has died this often is suspected of causing it outside its handler, or before Redis
+has its start: see `due_action` and `is_suspect`."""
 
 
 class Action(Enum):
@@ -54,9 +55,11 @@ class Action(Enum):
     CHARGE = "charge"
     """It was running: the crash counts as an attempt."""
     REQUEUE = "return"
-    """It had not started, or had ended in a way that only its worker knew: it runs again, uncharged."""
+    """It had ended in a way that only its worker knew: it runs again, uncharged."""
+    REQUEUE_UNSTARTED = "unstarted"
+    """It had not started, as far as is known: it is requeued, uncharged."""
     REQUEUE_UNCOUNTED = "restore"
-    """The same after a death that the supervisor caused, which does not count towards `MAX_REQUEUES`."""
+    """Either of them after a death whose cause is known, which does not count towards `MAX_REQUEUES`."""
     CANCEL = "cancel"
     """Its run was cancelled: it does not run again."""
 
@@ -128,7 +131,30 @@ def due_action(row: Row, action: Action) -> Action:
     """The given action, unless the run was cancelled, or was requeued so often that it has to be charged."""
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL
-    return Action.CHARGE if action is Action.REQUEUE and _is_often_requeued(row) else action
+    if is_suspect(number(row.requeues)) and (
+        action is Action.REQUEUE or (action is Action.REQUEUE_UNSTARTED and _is_hard_to_read(row))
+    ):
+        return Action.CHARGE
+    return action
+
+
+def is_suspect(requeues: int) -> bool:
+    """Whether a task has been requeued so often that its worker's next death is examined more closely.
+
+    A worker marks such a task in Redis before it starts it. Another host can then tell whether it ran.
+    """
+    return requeues + 1 >= MAX_REQUEUES
+
+
+def _is_hard_to_read(row: Row) -> bool:
+    """Whether the message may exhaust a worker's memory, or is invalid, which stalls chronos-go."""
+    if isinstance(row.msg, int):
+        return row.msg > BATCH_BYTES
+    try:
+        decode(row.msg or b"")
+    except MessageError:
+        return True
+    return False
 
 
 def decide(queue: QueueKeys, row: Row, action: Action, death: Death, policy: Policy) -> Decision:
@@ -139,9 +165,9 @@ def decide(queue: QueueKeys, row: Row, action: Action, death: Death, policy: Pol
     if not task_id:
         record = undecodable_record(queue, entry, bytes(row.msg or b""))
         return Decision(Undecodable(entry, record), "archived", record)
-    if action in (Action.REQUEUE, Action.REQUEUE_UNCOUNTED):
-        interrupted = _interrupted(queue, row, death)
-        return Decision(Requeued(entry, task_id, action is Action.REQUEUE, interrupted, row.msg), "requeued")
+    if action in (Action.REQUEUE, Action.REQUEUE_UNSTARTED, Action.REQUEUE_UNCOUNTED):
+        is_counted, interrupted = action is not Action.REQUEUE_UNCOUNTED, _interrupted(queue, row, death)
+        return Decision(Requeued(entry, task_id, is_counted, interrupted, row.msg), "requeued")
     try:
         message = decode(row.msg or b"")
     except MessageError as error:
@@ -170,7 +196,7 @@ def _charge(
     did = death.culprits.get(key, "")
     if did:
         error = did
-    elif key not in death.ran_s and row.run != row.entry and _is_often_requeued(row):
+    elif key not in death.ran_s and row.run != row.entry and is_suspect(number(row.requeues)):
         error = f"{MAX_REQUEUES} workers died before starting it: {death.cause}"
     else:
         error = f"{_WAS_RUNNING}: {death.cause}"
@@ -195,10 +221,6 @@ def _charge(
         error += f"; archived after {crashes} worker crashes (max_crashes)"
     archived = Archived(row.entry, task_id, replace(message, last_err=error), fields, crashes=crashes)
     return Decision(archived, "archived", message)
-
-
-def _is_often_requeued(row: Row) -> bool:
-    return number(row.requeues) + 1 >= MAX_REQUEUES
 
 
 def attempt_number(row: Row, message: Message) -> int:

@@ -80,10 +80,9 @@ def hold_locks(queue: QueueKeys) -> Steps[None]:
 
 
 def _action(row: Row) -> Action:
-    """Charges tasks whose run had outlived a cycle. Of tasks that chronos-go ran only the state is known."""
-    if row.sid == row.entry:
-        return Action.CHARGE if row.run == row.entry else Action.REQUEUE
-    return Action.CHARGE if row.state == b"2" else Action.REQUEUE
+    """Charges tasks that were marked as running. Of tasks that chronos-go ran only the state is known."""
+    has_started = row.run == row.entry if row.sid == row.entry else row.state == b"2"
+    return Action.CHARGE if has_started else Action.REQUEUE_UNSTARTED
 
 
 def _claim(

@@ -52,6 +52,7 @@ class Run:
     """For these three, see `chronosd.broker.tasks.consume.FlowFacts`."""
     defaults: str = ""
     """See :mod:`chronosd.handlers.defaults`."""
+    requeues: int = 0
     started_ns: int = 0
     """When its handler was entered; 0 before."""
     aio: asyncio.Task[None] | None = None

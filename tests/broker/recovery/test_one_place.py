@@ -34,7 +34,7 @@ from tests.support.go import Go
 IDS = st.sampled_from(["a", "b", "c", "d"])
 LOCKS = st.sampled_from(["l1", "l2"])
 CONSUMERS = st.sampled_from(["w1", "w2", "w3"])
-FATES = st.sampled_from([Action.CHARGE, Action.REQUEUE, Action.REQUEUE_UNCOUNTED])
+FATES = st.sampled_from([Action.CHARGE, Action.REQUEUE, Action.REQUEUE_UNSTARTED, Action.REQUEUE_UNCOUNTED])
 POLICY = Policy(max_crashes=3, backoff=lambda kind, retried: 0.001)
 
 

@@ -216,6 +216,20 @@ def test_a_task_handed_back_too_often_is_charged(bench: Bench) -> None:
     assert "returned" not in bench.hash()
 
 
+def test_a_task_that_never_starts_is_never_charged_here_or_by_another_host(bench: Bench) -> None:
+    bench.group()
+    bench.add("a")
+    for times in range(2 * decide.MAX_REQUEUES):
+        (run,) = bench.fetch()
+        assert run.requeues == times
+        if times % 2:
+            age(bench, run)
+            assert recover(bench).settled == Settled(requeued=1)
+        else:
+            assert settled(bench, {run.entry: Action.REQUEUE_UNSTARTED}) == Settled(requeued=1)
+    assert bench.stored().retried == 0
+
+
 def test_a_long_body_that_was_handed_back_too_often_is_charged_and_not_taken_for_garbage(
     bench: Bench,
 ) -> None:
@@ -223,7 +237,7 @@ def test_a_long_body_that_was_handed_back_too_often_is_charged_and_not_taken_for
     bench.add("first", "long", payload=b'"' + b"x" * (BATCH_BYTES // 4 * 3) + b'"')
     bench.redis.hset(bench.queue.task("long"), "returned", decide.MAX_REQUEUES - 1)
     bench.fetch()
-    assert settled(bench, {}) == Settled(requeued=1, retried=1)
+    assert settled(bench, {}, Action.REQUEUE_UNSTARTED) == Settled(requeued=1, retried=1)
     bench.look().check()
     assert bench.stored("long").retried == 1
 

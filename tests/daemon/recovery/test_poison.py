@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from chronosd import Client
+from chronosd.broker.tasks.decide import MAX_REQUEUES
 from chronosd.task import State
 from tests.support.daemon import Daemon
 from tests.support.queue_view import QueueView
 from tests.support.waiting import wait_until
+from tests.support.worker import WorkerProcess
 
 SOURCE = """
 import asyncio, ctypes, os, signal, time
@@ -170,3 +172,14 @@ def test_a_task_that_is_to_run_alone_is_put_off_beside_one_that_lasts_and_keeps_
     assert one.log_records("worker died")[-1]["tasks"]["running"] == 1, "the last time it ran alone"
     assert one.ledger.ends()[lasting] == 1
     assert one.stop() == 0
+
+
+def test_a_suspect_is_marked_before_it_starts_so_that_another_host_can_charge_it(
+    worker: Callable[..., WorkerProcess],
+) -> None:
+    one = worker("async def oom(task): os.kill(os.getpid(), 9)")
+    task_id = one.enqueue("oom")
+    one.redis.hset(one.queue.task(task_id), "returned", MAX_REQUEUES - 1)
+    assert one.start().wait() == -9
+    stored = one.hash(task_id)
+    assert stored.get("run") == stored["sid"]

@@ -41,7 +41,7 @@ def actions(*args: object, **options: object) -> list[Action]:
 
 def test_a_death_of_its_own_charges_what_ran_and_acknowledges_what_had_succeeded() -> None:
     assert actions(KILLED, None) == [
-        Action.REQUEUE,
+        Action.REQUEUE_UNSTARTED,
         Action.CHARGE,
         Action.CHARGE,
         Action.COMPLETE,
@@ -115,7 +115,7 @@ def test_a_task_is_the_cause_only_where_that_is_known(
 
 
 def test_what_is_pending_but_not_on_the_board_goes_back_uncharged() -> None:
-    assert decide_settlement([], KILLED, None, now_ns=1).otherwise is Action.REQUEUE
+    assert decide_settlement([], KILLED, None, now_ns=1).otherwise is Action.REQUEUE_UNSTARTED
     assert decide_settlement([], KILLED, Reason.STOP, now_ns=1).otherwise is Action.REQUEUE_UNCOUNTED
 
 
