@@ -220,6 +220,11 @@ class TaskDetails:
         return self.message is not None and self.state is not State.COMPLETED and is_followed(self.message)
 
     @property
+    def is_only_fetched(self) -> bool:
+        """Whether a worker has it and has not reported its start. chronos-go reports none."""
+        return bool(self.entry) and self.fields.get(Field.SID) == self.entry and self.started_at is None
+
+    @property
     def is_cancelled(self) -> bool:
         """Whether the current attempt was cancelled; the mark of an earlier one may still be in the hash."""
         return bool(self.entry) and self.fields.get(Field.CANCEL) == self.entry

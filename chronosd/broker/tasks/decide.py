@@ -39,6 +39,12 @@ NOT_RENEWED = "its lease was not renewed"
 OVERRAN = "ran past its timeout, so its worker was killed"
 """In `Death.culprits`."""
 
+SPIN_ADVICE = (
+    "`concurrency: auto` had no CPU time for further tasks; if this task spins until others have started,"
+    " set `concurrency` to a number"
+)
+OVERRAN_AT_CPU_LIMIT = f"{OVERRAN}; {SPIN_ADVICE}"
+
 MAX_REQUEUES = 3
 """A task whose worker has died this often is suspected of causing it outside its handler, or before Redis
 has its start: see `due_action` and `is_suspect`."""
@@ -209,7 +215,7 @@ def _charge(
         **_attempt(queue, row, message, death, "crashed" if did else "interrupted", error),
     }
     is_poison = crashes >= policy.max_crashes
-    is_final = did == OVERRAN and message.kind in policy.final_timeouts
+    is_final = did in (OVERRAN, OVERRAN_AT_CPU_LIMIT) and message.kind in policy.final_timeouts
     if not is_poison and not is_final and message.retried < message.max_retry:
         charged = replace(message, retried=message.retried + 1, last_err=error)
         delay_s = 0.0 if crashes == 1 else policy.backoff(message.kind, charged.retried)

@@ -18,6 +18,7 @@ from typing import Any
 from weakref import WeakSet
 
 from chronosd import log
+from chronosd.broker.tasks.decide import SPIN_ADVICE
 from chronosd.client.client import Client
 from chronosd.handlers.load import Registry
 from chronosd.handlers.outcome import Outcome, describe
@@ -200,7 +201,7 @@ class GuestWorker(Lifecycle):
         running, limit_at = self._worker.executor.running, time.monotonic() - self._config.kill_grace
         overdue = {run for run in running if 0 < run.started_ns / 1e9 < limit_at - run.handler.timeout}
         for run in overdue - self._overdue:
-            facts = facts_of(run)
+            facts = facts_of(run) | ({"advice": SPIN_ADVICE} if self._worker.is_cpu_limited else {})
             _log.reported("handler runs past its timeout, and cannot be stopped in this process", **facts)
             text = "Task %s of kind %s runs past its timeout, and cannot be stopped in this process"
             error_reports.report(None, text, run.message.id, run.message.kind, **facts)

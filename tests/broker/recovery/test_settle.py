@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -214,6 +215,16 @@ def test_a_task_handed_back_too_often_is_charged(bench: Bench) -> None:
     assert stored.retried == 1
     assert stored.last_err == f"3 workers died before starting it: {DEATH.cause}"
     assert "returned" not in bench.hash()
+
+
+@pytest.mark.parametrize("error", [decide.OVERRAN, decide.OVERRAN_AT_CPU_LIMIT], ids=["plain", "with advice"])
+def test_an_overrun_is_final_for_a_kind_that_does_not_retry_timeouts(bench: Bench, error: str) -> None:
+    bench.group()
+    bench.add("a")
+    (run,) = bench.fetch()
+    death = replace(DEATH, culprits={(bench.queue.name, run.entry.decode()): error})
+    policy = replace(POLICY, final_timeouts=frozenset({bench.stored().kind}))
+    assert settled(bench, {run.entry: Action.CHARGE}, death=death, policy=policy).archived == 1
 
 
 def test_a_task_that_never_starts_is_never_charged_here_or_by_another_host(bench: Bench) -> None:
