@@ -5,6 +5,7 @@
     board           a file per worker with the tasks that it has; the supervisor reads it also after a crash
     tally           the counters and histograms of a worker, on its board
     loads           how many tasks each worker of a pool has, so that they share a burst
+    costs           the CPU time that each kind needs, for ``concurrency: auto``
     link            small messages between the supervisor and a worker
     main_thread     how the supervisor signals a worker whose sync handlers have the main thread
     page            the state of the daemon: the supervisor writes it, the web process serves it

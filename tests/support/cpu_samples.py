@@ -6,12 +6,13 @@ python -m tests.support.cpu_samples
 import hashlib
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from chronosd.worker.auto.budget import Sample, Usage
@@ -29,6 +30,13 @@ def native(over):
     data = bytes(4 << 20)
     while not over.is_set():
         hashlib.sha256(data)
+
+
+def sqlite(over):
+    """Releases the GIL at each statement, so it wakes as often as a thread that polls."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        while not over.is_set():
+            connection.execute("select 1").fetchall()
 
 
 def thread_pool(over):
@@ -113,7 +121,7 @@ def _record(name, host, works):
 
 
 if __name__ == "__main__":
-    pairs = (python, native, thread_pool, child, sleeping_child, blocked, polling)
+    pairs = (python, native, sqlite, thread_pool, child, sleeping_child, blocked, polling)
     scenarios = {work.__name__: [work] * 2 for work in pairs}
     scenarios |= {
         "mixed": [python, blocked, polling],

@@ -2,22 +2,29 @@
 
 import json
 import os
+import signal
 import sys
 from contextlib import ExitStack
 from itertools import accumulate
 
 import pytest
 
-from chronosd import Worker, log
+from chronosd import TaskFailed, Worker, log
+from chronosd.broker.keys import Namespace
+from chronosd.broker.tasks.decide import MAX_REQUEUES
+from chronosd.ipc.costs import Costs
 from tests.support.ledger import VARIABLE
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 KINDS = (
     "brief",
     "async_brief",
     "computes",
+    "downloads",
     "in_child",
+    "in_pool",
     "spins",
+    "spins_in_child",
     "releases",
     "blocks_for",
     "polls_for",
@@ -84,9 +91,76 @@ def test_tasks_that_wait_for_each_other_all_start(start, client, kind, count):
     wait_for_ends(start(), count)
 
 
-def test_tasks_that_spin_for_their_own_kind_start_when_the_timeout_is_near(make, client):
-    enqueue(client, "spins_for", 6, 6)
-    wait_for_ends(make(timeout="3s", kill_grace="5m").start().ledger, 6)
+def test_few_tasks_compute_at_once_after_a_download(start, client):
+    enqueue(client, "downloads", 12, 0.5)
+    wait_for_ends(ledger := start(), 12)
+    assert most_at_once(ledger, "downloads") <= 10
+
+
+def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(make, client):
+    enqueue(client, "in_pool", 10, 1.0)
+    ledger = make().start().ledger
+    wait_until(lambda: len(ledger.ends()) >= 3)
+    assert most_at_once(ledger, "in_pool") <= 7
+
+
+def test_a_cost_outlives_a_reload_and_a_restart(make, client):
+    def cost_s():
+        return Costs(running.runtime_dir / "costs").get("computes", 0.0)
+
+    enqueue(client, "computes", 1, 1.0)
+    running = make().start()
+    wait_until(lambda: cost_s() > 0.6)
+    assert running.run_command("reload", "--wait").returncode == 0
+    running.stop()
+    Costs(running.runtime_dir / "costs").set("computes", 1000.0)
+    running.start()
+    client.enqueue("computes", 0.0)
+    wait_until(lambda: cost_s() < 1000)
+    assert cost_s() > 100
+
+
+def test_the_timeout_of_tasks_that_spin_for_their_own_kind_suggests_a_number(make, client):
+    tasks = client.enqueue_many([("spins_for", 64, {"max_retry": 0})] * 64)
+    make(timeout="2s", kill_grace="1s", shutdown_timeout="1s").start()
+    with pytest.raises(TaskFailed, match="set `concurrency` to a number"):
+        client.result(tasks[0], timeout=LONG_S)
+
+
+def test_tasks_that_are_held_back_are_not_charged_for_the_crash_of_another(
+    make, client, inspector, redis, namespace
+):
+    enqueue(client, "spins", 20, max_retry=0)
+    enqueue(client, "async_brief", 1)  # the worker fetches it, with the tasks before it
+    enqueue(client, "spins_for", 100, 1000)  # while this backlog lasts, the worker keeps those
+    key = Namespace(namespace).queue("default").task("spins-default-19")
+    redis.hset(key, "returned", MAX_REQUEUES - 1)
+    running = make().start()
+    wait_until(running.ledger.ends)
+    os.kill(running.worker_pids()[0], signal.SIGKILL)
+    wait_until(lambda: redis.hget(key, "returned") != b"%d" % (MAX_REQUEUES - 1))
+    assert inspector.show_task("default", "spins-default-19").returned == MAX_REQUEUES
+
+
+def test_an_unknown_kind_starts_behind_three_computations(start, client):
+    enqueue(client, "spins_in_child", 2)  # unlike that of threads, their load does not fluctuate
+    enqueue(client, "spins", 1)
+    ledger = start(queues=["default", "critical"])
+    wait_until(lambda: len(ledger.starts()) == 3)
+    enqueue(client, "releases", 1, queue="critical")
+    wait_for_ends(ledger, 4)
+
+
+def test_task_show_says_that_a_fetched_task_is_held_back(make, client):
+    def show(task_id):
+        return running.run_command("task", "show", task_id).stdout
+
+    enqueue(client, "spins", 20)
+    enqueue(client, "async_brief", 1)  # the worker fetches it, with the tasks before it
+    enqueue(client, "computes", 100, 100)  # while this backlog lasts, the worker keeps those
+    running = make().start()
+    wait_until(lambda: "fetched by" in (text := show("spins-default-19")) and "CPU time" in text)
+    wait_until(lambda: "running on" in show("spins-default-0"))
 
 
 @pytest.mark.parametrize("queue", ["default", "other"])
