@@ -1,6 +1,6 @@
 """Every queue on its default settings: `python -m tests.bench.peers --work defaults`.
 
-The applications in default_code/ have sync handlers, and set only the server and a time limit of 10 s. A row
+The applications in default_code/ have sync handlers, and set only the server and a time limit. A row
 such as `celery pool=gevent` names its deviations. For computing, Celery's best pool is its default, prefork.
 Handlers append the start and the end of each attempt to a file, so the figures mean the same for every queue:
 
@@ -12,26 +12,34 @@ Handlers append the start and the end of each attempt to a file, so the figures 
     tasks_per_s      finished tasks, between the first start and the last end
     peak_mib         the highest PSS of all the queue's processes and their children, sampled twice a second
     most_at_once     the most attempts in one process at one time
+    most_computing   the same for the part of the attempts that computes
+    took_s           the time from the first start to the last end
+
+The row `baseline` is the installation of chronosd that `--baseline` names.
 """
 
 import bisect
 import json
+import signal
 import statistics
+import subprocess
 import sys
 import time
 from collections import Counter, defaultdict, namedtuple
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import psutil
 
-from tests.bench.default_code.load import EVENT, TIMEOUT_S, Load
-from tests.bench.peer_setup import OURS
+from tests.bench.default_code.load import EVENT, Load
+from tests.bench.peer_setup import OURS, libraries
 from tests.bench.peer_workloads import RIVALS, Trial, medians
 
 CODE = Path(__file__).with_name("default_code")
 SAMPLE_S = 0.5
-TIMED_OUT_S = TIMEOUT_S - 0.1
+BASELINE = "baseline"
+TIMER_LEAD_S = 0.1
 """A queue starts its timer shortly before the handler records its start."""
 
 Attempt = namedtuple("Attempt", "task pid started_at ended_at has_returned")
@@ -61,11 +69,7 @@ class Observer:
             self.peak_pss = max(self.peak_pss, pss)
             time.sleep(SAMPLE_S)
             self._read_events()
-        now = time.monotonic()
-        return [
-            attempt._replace(ended_at=attempt.ended_at or self.died_at.get(attempt.pid, now))
-            for _, attempt in sorted(self._attempts.items())
-        ]
+        return self._with_ends(self._attempts)
 
     def watch_all(self):
         """Like `watch`, for a figure that is meaningless unless every task has finished."""
@@ -74,11 +78,27 @@ class Observer:
             raise RuntimeError(f"only {len(self.finished)} of {self._trial.shape.tasks} tasks finished")
         return attempts
 
+    def has_timed_out(self, attempt):
+        return attempt.ended_at - attempt.started_at >= self._trial.shape.timeout_s - TIMER_LEAD_S
+
+    def computations(self):
+        """The parts of attempts that computed."""
+        data = (self._trial.folder / "computations").read_bytes()
+        records = map(Attempt._make, EVENT.iter_unpack(data[: len(data) - len(data) % EVENT.size]))
+        return self._with_ends({(record.started_at, record.task): record for record in records})
+
+    def _with_ends(self, attempts):
+        now = time.monotonic()
+        return [
+            attempt._replace(ended_at=attempt.ended_at or self.died_at.get(attempt.pid, now))
+            for _, attempt in sorted(attempts.items())
+        ]
+
     def _read_events(self):
         while len(event := self._events.read(EVENT.size)) == EVENT.size:
             attempt = Attempt(*EVENT.unpack(event))
             self._attempts[attempt.started_at, attempt.task] = attempt
-            if attempt.has_returned and not has_timed_out(attempt):
+            if attempt.has_returned and not self.has_timed_out(attempt):
                 self.finished.add(attempt.task)
         self._events.seek(self._events.tell() - len(event))  # a record that is still being written
         for pid in {attempt.pid for attempt in self._attempts.values()}:
@@ -86,8 +106,8 @@ class Observer:
                 self.died_at.setdefault(pid, time.monotonic())
 
 
-def has_timed_out(attempt):
-    return attempt.ended_at - attempt.started_at >= TIMED_OUT_S
+def duration_s(attempts):
+    return max(attempt.ended_at for attempt in attempts) - attempts[0].started_at
 
 
 def most_at_once(attempts):
@@ -114,17 +134,31 @@ def backlog(trial):
     trial.start()
     observer = Observer(trial)
     attempts = observer.watch()
-    took_s = max(attempt.ended_at for attempt in attempts) - attempts[0].started_at
     return {
         "started": len(attempts),
         "finished": len(observer.finished),
         "unfinished": trial.shape.tasks - len(observer.finished),
-        "timeouts": sum(map(has_timed_out, attempts)),
+        "timeouts": sum(map(observer.has_timed_out, attempts)),
         "killed_workers": len(observer.died_at),
-        "tasks_per_s": len(observer.finished) / took_s,
+        "tasks_per_s": len(observer.finished) / duration_s(attempts),
         "peak_mib": observer.peak_pss / 2**20,
         "most_at_once": most_at_once(attempts),
+        "most_computing": most_at_once(observer.computations()),
     }
+
+
+def reload(trial):
+    """The same backlog on a new daemon, and on the new workers of a reload."""
+    trial.enqueue()
+    trial.start()
+    observer = Observer(trial)
+    first = observer.watch_all()
+    trial.parent.send_signal(signal.SIGHUP)
+    trial.wait(lambda: not any(psutil.pid_exists(attempt.pid) for attempt in first))
+    observer.finished.clear()
+    trial.enqueue()
+    second = observer.watch_all()[len(first) :]
+    return {"took_s": duration_s(first), "after_reload_took_s": duration_s(second)}
 
 
 def fleet(trial):
@@ -135,13 +169,14 @@ def fleet(trial):
         trial.wait(trial.is_idle)
         daemons.append({child.pid for child in psutil.Process(trial.parent.pid).children(recursive=True)})
     trial.enqueue()
-    attempts = Observer(trial).watch()
+    observer = Observer(trial)
+    attempts = observer.watch()
     shares = [sum(attempt.pid in pids for attempt in first_attempts(attempts)) for pids in daemons]
     return {
         "taken": sum(shares),
         "most_per_daemon": max(shares),
         "fewest_per_daemon": min(shares),
-        "timeouts": sum(map(has_timed_out, attempts)),
+        "timeouts": sum(map(observer.has_timed_out, attempts)),
     }
 
 
@@ -169,22 +204,42 @@ def result_delay(trial):
 
 
 _COMPUTING = Load(tasks=130, limit_s=50, compute_every=1)
+_SVD = replace(_COMPUTING, tasks=400, limit_s=6, blas_threads=0)
 _GEVENT = "celery pool=gevent concurrency=128 prefetch-multiplier=64"
 
 # name: (method, load, queues); ratios are those of the first queue to the others
 WORKLOADS = {
-    "computing": (backlog, _COMPUTING, (OURS, *RIVALS)),
-    "children": (backlog, replace(_COMPUTING, in_child=True), (OURS, *RIVALS)),
+    "computing": (backlog, _COMPUTING, (OURS, BASELINE, *RIVALS)),
+    "children": (backlog, replace(_COMPUTING, in_child=True), (OURS, BASELINE, *RIVALS)),
     "waiting": (
         backlog,
         Load(tasks=10_000, limit_s=6, wait_s=0.05),
-        (OURS, f"{OURS} concurrency=64", *RIVALS, _GEVENT),
+        (OURS, BASELINE, f"{OURS} concurrency=64", *RIVALS, _GEVENT),
     ),
     "mixed": (
         backlog,
         Load(tasks=2_000, limit_s=20, compute_every=50, wait_s=0.05),
-        (OURS, *RIVALS, "celery pool=prefork concurrency=16"),
+        (OURS, BASELINE, *RIVALS, "celery pool=prefork concurrency=16"),
     ),
+    "download": (
+        backlog,
+        replace(_COMPUTING, tasks=60, limit_s=30, timeout_s=8, request_s=1, memory_mib=100),
+        (OURS, BASELINE, "celery"),
+    ),
+    "thumbnails": (
+        backlog,
+        replace(_COMPUTING, tasks=300, limit_s=20, makes_thumbnail=True),
+        (OURS, BASELINE, "celery"),
+    ),
+    "numpy": (backlog, _SVD, (OURS, "celery")),
+    "numpy-one-thread": (backlog, replace(_SVD, blas_threads=1), (OURS, "celery")),
+    "requests": (
+        backlog,
+        Load(tasks=8_000, limit_s=15, request_s=0.08),
+        (OURS, BASELINE, f"{OURS} concurrency=64"),
+    ),
+    "long-waits": (reload, Load(tasks=200, limit_s=60, wait_s=2), (OURS, BASELINE)),
+    "empty": (backlog, Load(tasks=100_000, limit_s=15), (OURS, BASELINE)),
     "fleet": (fleet, replace(_COMPUTING, tasks=64), (OURS,)),
     "order": (
         order,
@@ -195,16 +250,41 @@ WORKLOADS = {
 }
 
 
-def measure(workload, peers, repeat, *, aof, scale=1):
+@contextmanager
+def slow_server(delay_s):
+    """Yields its URL; without a delay, there is no server."""
+    if not delay_s:
+        yield ""
+        return
+    words = [sys.executable, CODE / "slow_server.py", str(delay_s)]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            yield server.stdout.readline().strip()
+        finally:
+            server.kill()
+
+
+def run_trial(method, name, load, baseline, *, aof):
+    queue, *options = name.split()
+    queue, python = (OURS, baseline) if queue == BASELINE else (queue, None)
+    path = [CODE]
+    if load.request_s or load.makes_thumbnail or load.blas_threads is not None:
+        path.append(libraries("real-work", ("requests", "pillow", "numpy")))
+    with slow_server(load.request_s) as url:
+        load = replace(load, options=tuple(options), url=url)
+        with Trial(queue, load, path, aof=aof, python=python) as trial:
+            return method(trial)
+
+
+def measure(workload, peers, repeat, *, aof, scale=1, baseline=None):
     """{figure: {queue: median}} of rounds in which the queues take turns."""
     method, load, queues = WORKLOADS[workload]
     load = replace(load, tasks=max(round(load.tasks * scale), 1), limit_s=load.limit_s * max(scale, 1))
+    chosen = {OURS, *(peers or RIVALS), *([BASELINE] if baseline else [])}
     rounds = defaultdict(lambda: defaultdict(list))
     for name in queues * repeat:
-        queue, *options = name.split()
-        if queue in (OURS, *(peers or RIVALS)):
-            with Trial(queue, replace(load, options=tuple(options)), [CODE], aof=aof) as trial:
-                figures = method(trial)
+        if name.split()[0] in chosen:
+            figures = run_trial(method, name, load, baseline, aof=aof)
             for figure, value in figures.items():
                 rounds[figure][name].append(value)
             line = ", ".join(f"{figure} {round(value, 2)}" for figure, value in figures.items())

@@ -78,12 +78,14 @@ def environment(name: str, packages: Sequence[str], oldest: tuple[int, int] = (3
 
 
 def heavy_libraries() -> Path:
+    return libraries("heavy", ("pandas", "sqlalchemy", "django"))
+
+
+def libraries(name: str, packages: Sequence[str]) -> Path:
     """A directory for PYTHONPATH, so that every queue imports the same versions."""
-    place = CACHE / f"heavy-{sys.implementation.cache_tag}"
+    place = CACHE / f"{name}-{sys.implementation.cache_tag}"
     if not (place / "ready").exists():
-        quietly(
-            sys.executable, "-m", "pip", "install", "-U", "-t", str(place), "pandas", "sqlalchemy", "django"
-        )
+        quietly(sys.executable, "-m", "pip", "install", "-U", "-t", str(place), *packages)
         (place / "ready").touch()
     return place
 

@@ -30,12 +30,16 @@ VARIANTS = {"": {}, "preload": {"preload": True}, "def": {"is_async": False}}
 
 
 class Trial(ExitStack):
-    """One queue with one workload on a fresh server. ``path`` is the PYTHONPATH of its application."""
+    """One queue with one workload on a fresh server. ``path`` is the PYTHONPATH of its application.
 
-    def __init__(self, queue, shape, path, *, aof):
+    ``python`` is that of another installation of the queue.
+    """
+
+    def __init__(self, queue, shape, path, *, aof, python=None):
         super().__init__()
         self.shape = shape
-        self._command = [interpreter(queue), "-c", f"import work, {queue}_app as app; work.main(app)"]
+        program = f"import work, {queue}_app as app; work.main(app)"
+        self._command = [python or interpreter(queue), "-c", program]
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
         self._port = self.enter_context(server(self.folder, aof=aof))
         self._env = os.environ | {
@@ -44,6 +48,7 @@ class Trial(ExitStack):
             "RUNTIME_DIRECTORY": str(self.folder / "run"),
             "PYTHONPATH": os.pathsep.join(map(str, path)),
         }
+        self._env["no_proxy"] = "127.0.0.1"
         self._env.pop("PYTHONDONTWRITEBYTECODE", None)
 
     def call(self, action, env=None):

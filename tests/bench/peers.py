@@ -2,7 +2,7 @@
 """chronosd and its peers, the same work, side by side in one run.
 
     python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
-    python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--repeat R] [--aof] [--json]
+    python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
 `--work` runs a workload of peer_workloads.py or peer_defaults.py, or `producer` or `idle` of peer_costs.py.
 `--work defaults` runs all of peer_defaults.py. Without `--work`, one worker runs empty tasks.
@@ -114,6 +114,7 @@ def main() -> int:
     parser.add_argument("peers", nargs="*", help=f"of {', '.join(list(PEERS)[1:])}; by default all")
     parser.add_argument("--work", action="append", choices=[*_WORK, *_SETS])
     parser.add_argument("--scale", type=float, help="multiplies the tasks of the workloads of `defaults`")
+    parser.add_argument("--baseline", help="the Python of another chronosd, which those workloads also run")
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
@@ -121,15 +122,16 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     chosen = {name: _WORK[name] for word in args.work or () for name in _SETS.get(word, [word])}
-    if args.scale and not (chosen and chosen.keys() <= peer_defaults.WORKLOADS.keys()):
-        parser.error(f"--scale applies only to the workloads {', '.join(peer_defaults.WORKLOADS)}")
+    of_defaults = {name: value for name in ("scale", "baseline") if (value := getattr(args, name))}
+    if of_defaults and not (chosen and chosen.keys() <= peer_defaults.WORKLOADS.keys()):
+        parser.error(f"--scale and --baseline apply only to {', '.join(peer_defaults.WORKLOADS)}")
     if chosen:
         if args.tasks or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks and concurrency")
         for name, (_, rivals) in chosen.items():
             if not set(args.peers) <= {OURS, *rivals}:
                 parser.error(f"the workload {name} runs on {', '.join(rivals)}")
-        options = {"aof": args.aof} | ({"scale": args.scale} if args.scale else {})
+        options = {"aof": args.aof, **of_defaults}
         found = {
             name: measure(args.peers, args.repeat or (7 if name == "producer" else 1), **options)
             for name, (measure, _) in chosen.items()

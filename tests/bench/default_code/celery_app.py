@@ -2,11 +2,10 @@
 
 import work
 from celery import Celery
-from load import TIMEOUT_S
 
 app = Celery("bench", broker=work.URL)
-computing = app.task(work.computing, time_limit=TIMEOUT_S)
-waiting = app.task(work.waiting, time_limit=TIMEOUT_S)
+computing = app.task(work.computing, time_limit=work.LOAD.timeout_s)
+waiting = app.task(work.waiting, time_limit=work.LOAD.timeout_s)
 
 
 def enqueue(tasks):

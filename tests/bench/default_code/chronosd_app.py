@@ -5,7 +5,6 @@ import time
 from pathlib import Path
 
 import work
-from load import TIMEOUT_S
 
 from chronosd import Client, handler
 
@@ -30,7 +29,7 @@ def results():
     instants = []
     with Client(work.URL) as client:
         for i in range(work.LOAD.tasks):
-            client.result(client.enqueue(waiting.bind(i), retention=60), timeout=TIMEOUT_S)
+            client.result(client.enqueue(waiting.bind(i), retention=60), timeout=work.LOAD.timeout_s)
             instants.append(time.monotonic())
     return instants
 
@@ -43,6 +42,6 @@ def command():
         f"handlers: [{__name__}]",
         "queues: [default]",
     ]
-    lines += [f"timeout: {TIMEOUT_S}", *(option.replace("=", ": ") for option in work.LOAD.options)]
+    lines += [f"timeout: {work.LOAD.timeout_s}", *(option.replace("=", ": ") for option in work.LOAD.options)]
     Path(f"{name}.yaml").write_text("\n".join(lines))
     return ["chronosd", "run", "-c", f"{name}.yaml"]

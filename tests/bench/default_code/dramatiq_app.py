@@ -3,11 +3,10 @@
 import dramatiq
 import work
 from dramatiq.brokers.redis import RedisBroker
-from load import TIMEOUT_S
 
 dramatiq.set_broker(RedisBroker(url=work.URL))
-computing = dramatiq.actor(work.computing, time_limit=TIMEOUT_S * 1000)
-waiting = dramatiq.actor(work.waiting, time_limit=TIMEOUT_S * 1000)
+computing = dramatiq.actor(work.computing, time_limit=work.LOAD.timeout_s * 1000)
+waiting = dramatiq.actor(work.waiting, time_limit=work.LOAD.timeout_s * 1000)
 
 
 def enqueue(tasks):

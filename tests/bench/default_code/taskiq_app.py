@@ -6,12 +6,11 @@ Its limit includes the wait for a thread, so a task can time out without startin
 import asyncio
 
 import work
-from load import TIMEOUT_S
 from taskiq_redis import RedisStreamBroker
 
 broker = RedisStreamBroker(work.URL)
-computing = broker.task(timeout=TIMEOUT_S)(work.computing)
-waiting = broker.task(timeout=TIMEOUT_S)(work.waiting)
+computing = broker.task(timeout=work.LOAD.timeout_s)(work.computing)
+waiting = broker.task(timeout=work.LOAD.timeout_s)(work.waiting)
 
 
 def enqueue(tasks):
