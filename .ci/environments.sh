@@ -63,7 +63,7 @@ LOWEST
 }
 
 install_one() { # NAME
-    local newest
+    local found newest
     case $1 in
     readme)
         step "$python" -m venv .venv
@@ -72,7 +72,13 @@ install_one() { # NAME
     extras) step .venv/bin/pip install -q '.[browser,databases,frameworks,pyright]' "${pins[@]}" ;;
     programs) install_programs && unpack_promtool ;;
     promtool) unpack_promtool ;;
-    3.*) make_venv "$1" "$(find_python "$1")" "${pins[@]}" "${for_tests[@]}" ;;
+    3.*)
+        if found=$(find_python "$1"); then
+            make_venv "$1" "$found" "${pins[@]}" "${for_tests[@]}"
+        else
+            make_conda_venv "$1" "python=$1" "${pins[@]}" "${for_tests[@]}"
+        fi
+        ;;
     demo) make_conda_venv demo python=3.12 '.[embedded,web]' ;;
     conda) make_conda_venv conda python "${pins[@]}" "${for_tests[@]}" ;;
     lowest) # with the lowest Python: newer ones cannot build some of these versions
