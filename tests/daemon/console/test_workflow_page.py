@@ -86,7 +86,7 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
     page.get_by_role("link", name="Open the subtask").click()
     page.get_by_role("link", name="wait:approve").click()
     expect(page.locator(".reason")).to_contain_text("waits for the signal 'first'")
-    client.signal(first, "first", "no page")
+    client.cancel(first)
     wait_until(lambda: client.status(parent).done)
     page.get_by_role("link", name="Open the workflow").click()
     page.get_by_role("link", name="its parent").click()

@@ -109,6 +109,7 @@ def test_each_state_has_its_end(
         "queue": "default",
         "done": "removed",
         "cancelled": True,
+        "is_archived": False,
     }
     assert client.cancel(later, "default") is Cancellation.REMOVED
     assert not {waits, later} & queue.bodies()

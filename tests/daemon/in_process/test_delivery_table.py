@@ -337,7 +337,7 @@ TABLE = {
             "keeps its id": Row(after(how, reuse_id), "TaskIdConflict"),
             "keeps its lock": Row(duplicate(how), "DuplicateTask"),
             "keeps its progress": Row(after(how, progress), ("half", 1)),
-            "can be cancelled": Row(after(how, cancel), ("REMOVED", None)),
+            "can be cancelled": Row(after(how, cancel), ("REMOVED", "archived" if how == "sleep" else None)),
             "its chain waits": Row(workflow(how, is_group=False), ("running", 0)),
             "its group waits": Row(workflow(how, is_group=True), ("running", 0)),
         }.items()
