@@ -16,10 +16,10 @@ from django.tasks import TaskContext, TaskResultStatus, task_backends
 from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask, InvalidTaskBackend
 from django.tasks.signals import task_finished, task_started
-from django.utils.json import normalize_json
 
 from chronosd.contrib.django.backend import TaskBackend, tasks_in
 from chronosd.contrib.django.results import Call, django_time, make_result
+from chronosd.contrib.django.values import as_received, storable
 from chronosd.errors import Interrupted, TaskLost
 from chronosd.handlers.kind import Declaration, Kind, declarations, declared
 from chronosd.handlers.outcome import from_exception
@@ -48,20 +48,20 @@ def _handler_of(task: DjangoTask) -> Callable[[Task[Call]], Any]:
         attempt = _Attempt(task, run)
         task_started.send_robust(attempt.sender, task_result=attempt.result)
         try:
-            value = normalize_json(task.func(*attempt.args, **run.args.kwargs))
+            value = as_received(task.func(*attempt.args, **run.args.kwargs))
         except BaseException as error:
             if attempt.has_failed(error):
                 task_finished.send_robust(attempt.sender, task_result=attempt.result)
             raise
         attempt.has_succeeded(value)
         task_finished.send_robust(attempt.sender, task_result=attempt.result)
-        return value
+        return storable(value)
 
     async def call_async(run: Task[Call]) -> Any:
         attempt = _Attempt(task, run)
         await task_started.asend_robust(attempt.sender, task_result=attempt.result)
         try:
-            value = normalize_json(await task.func(*attempt.args, **run.args.kwargs))
+            value = as_received(await task.func(*attempt.args, **run.args.kwargs))
         except BaseException as error:
             stack = error.__traceback__  # to which the threads of the receivers would add themselves
             if attempt.has_failed(error):
@@ -71,7 +71,7 @@ def _handler_of(task: DjangoTask) -> Callable[[Task[Call]], Any]:
             raise
         attempt.has_succeeded(value)
         await task_finished.asend_robust(attempt.sender, task_result=attempt.result)
-        return value
+        return storable(value)
 
     handler = call_async if iscoroutinefunction(task.func) else call
     handler.__qualname__ = task.func.__qualname__  # for messages

@@ -15,6 +15,7 @@ from django.tasks.base import TaskError
 
 from chronosd.broker.admin.facts import TaskDetails
 from chronosd.broker.tasks.attempts import TaskAttempt
+from chronosd.contrib.django.values import storable
 from chronosd.task import State
 
 _STATUS = {State.ACTIVE: "RUNNING", State.COMPLETED: "SUCCESSFUL", State.ARCHIVED: "FAILED"}
@@ -38,7 +39,7 @@ class Call:
     def stored(self) -> dict[str, Any]:
         """The fields to store: those that are not empty."""
         values = {one.name: getattr(self, one.name) for one in fields(self)}
-        return {name: value for name, value in values.items() if value}
+        return {name: storable(value) for name, value in values.items() if value}
 
 
 def make_result(task: Task, task_id: str, status: str, call: Call, **facts: Any) -> TaskResult:

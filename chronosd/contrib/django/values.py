@@ -1,0 +1,31 @@
+"""Converts the arguments and results of Django's tasks as Django's backends with a database do.
+
+Those store ``json.dumps(normalize_json(value))``, which accepts more than chronosd's own tasks do: keys that
+are not strings become strings, and integers have any size.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import orjson
+from django.utils.json import normalize_json
+
+from chronosd.values.payload_checks import INT_MAX, INT_MIN
+
+
+def as_received(value: Any) -> Any:
+    """The value after its trip through JSON. Raises TypeError or ValueError if it has no JSON form."""
+    return json.loads(json.dumps(normalize_json(value)))
+
+
+def storable(received: Any) -> Any:
+    """A result of `as_received`, with integers beyond 64 bits in a form that chronosd stores."""
+    if isinstance(received, dict):
+        return {key: storable(item) for key, item in received.items()}
+    if isinstance(received, list):
+        return [storable(item) for item in received]
+    if isinstance(received, int) and not INT_MIN <= received <= INT_MAX:
+        return orjson.Fragment(str(received))
+    return received
