@@ -66,7 +66,7 @@ def give_order(
     runner: SyncRunner,
     namespace: Namespace,
     verb: str,
-    name: str,
+    name: str | Daemon,
     timeout: str | float | timedelta,
     *,
     user: str,
@@ -74,8 +74,14 @@ def give_order(
 ) -> tuple[Daemon, ...]:
     """Sends ``quiet`` or ``resume`` to a daemon, or to every daemon of a host; returns their new states.
 
-    Raises DaemonUnavailable, BrokerError, and ValueError for an invalid timeout.
+    Raises DaemonUnavailable, BrokerError, TypeError, and ValueError for an invalid timeout.
     """
+    if isinstance(name, Daemon):
+        name = name.name
+    elif not isinstance(name, str):
+        raise TypeError(
+            f"name: expected a Daemon, or the name of a daemon or host, got {type(name).__name__}"
+        )
     timeout_s = parse_duration(timeout)
     if timeout_s < _SHORTEST_TIMEOUT_S:
         raise ValueError(f"timeout: expected at least {span(_SHORTEST_TIMEOUT_S)}, got {span(timeout_s)}")

@@ -1,7 +1,8 @@
 """Carries bytes that are not UTF-8 as ``{"chronosd:base64": "..."}``.
 
 Other bytes are written as text, as pydantic and every release write them. Any string may be such text, so the
-two forms differ in their JSON type. A reader that does not know the object rejects it.
+two forms differ in their JSON type. A reader that does not know the object rejects it. Where text would be
+read as a string, as by ``str | bytes``, the sender asks for the object for all bytes.
 """
 
 from __future__ import annotations
@@ -13,35 +14,43 @@ from typing import Any, Final
 
 from pydantic_core import to_jsonable_python
 
-from chronosd.values.payload_checks import COLLECTIONS, field_values, walk
+from chronosd.values.payload_checks import COLLECTIONS, field_values, has_bytes, walk
 
 _KEY: Final = "chronosd:base64"
 MARK: Final = _KEY.encode()
 """JSON without it has no such object."""
 
 
-def to_jsonable(value: Any, fallback: Callable[[Any], Any]) -> Any:
-    """pydantic's ``to_jsonable_python`` for any bytes. Only the parts that it rejects are taken apart."""
-    try:
-        return to_jsonable_python(value, fallback=fallback)
-    except ValueError:
-        if not _has_binary(value):
-            raise
+def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = False) -> Any:
+    """pydantic's ``to_jsonable_python`` for any bytes. Only the parts with binary data are taken apart.
+
+    Args:
+        all_bytes: valid UTF-8 is binary data too.
+    """
+    is_binary = has_bytes if all_bytes else _has_binary
+    if not (all_bytes and has_bytes(value)):
+        try:
+            return to_jsonable_python(value, fallback=fallback)
+        except ValueError:
+            if not is_binary(value):
+                raise
     if isinstance(value, bytes | bytearray):
         return {_KEY: b2a_base64(value, newline=False).decode()}
     if isinstance(value, COLLECTIONS):
-        return [to_jsonable(item, fallback) for item in value]
+        return [to_jsonable(item, fallback, all_bytes) for item in value]
     if isinstance(value, dict):
-        return to_jsonable_python({key: to_jsonable(item, fallback) for key, item in value.items()})
+        return to_jsonable_python(
+            {key: to_jsonable(item, fallback, all_bytes) for key, item in value.items()}
+        )
     fields = field_values(value)
     if serializer := getattr(value, "__pydantic_serializer__", None):
-        binary = {name for name, item in fields.items() if _has_binary(item)}
+        binary = {name for name, item in fields.items() if is_binary(item)}
         fields = serializer.to_python(value, by_alias=True)
         with suppress(TypeError, ValueError):  # a RootModel; in others, some serializers apply only to JSON
             fields |= serializer.to_python(
                 value, mode="json", by_alias=True, exclude=binary, fallback=fallback
             )
-    return to_jsonable(fields, fallback)
+    return to_jsonable(fields, fallback, all_bytes)
 
 
 def bytes_of(data: dict[str, Any]) -> bytes | None:

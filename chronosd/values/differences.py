@@ -156,7 +156,9 @@ def _compare_types(sent: Any, arrived: Any, place: _Place) -> Iterator[Differenc
 def _type_change(sent: Any, arrived: Any, place: _Place) -> str:
     old, new = type(sent).__name__, type(arrived).__name__
     if not place.is_exact or arrived is None or _is_declared(sent, place.hints):
-        return f"{old} would arrive as {new}"
+        is_bytes_first = isinstance(sent, str) and isinstance(arrived, bytes) and str in place.hints
+        advice = "; put str first in the union: str | bytes" if is_bytes_first else ""
+        return f"{old} would arrive as {new}{advice}"
     if Any in place.hints:
         return f"expected a JSON value, got {old}, which would arrive as {new}"
     advice = f"; pass {new}(**data)" if isinstance(sent, dict) and has_fields(arrived) else ""

@@ -39,7 +39,7 @@ from chronosd.values.payload_size import check_size, too_large
 from chronosd.wording import is_lazy_text, resolved
 
 MAX_RESULT_BYTES = 1024 * 1024
-"""chronos-go archives a task whose result is larger."""
+"""The limit of chronos-go, and the default here. A larger ``max_payload`` raises it."""
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
 _PLAIN = frozenset((dict, list, tuple, str, int, float, bool, type(None)))
@@ -110,9 +110,11 @@ def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
 class Encoder:
     """Encodes one value, with pydantic for what orjson does not know: models, sets, decimals, paths ..."""
 
-    __slots__ = ("_error", "_max_bytes", "_size", "_written", "has_other_keys", "name", "value")
+    __slots__ = ("_all_bytes", "_error", "_max_bytes", "_size", "_written", "has_other_keys", "name", "value")
 
-    def __init__(self, value: Any, name: str, max_bytes: int = sys.maxsize) -> None:
+    def __init__(self, value: Any, name: str, max_bytes: int = sys.maxsize, all_bytes: bool = False) -> None:
+        self._all_bytes = all_bytes
+        """Whether bytes are written as base64 even if they are valid text."""
         self.value = value
         self.name = name
         self.has_other_keys = False
@@ -174,7 +176,7 @@ class Encoder:
         return orjson.Fragment(self._written[id(part)][2])
 
     def _write(self, part: Any) -> None:
-        plain = _to_plain(part)
+        plain = _to_plain(part, self._all_bytes)
         check_size(plain, self.name, self._max_bytes, self._size)
         raw = orjson.dumps(plain)
         self._size += len(raw)
@@ -249,12 +251,12 @@ def _as_base_class(value: Any) -> Any:
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
 
-def _to_plain(value: Any) -> Any:
+def _to_plain(value: Any, all_bytes: bool = False) -> Any:
     if is_lazy_text(value):
         return resolved(value)
     from chronosd.values.binary import to_jsonable  # pydantic takes longer than the rest of a client
 
-    return to_jsonable(value, _lazy_text)
+    return to_jsonable(value, _lazy_text, all_bytes)
 
 
 def _lazy_text(value: Any) -> Any:

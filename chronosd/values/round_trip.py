@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+import sys
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from types import NoneType, UnionType
@@ -20,12 +21,13 @@ from typing import Annotated, Any, Union, get_args, get_origin
 
 from chronosd.errors import ValueChanged
 from chronosd.values.differences import Difference, Severity, differences, is_equal, mismatch
-from chronosd.values.payload import MAX_RESULT_BYTES, Encoder, encode_plain
+from chronosd.values.payload import Encoder, encode_plain
 from chronosd.values.payload_checks import (
     COLLECTIONS,
     check_keys,
     child_path,
     error_line,
+    has_bytes,
     has_fields,
     path_of,
     walk,
@@ -91,7 +93,17 @@ def encode_exactly(
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
         raise ValueChanged(f"{name}: lazy text would arrive as a string")
-    encoder = Encoder(value, name, max_bytes)
+    try:
+        return _encode_and_compare(Encoder(value, name, max_bytes), declared, is_default)
+    except ValueChanged:
+        if not is_default and has_bytes(value):  # `str | bytes` reads their text as a string
+            with contextlib.suppress(ValueChanged):
+                return _encode_and_compare(Encoder(value, name, max_bytes, all_bytes=True), declared, False)
+        raise
+
+
+def _encode_and_compare(encoder: Encoder, declared: Any, is_default: bool) -> bytes:
+    value, name = encoder.value, encoder.name
     raw = encoder.encode()
     read = reader_of(object if declared is Any else declared)
     assert read is not None, "the caller has checked the type"
@@ -107,9 +119,7 @@ def encode_exactly(
 
 def encode_unchecked(value: Any) -> bytes:
     """The JSON of a result, without reading it back."""
-    return (
-        encode_plain(value, "result", MAX_RESULT_BYTES) or Encoder(value, "result", MAX_RESULT_BYTES).encode()
-    )
+    return encode_plain(value, "result", sys.maxsize) or Encoder(value, "result").encode()
 
 
 def _check_as_own_class(encoder: Encoder, part: Any, raw: bytes | None = None) -> None:
@@ -243,7 +253,7 @@ def _rejection(error: Exception, declared: Any = None) -> str:
 def reader_of(declared: Any) -> Callable[[bytes], Any] | None:
     """A function that reads JSON as the declared type; None if there is no type to validate."""
     try:
-        return _cached_reader(declared)
+        return _cached_reader(declared, repr(declared))
     except TypeError:  # a type that cannot be hashed
         return _reader(declared)
 
@@ -256,4 +266,7 @@ def _reader(declared: Any) -> Callable[[bytes], Any] | None:
         return None
 
 
-_cached_reader = lru_cache(maxsize=1024)(_reader)
+@lru_cache(maxsize=1024)
+def _cached_reader(declared: Any, spelling: str) -> Callable[[bytes], Any] | None:
+    """``spelling`` is part of the key: unions in another order are equal, but are read differently."""
+    return _reader(declared)

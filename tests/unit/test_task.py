@@ -33,3 +33,6 @@ def test_the_uuid_is_the_id_or_is_derived_from_it_in_the_same_way_forever() -> N
     assert str(info.uuid) == info.id
     assert client.enqueued[0].uuid == task_uuid(info.uuid.hex) == info.uuid != task_uuid(info.id + "-")
     assert str(task_uuid("order:7")) == "0416c4bd-7228-5259-86c0-b84866a80a05"
+    assert task_uuid(info.uuid) == info.uuid
+    with pytest.raises(TypeError, match="task_id: expected str or UUID, got TaskInfo"):
+        task_uuid(info)

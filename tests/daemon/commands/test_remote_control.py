@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import socket
 
+import pytest
+
 from chronosd import Client, Inspector, Worker, handler
 from tests.support.waiting import LONG_S, wait_until
 
@@ -63,6 +65,8 @@ def test_a_worker_on_a_cluster_obeys_orders(cluster, namespace):
             client.enqueue("remote:answer", {}, retention="1h")
             inspector.quiet_daemon(quiet.name, timeout=LONG_S)  # idempotent, and time enough to fetch
             assert (quiet.state, inspector.queue_stats("default").pending) == ("quiet", 1)
-            inspector.resume_daemon(quiet.name, timeout=LONG_S)
+            with pytest.raises(TypeError, match="name: expected a Daemon, or the name of .* got tuple"):
+                inspector.resume_daemon((quiet,))
+            inspector.resume_daemon(quiet, timeout=LONG_S)
             wait_until(lambda: inspector.queue_stats("default").completed, what="the task ran")
         assert inspector.daemons(vanished=True) == ()

@@ -90,6 +90,39 @@ def test_binary_data_does_not_change_how_other_arguments_are_read():
         validate(json.dumps(json.loads(payload) | {"pages": "many", "new": 1}).encode())
 
 
+class Mail(BaseModel):
+    body: str | bytes = Field(alias="Body")
+    attachments: list[bytes] = []
+
+
+@dataclass
+class Note:
+    body: str | bytes
+
+
+@pytest.mark.parametrize("body", ["text", b"text", "", b"", PDF])
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (str | bytes, lambda body: body),
+        (list[str | bytes | None], lambda body: [body, "text", b"text", None]),
+        (Mail, lambda body: Mail(Body=body, attachments=[b"text", PDF])),
+        (dict[str, Note], lambda body: {"a": Note(body)}),
+    ],
+)
+def test_text_and_bytes_each_arrive_as_their_own_type(hint, wrap, body):
+    function = echo(hint)
+    arrived = function.declaration.arguments.validator()(function.bind(wrap(body)).payload)
+    assert arrived == {"value": wrap(body)}
+
+
+def test_each_order_of_a_union_is_checked_as_its_receiver_reads_it():
+    assert echo(bytes | str).bind(b"text").payload == b'{"value":"text"}'  # as earlier releases stored it
+    assert echo(str | bytes).bind(b"text").payload == b'{"value":{"chronosd:base64":"dGV4dA=="}}'
+    with pytest.raises(InvalidTask, match=r"str would arrive as bytes; put str first in the union"):
+        echo(bytes | str).bind("text")
+
+
 def test_a_cursor_keeps_any_bytes():
     assert read_cursor(cursor_fields((PDF, b"text"), 1000)) == (PDF, b"text")
 
