@@ -14,7 +14,15 @@ from typing import Any, NamedTuple
 
 from chronosd.functions.default_client import ClientPair, test_clients
 from chronosd.handlers.load import Handler
-from chronosd.handlers.outcome import SUCCEEDED, Failed, Outcome, Rejected, from_exception, from_result
+from chronosd.handlers.outcome import (
+    SUCCEEDED,
+    Failed,
+    Outcome,
+    Rejected,
+    from_exception,
+    from_result,
+    result_limit,
+)
 from chronosd.handlers.steps import Steps, outcome_of_error
 from chronosd.task import Task, running_task
 
@@ -46,7 +54,7 @@ def attempt(
     try:
         with _running(handler, payload, task):
             value = handler.func(task)
-        return _outcome_of_value(handler, value, options)
+        return _outcome_of_value(handler, payload, task, value, options)
     except BaseException as exc:  # as in a worker, any exception is an outcome
         return _outcome_of(handler, task, exc, options)
 
@@ -60,7 +68,7 @@ async def attempt_async(
     try:
         with _running(handler, payload, task):
             value = await handler.func(task)
-        return _outcome_of_value(handler, value, options)
+        return _outcome_of_value(handler, payload, task, value, options)
     except asyncio.CancelledError as exc:
         outcome = outcome_of_error(task, exc)
         current = asyncio.current_task()
@@ -80,8 +88,12 @@ async def in_thread(func: Callable[..., Outcome], *args: Any) -> Outcome:
     return await asyncio.to_thread(func, *args)
 
 
-def _outcome_of_value(handler: Handler, value: Any, options: AttemptOptions) -> Outcome:
-    outcome = from_result(value, handler.result_type)
+def _outcome_of_value(
+    handler: Handler, payload: bytes, task: Task[Any], value: Any, options: AttemptOptions
+) -> Outcome:
+    clients = _clients_of(task)
+    max_bytes = result_limit(clients.sync.core.drafter.max_payload if clients else 0, payload, {})
+    outcome = from_result(value, handler.result_type, max_bytes)
     if isinstance(outcome, Rejected) and not (options.needs_result or inspect.isawaitable(value)):
         _log.warning("unused result ignored: %s", outcome.error)
         return SUCCEEDED
@@ -91,6 +103,13 @@ def _outcome_of_value(handler: Handler, value: Any, options: AttemptOptions) -> 
 def _outcome_of(handler: Handler, task: Task[Any], error: BaseException, options: AttemptOptions) -> Outcome:
     options.on_error(error)
     return handler.outcome_of(task, error)
+
+
+def _clients_of(task: Task[Any]) -> ClientPair | None:
+    try:
+        return ClientPair.of(task.client)
+    except TypeError:  # a test's own stand-in
+        return None
 
 
 def _uses_django() -> bool:
@@ -106,11 +125,7 @@ def _uses_django() -> bool:
 @contextmanager
 def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[None]:
     """Does what a worker does around the call. An inline attempt may run within another one."""
-    try:
-        clients = ClientPair.of(task.client)
-    except TypeError:  # a test's own stand-in
-        clients = None
-    outer_task, outer_clients = running_task.set(task), test_clients.set(clients)
+    outer_task, outer_clients = running_task.set(task), test_clients.set(_clients_of(task))
     try:
         task.args = handler.validate(payload)
         steps = task.stored

@@ -39,7 +39,7 @@ from chronosd.broker.tasks.finish import (
 from chronosd.broker.tasks.options import NO_OPTIONS, Declared, TaskOptions
 from chronosd.errors import MessageError
 from chronosd.task import State
-from chronosd.values.payload import MAX_RESULT_BYTES, decode_args, go_escapes
+from chronosd.values.payload import decode_args, go_escapes
 from chronosd.wording import printable
 
 if TYPE_CHECKING:
@@ -47,9 +47,6 @@ if TYPE_CHECKING:
 
 OPTIONAL_REASONS = (CANCELLED, EXPIRED)
 """Also the names of the keys that request them."""
-
-MANY_RESULTS = 32 * 1024 * 1024 // MAX_RESULT_BYTES
-"""The results of fewer members are never too long for a group's callback."""
 
 MAX_ARGS_BYTES = 1024 * 1024
 """Longer arguments are not copied; the archived task has them."""
@@ -111,7 +108,7 @@ class DeadLetters:
                 case Undecodable(record=known):
                     more = self.following(queue, known.id, known.kind, known.last_err)
                     move = move._replace(follow=more)
-                case Retained(follow=[MemberDone(group=group) as done]) if group.size >= MANY_RESULTS:
+                case Retained(follow=[MemberDone(group=group) as done]):
                     if group.id not in made:
                         callback = group.callback
                         made[group.id] = self.following(

@@ -44,6 +44,7 @@ from chronosd.handlers.outcome import (
     describe,
     from_exception,
     from_result,
+    result_limit,
     safe_str,
     stack_of,
 )
@@ -131,6 +132,8 @@ class Executor:
         """What the lifespan has yielded."""
         self.async_client: Any = None
         self.sync_client: Any = None
+        self.max_payload = 0
+        """That of the clients; it also raises the limit of results."""
         self._is_verbose = log.enabled("debug")
         self.running: set[Run] = set()
         self.expiry_log = ExpiryLog()
@@ -310,15 +313,19 @@ class Executor:
         of each kind is encoded, to warn of it."""
         message = run.message
         if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
-            outcome = from_result(value, run.handler.result_type)
+            outcome = self._of_result(run, value)
             _report_if_final(run, outcome)
             return outcome
         if message.kind not in self._returning:
             self._returning.add(message.kind)
-            outcome = from_result(value, run.handler.result_type)
+            outcome = self._of_result(run, value)
             if isinstance(outcome, Rejected):
                 _log.warning("unused result ignored", error=outcome.error)
         return SUCCEEDED
+
+    def _of_result(self, run: Run, value: Any) -> Outcome:
+        max_bytes = result_limit(self.max_payload, run.message.payload, run.message.workflow)
+        return from_result(value, run.handler.result_type, max_bytes)
 
     def _outcome_of(self, run: Run, task: Task[Any], error: BaseException) -> Outcome | None:
         """The outcome of an exception. After the worker has cancelled the run its reason counts, whatever the
