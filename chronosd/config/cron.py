@@ -12,7 +12,7 @@ A spec means the same as in chronos-go, whose results are in ``tests/data/cron_v
 - A task is enqueued whenever a local clock shows a matching minute. When clocks are changed, a time may be
   skipped or come twice: in Berlin ``30 2 * * *`` does so on two nights a year. Other hours and UTC avoid
   this.
-- An interval begins when a daemon first sees the schedule, and then at each time.
+- An interval without a start begins when a daemon first sees the schedule, and then at each time.
 
 Accepted only here, and stored in a form that Go reads: 7 for Sunday, ranges of weekdays that reach or pass
 Sunday (``sat-sun``, ``fri-mon``), full names of days and months, descriptors and zones in any case. A spec
@@ -20,6 +20,9 @@ that Go reads is never rewritten, because it is part of the schedule's id.
 
 Accepted only here, as in cronsim, and unreadable for Go and for 0.3.0: ``L`` and ``LW`` (the last day and the
 last weekday of the month), ``tue#1`` (its first Tuesday) and ``5L`` (its last Friday).
+
+Unreadable for Go and for 0.4.0: an interval with a start, ``@every 72h0m0s from 2027-01-01T19:00:00``. The
+start is a local time, so that the spec does not depend on a host's time zone database.
 
 Refused, as in Go: six fields, ``@reboot``, other ranges that end before they begin, step 0.
 Refused only here: dates that do not exist (Go enqueues for 30 February all the time), intervals with
@@ -31,8 +34,9 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_left, bisect_right
+from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
@@ -43,6 +47,11 @@ from chronosd.config.timezones import find_zone
 from chronosd.wording import counted
 
 EXPECTED = "must be a five-field cron expression such as 0 3 * * *"
+START_NEEDS_EVERY = "cannot be combined with cron; it is the first occurrence of every"
+TIMEZONE_NEEDS_START = (
+    "cannot be combined with every unless start is set, because an interval has no time zone"
+)
+_EXPECTED_START = "must be a date and time such as 2027-01-01 19:00"
 _LONGEST_SPEC = 1000
 _EPOCH = datetime(1970, 1, 1)
 _DAY_S = 86_400
@@ -93,6 +102,68 @@ class Every:
         """The latest time after ``last`` and up to ``until``; None if there is none."""
         count = (until - last) // self.seconds
         return last + count * self.seconds if count > 0 else None
+
+
+@dataclass(frozen=True, slots=True)
+class EveryFrom:
+    """An interval with a start, which is its first occurrence.
+
+    Whole days count on the local clock, so the time of day stays when the zone's offset changes. A skipped
+    local time is read with the previous offset, and a repeated one means the first: each occurrence exists
+    once. Any other interval counts elapsed time.
+    """
+
+    interval: Every
+    start: datetime
+    """A local time, without a time zone."""
+    timezone: str
+    """Empty means UTC."""
+    zone: ZoneInfo | None = field(default=None, compare=False, repr=False)
+    """As in `Cron`."""
+
+    @property
+    def fields(self) -> str:
+        """The spec without the time zone."""
+        return f"{self.interval.spec} from {self.start.isoformat()}"
+
+    @property
+    def spec(self) -> str:
+        """The stored form."""
+        return f"CRON_TZ={self.timezone} {self.fields}" if self.timezone else self.fields
+
+    @property
+    def times(self) -> str:
+        """The times, for messages and tables."""
+        start = self.start.isoformat(" ", "seconds" if self.start.second else "minutes")
+        return f"{self.interval.times} from {start}"
+
+    def next_after(self, instant: float) -> int:
+        """The first time after ``instant``."""
+        return self._occurrence(self._count_until(instant))
+
+    def first_after(self, last: int, instant: int) -> int:
+        """The first time after both."""
+        return self.next_after(max(last, instant))
+
+    def newest(self, last: int, until: int) -> int | None:
+        """The latest time after ``last`` and up to ``until``; None if there is none."""
+        count = self._count_until(until)
+        return at if count and (at := self._occurrence(count - 1)) > last else None
+
+    def _occurrence(self, index: int) -> int:
+        days, rest_s = divmod(self.interval.seconds, _DAY_S)
+        start = self.start.replace(tzinfo=self.zone or UTC)
+        if rest_s:
+            return int(start.timestamp()) + index * self.interval.seconds
+        return int((start + timedelta(days=index * days)).timestamp())
+
+    def _count_until(self, instant: float) -> int:
+        """The number of occurrences up to ``instant``."""
+        # a zone's offsets differ by less than two days, so the estimate is too high by at most two
+        count = max((math.floor(instant) - self._occurrence(0)) // self.interval.seconds - 2, 0)
+        while self._occurrence(count) <= instant:
+            count += 1
+        return count
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +219,7 @@ class Cron:
         return self.next_after(last + before - 1) if before else None
 
 
-Rule = Cron | Every
+Rule = Cron | Every | EveryFrom
 
 
 def parse(spec: str, timezone: str | None = None) -> Rule:
@@ -179,11 +250,33 @@ def parse(spec: str, timezone: str | None = None) -> Rule:
     return Cron(fields, timezone or "", expression, None if timezone == "UTC" else zone)
 
 
-def rule_of(spec: str | None, interval_s: float | None, timezone: str | None) -> Rule:
+def rule_of(
+    spec: str | None, interval_s: float | None, timezone: str | None, start: str | None = None
+) -> Rule:
     """The rule for a schedule with a spec or an interval. Raises ValueError."""
-    if interval_s is not None:
+    if interval_s is None:
+        return parse(spec or "", timezone)
+    if start is None:
         return every(interval_s)
-    return parse(spec or "", timezone)
+    return _every_from(every(interval_s), parse_start(start), timezone)
+
+
+def parse_start(value: object) -> datetime:
+    """The start of an interval, from ISO 8601, a datetime, or a date, which means midnight.
+
+    Raises ValueError.
+    """
+    if isinstance(value, str) and re.match(r"\d{4}-\d\d-\d\d($|[T ])", value):
+        with suppress(ValueError):
+            value = datetime.fromisoformat(value)
+    if not isinstance(value, date):
+        raise ValueError(_EXPECTED_START)
+    start = value if isinstance(value, datetime) else datetime.combine(value, time())
+    if not 1900 <= start.year < 3000:
+        raise ValueError(f"{_EXPECTED_START}, in the years 1900 to 2999")
+    if start.microsecond:
+        raise ValueError("must be a fixed time in whole seconds; the current time changes with every import")
+    return start
 
 
 def every(seconds: float) -> Every:
@@ -194,8 +287,8 @@ def every(seconds: float) -> Every:
 
 
 def zone_of(rule: Rule) -> str:
-    """The time zone in effect, also if it is the default; empty for an interval."""
-    return (rule.timezone or "UTC") if isinstance(rule, Cron) else ""
+    """The time zone in effect, also if it is the default; empty for an interval without a start."""
+    return "" if isinstance(rule, Every) else rule.timezone or "UTC"
 
 
 def check_timezone(name: str) -> str:
@@ -223,12 +316,26 @@ def go_duration(seconds: int) -> str:
     return f"{minutes}m{rest}s" if minutes else f"{rest}s"
 
 
-def _every(words: list[str], timezone: str | None) -> Every:
+def _every(words: list[str], timezone: str | None) -> Every | EveryFrom:
     if not words:
         raise ValueError("must be an interval such as @every 90s")
+    interval, has_start, start = " ".join(words).partition(" from ")
+    if has_start:
+        return _every_from(every(parse_duration(interval)), parse_start(start), timezone)
     if timezone:
         raise ValueError("must not have a time zone, because it is an interval")
-    return every(parse_duration(" ".join(words)))
+    return every(parse_duration(interval))
+
+
+def _every_from(interval: Every, start: datetime, timezone: str | None) -> EveryFrom:
+    """A start with an offset is an instant, which is converted to the time zone."""
+    zone = None if timezone is None else find_zone(timezone)
+    if start.tzinfo is not None:
+        zone = zone or find_zone("UTC")
+        start = start.astimezone(UTC).astimezone(zone)
+        if start.fold and interval.seconds % _DAY_S:  # as a local time it would mean an hour earlier
+            start, zone = start.astimezone(UTC), find_zone("UTC")
+    return EveryFrom(interval, start.replace(tzinfo=None, fold=0), zone.key if zone else "", zone)
 
 
 def _for_go(words: list[str]) -> str:

@@ -1,4 +1,4 @@
-"""Finds cron expressions that are in UTC by omission, in a Django project with another ``TIME_ZONE``.
+"""Finds schedules that are in UTC by omission, in a Django project with another ``TIME_ZONE``.
 
 Celery uses that setting, so users expect it. It cannot become the default: existing schedules would move.
 """
@@ -9,7 +9,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
-from chronosd.config.cron import Cron, Rule
+from chronosd.config.cron import Cron, Every, EveryFrom, Rule
 from chronosd.config.timezones import find_zone
 
 
@@ -17,7 +17,7 @@ def zone_warning(rule: Rule) -> str | None:
     """None if the rule states its zone, has the same times in Django's zone, or Django is not in use."""
     # not through `chronosd.framework`: a view can store a schedule without having imported the plug-in
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    if not isinstance(rule, Cron) or rule.timezone or settings is None or not settings.configured:
+    if isinstance(rule, Every) or rule.timezone or settings is None or not settings.configured:
         return None
     zone = str(settings.TIME_ZONE)
     if not any(_is_moved_by(rule, offset) for offset in _offsets(zone)):
@@ -39,7 +39,9 @@ def _offsets(name: str) -> frozenset[int]:
     return frozenset((time.utcoffset() or timedelta()) // timedelta(minutes=1) for time in local)
 
 
-def _is_moved_by(rule: Cron, offset: int) -> bool:
+def _is_moved_by(rule: Cron | EveryFrom, offset: int) -> bool:
+    if isinstance(rule, EveryFrom):
+        return offset * 60 % rule.interval.seconds != 0
     minutes, *others = rule.expression.split()
     if set(others) != {"*"}:
         return offset != 0

@@ -144,6 +144,7 @@ KEYS: dict[str, Key] = {
     "schedules.tick.cron": text("0 3 * * *", *CRONS),
     # none, for it stands beside cron
     "schedules.tick.every": duration("null", "0", "0.5", nullable=True),
+    "schedules.tick.start": text("null", "''", "'19:00'", "tomorrow", "2027-02-30", "0001-01-01"),
     "schedules.tick.timezone": text(
         "Europe/Berlin", "''", "Europe/Berlni", "/etc/localtime", "Europe", "CEST+2"
     ),

@@ -138,6 +138,29 @@ def test_cron_follows_its_time_zone(client: Client, stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("change", ["fire", "replace", "pause", "delete"])
+def test_an_interval_with_a_start_returns_to_its_times(client: Client, stage: Stage) -> None:
+    start = datetime.now(ZoneInfo("Asia/Kolkata")).replace(microsecond=1) + timedelta(hours=5)
+    first = math.ceil(start.timestamp())
+
+    def listed() -> tuple[str, tuple[int, ...]]:
+        (info,) = stage.inspector.list_schedules().schedules
+        return info.zone, info.next_times[:2]
+
+    assert client.schedule("s", "job", every="3d", start=start)
+    assert not client.schedule("s", "job", every="3d", start=start)
+    assert listed() == ("Asia/Kolkata", (first, first + 72 * HOUR))
+    client.pause_schedule("s")
+    client.resume_schedule("s")
+    assert listed() == ("Asia/Kolkata", (first, first + 72 * HOUR))
+
+    client.schedule("s", "job", every="3d", start=start - timedelta(days=30, hours=6), misfire="fire_once")
+    stage.run(plain("ZADD", stage.queue.due, first - 150 * HOUR, "s"))  # no daemon ran for six days
+    stage.fire()
+    assert listed() == ("Asia/Kolkata", (first + 66 * HOUR, first + 138 * HOUR))
+    fired = [task.id for task in stage.inspector.list_tasks("default", "pending").tasks]
+    assert fired == [f"s#stored:{first - 6 * HOUR}"]
+
+
 def test_a_schedule_that_changed_since_it_was_read_does_not_fire(
     client: Client, stage: Stage, change: str
 ) -> None:

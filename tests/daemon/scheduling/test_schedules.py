@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import redis as redis_py
 
-from chronosd import Client
+from chronosd import Client, Inspector
 from tests.support.clocks import Clock
 from tests.support.daemon import Daemon, MakeDaemon
 from tests.support.queue_view import QueueView
@@ -213,3 +213,26 @@ def test_the_schedules_of_a_daemon_are_listed(daemon: MakeDaemon) -> None:
     assert alone.returncode == 0
     assert alone.stderr.startswith("warning: listing only the configured schedules: ")
     assert alone.stdout.count(":00:00+00:00") == 5
+
+
+def test_intervals_with_a_start_fire_at_their_times_from_the_file_the_code_and_redis(
+    daemon: MakeDaemon, client: Client, inspector: Inspector
+) -> None:
+    source = """
+        from chronosd import handler
+
+        @handler("tick", every="3s", start="2020-01-01 00:00:01", timezone="Asia/Kolkata")
+        def tick(): ...
+    """
+    schedules = {"file": every("3s", start="2020-01-01T00:00:02Z"), "later": every(start="2999-01-01")}
+    app = daemon(handlers=source, config={"handlers": ["handlers"], "schedules": schedules}).start()
+    client.schedule("stored", "tick", every="3s", start="2020-01-01")
+
+    def phases() -> dict[str, int] | None:
+        found = {one.name: one.last_fired for one in inspector.list_schedules().schedules if one.last_fired}
+        return {name: at % 3 for name, at in found.items()} if len(found) >= 3 else None
+
+    assert wait_until(phases) == {"stored": 0, "tick": 1, "file": 2}
+    listing = app.run_command("schedule", "ls").stdout
+    assert "2999-01-01T00:00:00+00:00" in listing
+    assert "Asia/Kolkata" in listing

@@ -36,8 +36,17 @@ APPLICATION = """
 @pytest.mark.parametrize(
     ("cron", "django_zone", "warning"),
     [
+        ("0 19 */3 * *", "UTC", "*/3 matches day of month 31 and then begins again at 1"),
+        ("0 */5 * * *", "UTC", "or write 0-23/5"),
+        ("2/7 * * * *", "UTC", "or write 2-59/7"),
+        ("0 0 1 */5 *", "UTC", "month 11 and then"),
+        ("0 0 * * */2", "UTC", "day of week 6 and then"),
+        ("5/15 */6 1-31/3 */4 *", "UTC", None),
+        ("@every 3d from 2027-01-01T19:00", "Europe/Moscow", "set timezone to Europe/Moscow"),
+        ("@every 3d from 2027-01-01T19:00Z", "Europe/Moscow", None),
+        ("@every 30m from 2027-01-01T19:05", "Europe/Moscow", None),
         ("0 9 8-14 */3 fri", "UTC", 'write "0 9 * */3 fri#2" for the second'),
-        ("0 9 */2 * mon", "UTC", "both day fields are restricted"),
+        ("0 9 1-31/2 * mon", "UTC", "both day fields are restricted"),
         ("0 9 L * 1-5", "UTC", "both day fields are restricted"),
         ("0 9 ? * tue#1", "Etc/UTC", None),
         ("@daily", "Europe/London", "set timezone to Europe/London"),

@@ -124,6 +124,7 @@ def test_a_stack_does_not_repeat_the_error_above_it() -> None:
         ("@every 1h0m0s", "every 1h"),
         ("@every 1h0m30s", "every 1h30s"),
         ("@every now and then", "every now and then"),
+        ("@every 72h0m0s from 2027-01-01T19:00:00", "every 3d from 2027-01-01 19:00"),
         ("*/15 * * * *", "every 15 minutes"),
         ("* * * * *", "every minute"),
         ("5 * * * *", "every hour at :05"),
