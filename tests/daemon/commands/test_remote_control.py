@@ -65,7 +65,7 @@ def test_a_worker_on_a_cluster_obeys_orders(cluster, namespace):
             client.enqueue("remote:answer", {}, retention="1h")
             inspector.quiet_daemon(quiet.name, timeout=LONG_S)  # idempotent, and time enough to fetch
             assert (quiet.state, inspector.queue_stats("default").pending) == ("quiet", 1)
-            with pytest.raises(TypeError, match="name: expected a Daemon, or the name of .* got tuple"):
+            with pytest.raises(TypeError, match=r"name: expected a Daemon, or the name of .* got tuple"):
                 inspector.resume_daemon((quiet,))
             inspector.resume_daemon(quiet, timeout=LONG_S)
             wait_until(lambda: inspector.queue_stats("default").completed, what="the task ran")

@@ -1,4 +1,4 @@
-"""A result may have 1 MiB, or ``max_payload`` if that is larger: in a daemon, a Worker and the test clients."""
+"""A result may have 1 MiB, or ``max_payload`` if that is larger, wherever its task runs."""
 
 import pytest
 
