@@ -137,7 +137,6 @@ def test_cron_follows_its_time_zone(client: Client, stage: Stage) -> None:
     assert [(at.strftime("%a"), at.hour) for at in times] == [("Sun", 23)] * 5
 
 
-@pytest.mark.parametrize("change", ["fire", "replace", "pause", "delete"])
 def test_an_interval_with_a_start_returns_to_its_times(client: Client, stage: Stage) -> None:
     start = datetime.now(ZoneInfo("Asia/Kolkata")).replace(microsecond=1) + timedelta(hours=5)
     first = math.ceil(start.timestamp())
@@ -161,6 +160,7 @@ def test_an_interval_with_a_start_returns_to_its_times(client: Client, stage: St
     assert fired == [f"s#stored:{first - 6 * HOUR}"]
 
 
+@pytest.mark.parametrize("change", ["fire", "replace", "pause", "delete"])
 def test_a_schedule_that_changed_since_it_was_read_does_not_fire(
     client: Client, stage: Stage, change: str
 ) -> None:

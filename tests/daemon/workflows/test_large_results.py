@@ -1,5 +1,7 @@
 """A result may have 1 MiB, or ``max_payload`` if that is larger, wherever its task runs."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from chronosd import Chain, Client, Group, TaskFailed, Worker, current_task, handler
@@ -35,10 +37,11 @@ def served(request, daemon, client, redis_url, namespace):
             daemon(config={"handlers": [__name__], "workers": 1, **settings}).start()
         else:
             worker = Worker([text, length], redis=redis_url, namespace=namespace, **settings)
-            request.addfinalizer(worker.start().stop)
+            stack.enter_context(worker)
         return client
 
-    return start
+    with ExitStack() as stack:
+        yield start
 
 
 @pytest.mark.parametrize(
@@ -54,8 +57,8 @@ def test_a_result_of_the_limit_is_kept_and_passed_on(served, settings, limit):
 
 
 def test_a_small_group_whose_results_are_too_large_together_is_reported(daemon, client: Client, inspector):
-    config = {"handlers": [__name__], "workers": 1, "max_payload": "20MiB", "on_dead_letter": "large:letter"}
-    daemon(config=config).start()
+    config = {"handlers": [__name__], "workers": 1, "max_payload": "20MiB"}
+    daemon(config=config, on_dead_letter={"kind": "large:letter"}).start()
     group = Group().add(text.bind(17 * MIB), retention=0).add(text.bind(17 * MIB), retention=0)
     client.enqueue_group(group.on_complete(length.bind()))
     (report,) = wait_until(lambda: inspector.list_tasks("default", "completed").tasks)
