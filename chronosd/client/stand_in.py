@@ -2,6 +2,9 @@
 
 An application creates its clients at import, before any fixture. So a client is redirected when it is used:
 `StandIn` takes over the attribute ``core`` of all clients, which costs nothing outside of tests.
+
+A client that was given its URL may be talking to a daemon, which cannot be redirected. So it keeps that URL,
+unless the test already uses the temporary server.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from chronosd.broker.connection.target import parse
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.core import BaseClient, Core
 from chronosd.client.draft import Drafter
+from chronosd.client.settings import ClientSettings
 from chronosd.errors import ChronosError, ConfigError
 
 
@@ -24,12 +28,20 @@ class StandIn:
 
     Args:
         application_urls: returns the URLs of the application's server.
+        redirects_urls: also redirects every client that was given one of these URLs.
     """
 
     current: ClassVar[StandIn | None] = None
 
-    def __init__(self, application_urls: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, application_urls: Callable[[], Iterable[str]], *, redirects_urls: bool) -> None:
         self._application_urls = application_urls
+        self._redirects_urls = redirects_urls
+        self.replaced: set[str] = set()
+        """The servers that were replaced in this test, without their passwords."""
+        self.reached: set[str] = set()
+        """The servers of the application that a client was allowed to use in this test."""
+        self._workers: list[tuple[str, Callable[[], bool]]] = []
+        """For each redirected `Worker`, the server that was replaced, and whether the worker still runs."""
         self.test_servers: set[str] = set()
         """The URLs of the servers that fixtures have started, which are never replaced."""
         self.worker_url = ""
@@ -42,7 +54,9 @@ class StandIn:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Redirects all clients, and each `Worker` that starts."""
+        """Redirects clients, and each `Worker` that starts, during one test."""
+        self._workers = [(server, is_running) for server, is_running in self._workers if is_running()]
+        self.replaced, self.reached = {server for server, _ in self._workers}, set()
         StandIn.current = self
         BaseClient.core = property(self._core_of, _set_core)  # type: ignore[assignment]
         try:
@@ -55,14 +69,33 @@ class StandIn:
                 if isinstance(core, _Redirected):
                     core.close()
 
-    def url_for(self, url: str, *, is_from_file: bool) -> str | None:
+    def url_for_worker(self, url: str, is_running: Callable[[], bool], *, is_from_file: bool) -> str | None:
         """The URL to use instead of ``url``; None if the test has chosen that server. Raises ConfigError."""
-        if url in self.test_servers:
-            return None
-        if not is_from_file and _address(url) not in map(_address, self._application_urls()):
+        if not self._is_application_server(url, is_from_file):
             return None
         with self._lock:
-            return self.worker_url or self._own_url or self._start()
+            self._workers.append((parse(url).label, is_running))
+            # clients that have kept their URL follow the worker
+            self._cores = {key: core for key, core in self._cores.items() if isinstance(core, _Redirected)}
+            return self._replace(url)
+
+    def _url_for_client(self, settings: ClientSettings) -> str | None:
+        if not self._is_application_server(settings.url, settings.is_from_file):
+            return None
+        was_given_url = not (settings.is_from_file or settings.is_from_environment)
+        if was_given_url and not (self._redirects_urls or self.replaced or self.worker_url):
+            self.reached.add(parse(settings.url).label)
+            return None
+        return self._replace(settings.url)
+
+    def _is_application_server(self, url: str, is_from_file: bool) -> bool:
+        if url in self.test_servers:
+            return False
+        return is_from_file or _address(url) in map(_address, self._application_urls())
+
+    def _replace(self, url: str) -> str:
+        self.replaced.add(parse(url).label)
+        return self.worker_url or self._own_url or self._start()
 
     def close(self) -> None:
         """Stops the server."""
@@ -88,7 +121,7 @@ class StandIn:
         with self._lock:
             cores, key = self._cores, (core, self.worker_url)
             if key not in cores:
-                url = self.url_for(core.settings.url, is_from_file=core.settings.is_from_file)
+                url = self._url_for_client(core.settings)
                 cores[key] = core if url is None else _Redirected(core, url)
             return cores[key]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.application import run_pytest
+from tests.support.application import run_pytest, run_python, write_files
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +55,7 @@ TESTS = """
         assert ran[-1] == "fixture"
 
     def test_clients(chronosd_inline):
-        client.enqueue("note", {"text": "left"})
+        Client.from_config("chronos.yaml", timeout=180).enqueue("note", {"text": "left"})
         assert inspector.queue_stats("default").pending == shared.queue_stats("default").pending == 1
 
     def test_own_server(chronosd_server, monkeypatch):
@@ -69,7 +69,9 @@ TESTS = """
 
 
 @pytest.mark.parametrize("suite", ["usefixtures = chronosd_recorder", ""])
-def test_only_a_marked_test_reaches_the_real_server(tmp_path, redis_url, namespace, client, redis, suite):
+def test_workers_and_the_clients_beside_them_leave_the_real_server_alone(
+    tmp_path, redis_url, namespace, client, redis, suite
+):
     def stored():
         return {key: redis.dump(key) for key in redis.scan_iter(f"{namespace}:*")}
 
@@ -85,3 +87,93 @@ def test_only_a_marked_test_reaches_the_real_server(tmp_path, redis_url, namespa
     output = run_pytest(tmp_path, files | {"app.py": APP, "test_app.py": TESTS})
     assert stored() == before
     assert "5 passed in" in output, output
+
+
+END_TO_END = """
+    import subprocess, sys, pytest
+    from chronosd import Client, Inspector, Worker
+    from app import add
+    from where import NAMESPACE, URL
+
+    client = Client(URL, namespace=NAMESPACE, timeout=180)
+
+    def test_daemon():
+        task = client.enqueue(add.bind(1, 2))
+        subprocess.run([sys.executable, "-m", "chronosd", "run", "--burst"], check=True, timeout=180)
+        assert client.status(task).result == 3
+
+    def test_worker_after_a_first_use():
+        Inspector.sharing(client).paused_queues()
+        with Worker([add], redis=URL, namespace=NAMESPACE) as worker:
+            task = client.enqueue(add.bind(2, 2))
+            worker.wait_idle(180)
+        assert client.status(task).result == 4
+
+    def test_worker_after_enqueueing():
+        task = client.enqueue(add.bind(2, 3))
+        with Worker([add], redis=URL, namespace=NAMESPACE) as worker:
+            worker.wait_idle(180)
+        assert client.status(task).result == 5
+
+    def test_environment(monkeypatch):
+        monkeypatch.setenv("CHRONOSD_REDIS_URL", URL)
+        Client(namespace=NAMESPACE, timeout=180).enqueue("add", queue="unserved")
+
+    @pytest.fixture(scope="class")
+    def worker():
+        with Worker([add], redis=URL, namespace=NAMESPACE) as worker:
+            yield worker
+
+    class TestWiderWorker:
+        @pytest.mark.parametrize("n", [1, 2])
+        def test_follows(self, worker, n):
+            task = client.enqueue(add.bind(n, 0))
+            worker.wait_idle(180)
+            assert client.status(task).result == n
+
+    def test_other_failure():
+        assert False
+"""
+
+
+@pytest.fixture
+def run_suite(tmp_path, redis_url, namespace):
+    def run(selection, *words):
+        app = (
+            "import chronosd\n@chronosd.handler('add', retention='1h')\ndef add(a: int, b: int): return a + b"
+        )
+        files = {
+            "chronos.yaml": f"redis: {redis_url}\nnamespace: {namespace}\nqueues: [default]\nhandlers: [app]",
+            "where.py": f"URL, NAMESPACE = {redis_url!r}, {namespace!r}",
+            "pytest.ini": "[pytest]\nusefixtures = chronosd_recorder",
+        }
+        write_files(tmp_path, files | {"app.py": app, "test_app.py": END_TO_END})
+        return run_python(tmp_path, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", selection, *words)
+
+    return run
+
+
+def test_a_client_that_is_given_its_url_reaches_a_daemon_and_the_summary_says_so(run_suite):
+    output = run_suite("test_daemon")
+    assert "1 passed" in output, output
+    assert "in test_app.py::test_daemon; if that is intended" in output
+
+
+def test_such_a_client_follows_a_redirected_worker(run_suite, redis, ns):
+    output = run_suite("first_use or environment or follows")
+    assert "4 passed" in output, output
+    assert not list(redis.scan_iter(f"{ns.prefix}:*"))
+
+
+def test_a_suite_can_have_such_clients_redirected(run_suite, redis, ns):
+    output = run_suite("after_enqueueing", "-o", "chronosd_redirect_urls=true")
+    assert "1 passed" in output, output
+    assert not list(redis.scan_iter(f"{ns.prefix}:*"))
+
+
+def test_only_a_failure_under_a_redirection_names_the_marker(run_suite):
+    output = run_suite("after_enqueueing or other_failure", "--show-capture=no")
+    assert "2 failed" in output, output
+    note = "To use the real server, add @pytest.mark.chronosd_real_server"
+    redirected, _, other = output.partition("_ test_other_failure _")
+    assert (note in redirected, note in other) == (True, False)
