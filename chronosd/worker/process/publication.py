@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from chronosd.broker.admin.kinds import RENEWED_S, Publication
+from chronosd.broker.admin.kinds import RENEWED_S, Publication, redact_kinds
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.log import get_logger
@@ -16,7 +16,8 @@ _log = get_logger("chronosd.worker")
 async def keep_published(worker: Worker) -> None:
     """Runs until it is cancelled. All workers of a daemon have the same handlers, so only one does this."""
     kinds = {kind: describe(handler.declaration) for kind, handler in worker.handlers.items()}
-    publication = Publication(worker.queues[0].namespace, [queue.name for queue in worker.queues], kinds)
+    namespace = worker.queues[0].namespace
+    publication = Publication(namespace, [queue.name for queue in worker.queues], kinds)
     rank, is_stored, has_warned = "", False, False
     while True:
         try:
@@ -24,6 +25,7 @@ async def keep_published(worker: Worker) -> None:
                 renewed = await worker.redis.run(publication.renew(rank))
                 rank, is_stored = renewed or rank, bool(renewed)
             if not is_stored:
+                await worker.redis.drive(redact_kinds(namespace))
                 rank, is_stored = await worker.redis.run(publication.store(rank)), True
         except BrokerError as error:  # the worker's cycle reports an outage
             if isinstance(error, BrokerRefused) and not (is_stored or has_warned):
