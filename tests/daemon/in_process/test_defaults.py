@@ -1,5 +1,6 @@
 """The defaults of a `Worker` never override the settings of a daemon on the same queue."""
 
+import re
 import time
 
 import pytest
@@ -9,6 +10,7 @@ from chronosd.broker import server
 from chronosd.broker.keys import GROUP
 from chronosd.supervisor.maintenance.janitor import Janitor
 from chronosd.supervisor.maintenance.recoverer import Recoverer
+from chronosd.supervisor.maintenance.unset_limits import UnsetLimits
 from tests.support.waiting import LONG_S, wait_until
 
 FAST = {"recover_interval": 0.05, "janitor": {"interval": 0.1}}
@@ -57,6 +59,36 @@ def test_the_janitor_applies_only_the_limits_that_were_given(guest, redis, ns, l
         wait_until(lambda: redis.zscore(queue.completed, "expired") is None)
         wait_for_passes(worker, Janitor.name)
     assert (redis.zcard(queue.completed), redis.zcard(queue.archived)) == kept
+
+
+@pytest.mark.parametrize(
+    ("limits", "excess", "has_daemon", "warned"),
+    [
+        ({}, 1, False, ["max_completed", "archived_retention"]),
+        ({"max_completed": 0}, 1, False, ["archived_retention"]),
+        ({}, 0, False, []),
+        ({}, 1, True, []),
+    ],
+)
+def test_without_a_daemon_it_warns_once_of_each_default_limit_that_is_exceeded(
+    guest, runner, redis, ns, caplog, limits, excess, has_daemon, warned
+):
+    queue, now = ns.queue("default"), time.time()
+    redis.zadd(queue.completed, {f"t{i}": now + 3600 for i in range(10_000 + excess)})
+    redis.zadd(queue.archived, {"old": now - (89 + 2 * excess) * 86400})
+
+    def is_checked():
+        if has_daemon:
+            announce_daemon(runner, ns, 30)
+        passes.add(maintenance_of(worker)._loops[UnsetLimits.name].returned_at)
+        return len(passes) > 4
+
+    passes = set()
+    if has_daemon:
+        announce_daemon(runner, ns, 30)
+    with guest(length, janitor={"interval": 0.1, **limits}) as worker:
+        wait_until(is_checked)
+    assert re.findall(r"set janitor\.(\w+)", caplog.text) == warned
 
 
 @pytest.mark.parametrize(("keys", "is_kept"), [({}, True), ({"on_dead_letter": None}, False)])

@@ -1,0 +1,70 @@
+"""Warns when the finished tasks of a `chronosd.Worker` accumulate, because nothing limits them.
+
+A worker does not apply the janitor's default limits: a stopped daemon may be meant to keep more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from chronosd.broker.commands import Steps, ask_each
+from chronosd.broker.keys import QueueKeys
+from chronosd.broker.tasks.sweep import count_trimmable
+from chronosd.config.schema import JanitorConfig
+from chronosd.log import get_logger
+from chronosd.supervisor.maintenance.loop import Done
+from chronosd.task import State
+
+log = get_logger("chronosd.supervisor")
+
+_DEFAULTS = JanitorConfig()
+
+
+class UnsetLimits:
+    """One pass counts the tasks that a daemon's default limits would delete.
+
+    Args:
+        queues: those that no daemon serves.
+        warned: the keys of ``janitor`` that were reported, which this work adds to.
+    """
+
+    name = "unset limits"
+    action = "count finished tasks"
+
+    def __init__(self, queues: Sequence[QueueKeys], limits: JanitorConfig, warned: set[str]) -> None:
+        self.interval_s = limits.interval
+        self._queues = queues
+        self._given = limits.model_fields_set
+        self._warned = warned
+
+    def run_once(self) -> Steps[Done]:
+        # The janitor reports errors of these sets.
+        if self._is_watched("max_completed"):
+            over = yield from self._count(State.COMPLETED, None, _DEFAULTS.max_completed)
+            expired = yield from self._count(State.COMPLETED, 0.0, 0)  # the janitor deletes them anyway
+            queues = [name for name, count in expired.items() if over.get(name, 0) > count]
+            self._warn("max_completed", "completed", queues, str(_DEFAULTS.max_completed))
+        if self._is_watched("archived_retention"):
+            aged = yield from self._count(State.ARCHIVED, _DEFAULTS.archived_retention, 0)
+            queues = [name for name, count in aged.items() if count]
+            self._warn(
+                "archived_retention", "archived", queues, f"{_DEFAULTS.archived_retention / 86_400:g}d"
+            )
+        return Done()
+
+    def _is_watched(self, key: str) -> bool:
+        return key not in self._given and key not in self._warned
+
+    def _count(self, state: State, age_s: float | None, keep: int) -> Steps[dict[str, int]]:
+        counts = yield from ask_each([count_trimmable(queue, state, age_s, keep) for queue in self._queues])
+        return {queue.name: n for queue, n in zip(self._queues, counts, strict=True) if isinstance(n, int)}
+
+    def _warn(self, key: str, state: str, queues: Sequence[str], default: str) -> None:
+        if queues:
+            self._warned.add(key)
+            log.warning(
+                "finished tasks exceed a daemon's default limit, which a Worker does not apply",
+                state=state,
+                queues=queues,
+                remedy=f"set janitor.{key} to {default}, or to 0 for no limit",
+            )
