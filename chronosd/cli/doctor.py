@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from chronosd.cli.failure import OK, RUNTIME, UNREACHABLE, explain
+from chronosd.cli.failure import CONFIG, OK, RUNTIME, UNREACHABLE, explain
 from chronosd.cli.options import Server, json_option, server_options
 from chronosd.cli.output import print_json, shown
 from chronosd.compat import doctor_with_old_keys
@@ -62,7 +62,8 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
 
     If Redis is unreachable, only the daemon on this host is checked.
 
-    Exit codes: 0 no errors, but possibly warnings; 1 errors found; 3 Redis or a cluster node is unreachable.
+    Exit codes: 0 no errors, but possibly warnings; 1 errors found; 3 Redis or a cluster node is unreachable;
+    78 the configuration has a mistake, whatever else was found.
     """
     daemons = LocalDaemons() if server.config is None else LocalDaemons.ask(server.config)
     answer = daemons.first
@@ -86,8 +87,8 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
         findings = daemons.findings(lambda _: {})
     if answer is None and not findings and not (found.daemons or is_partial) and server.config is not None:
         findings = [_no_daemon(server.namespace, server.config)]
-    if server.config is not None:
-        findings += _config_findings(server.config)
+    if server.config is not None and (mistakes := _config_findings(server.config)):
+        code, findings = CONFIG, findings + mistakes
     found = replace(found, findings=combined(findings, found.findings))
     if as_json:
         status = None if answer is None else {name: answer[name] for name in ("state", "status", "pid")}
@@ -128,7 +129,7 @@ def _config_findings(config: Config) -> list[Finding]:
     except ConfigError as error:
         problem = f"a daemon would not start with this configuration: {error.problems[0]}"
         remedy = "to list all mistakes: " + command("check", config=config.path)
-        return [Finding("invalid-config", problem, remedy, is_error=False)]
+        return [Finding("invalid-config", problem, remedy)]
     return []
 
 

@@ -28,9 +28,11 @@ def test_producers_and_commands_warn_of_a_typo_and_work(
         assert done.stderr.startswith("warning: chronos.yaml:")
     wait_until(lambda: len(one.ledger.ends()) == 3)
 
-    report = json.loads(one.run_command("doctor", "--json").stdout)
+    doctor = one.run_command("doctor", "--json")
+    report = json.loads(doctor.stdout)
+    assert (doctor.returncode, report["ok"], report["queues"]) == (78, False, ["default"])
     assert report["daemon"]["pid"] == one.pid
     assert "invalid-config" in [finding["code"] for finding in report["findings"]]
-    for words in ("check", "run", "run --in-process"):
+    for words in ("doctor", "check", "run", "run --in-process"):
         assert one.run_command(*words.split()).returncode == 78
     assert one.stop() == 0
