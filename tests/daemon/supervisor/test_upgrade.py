@@ -29,7 +29,7 @@ PRODUCER = """
 import sys
 from chronosd import Client
 client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
-print("made", flush=True)
+print(sys.modules["chronosd"].__file__, flush=True)
 sys.stdin.readline()
 info = client.enqueue("add", {"a": 1, "b": 2}, retention="1m", unique="1m")
 print(client.result(info, timeout="20s"), flush=True)
@@ -51,15 +51,15 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     producer = subprocess.Popen(
         [sys.executable, "-c", PRODUCER, redis_url, namespace],
         env={**os.environ, "PYTHONPATH": str(site)},
+        cwd=tmp_path,  # with -c, the working directory comes before PYTHONPATH
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
     )
     assert producer.stdout is not None
-    assert producer.stdout.readline() == "made\n"
-
-    install_another(site, "0.0.2")
     try:
+        assert producer.stdout.readline() == f"{site / 'chronosd/__init__.py'}\n"
+        install_another(site, "0.0.2")
         out, _ = producer.communicate("go\n", timeout=LONG_S)
     finally:
         producer.kill()
