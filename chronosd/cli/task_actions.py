@@ -204,14 +204,16 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
 @click.option(
     "--queue", metavar="QUEUE", shell_complete=complete_queues, help="Search only this queue for ID."
 )
+@click.option("--append", is_flag=True, help="Queue the value behind the earlier values of NAME.")
 @server_options
 @json_option
 def signal(
-    task_id: str, name: str, value: str | None, queue: str | None, server: Server, as_json: bool
+    task_id: str, name: str, value: str | None, queue: str | None, append: bool, server: Server, as_json: bool
 ) -> int:
-    """Sends the value JSON, by default true, to a task's `wait_for` with this NAME.
+    """Sends the value JSON, by default true, to a task that waits for the signal NAME.
 
-    The task keeps the signal if it does not wait for it yet. Only the first value of a NAME counts.
+    The task keeps the signal if it does not wait for it yet. Without --append, only the first value of a NAME
+    counts.
 
     '-' reads the value from stdin. Without JSON, a piped value is sent too, but a pipe that is empty, or
     silent for 2 s, sends true: in scripts, pass '-' or the value. Input that the calling script shares is
@@ -231,9 +233,9 @@ def signal(
     decoded = signal_value(value)
     with server.inspector() as inspector:
         found = find_task(inspector, server.config, task_id, queue)
-        is_sent = inspector.signal(found.id, name, decoded, queue=found.queue)
+        is_sent = inspector.signal(found.id, name, decoded, queue=found.queue, append=append)
     task = f"task {shown(found.id)} in queue {found.queue}"
-    awaited = [wait.name for wait in found.waits if wait.kind == "signal"]
+    awaited = [*dict.fromkeys(wait.signal for wait in found.waits if wait.kind == "signal")]
     if is_sent and awaited and name not in awaited:
         note(f"the task is waiting for another signal: {', '.join(map(shown, awaited))}")
     if as_json:
@@ -241,7 +243,8 @@ def signal(
     elif is_sent:
         click.echo(f"{task}: signal {shown(name)} sent")
     else:
-        say([f"chronosd: {task} already has the signal {shown(name)}, whose value stays"], RUNTIME)
+        problem = f"already has the signal {shown(name)}, whose value stays; to queue another, pass --append"
+        say([f"chronosd: {task} {problem}"], RUNTIME)
     return OK if is_sent else RUNTIME
 
 

@@ -13,8 +13,8 @@
 ``reporting`` calls the application's hooks around the last two steps.
 
 ``results`` polls for a task's status, progress and result, at the pace that ``polling`` sets, and
-``workflow_results`` derives those of a workflow. ``subtasks`` lets a task wait for a child or a signal, with
-the requests in ``waiting``.
+``workflow_results`` derives those of a workflow. ``subtasks`` lets a task wait for ``children``, ``signals``
+and ``races``; ``wait_requests`` makes their requests, which are in ``waiting``.
 
 ``outbox`` writes tasks to a table (``outbox_table``) in the application's transaction, and sends them after
 the commit, which ``transactions`` and ``sqlalchemy_commits`` detect. ``relay`` sends the rows that remain.

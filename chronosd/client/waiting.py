@@ -6,19 +6,29 @@ import time
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
+from chronosd.broker import server
 from chronosd.broker.admin.inspect import queue_having
 from chronosd.broker.commands import Attempts, Procedure, Steps, ask, checked, plain
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.once import RESEND_S, insist
+from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record, read_result
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
-from chronosd.broker.workflows.waiting import MOST_SIGNAL_BYTES, drop_signal, read_signal, send_signal
+from chronosd.broker.workflows.waiting import (
+    MOST_SIGNAL_BYTES,
+    drop_signal,
+    read_end,
+    read_next_signal,
+    read_signal,
+    read_single_result,
+    send_signal,
+)
 from chronosd.client.polling import Poller
 from chronosd.client.settings import ClientSettings
 from chronosd.errors import AmbiguousTask, InvalidTask, PayloadTooLarge, SignalTooLate, TaskNotFound
-from chronosd.handlers.ledger import MAX_STEP, check_step_name
+from chronosd.handlers.ledger import MAX_CHILD_RESULTS, MAX_STEP, check_step_name
 from chronosd.task import Task
 from chronosd.values.round_trip import encode_value
 
@@ -31,7 +41,9 @@ class Waits:
     def __init__(self, settings: ClientSettings) -> None:
         self._settings, self._namespace = settings, settings.drafter.namespace
 
-    def signal(self, task_id: str, queue: str | None, name: str, value: Any) -> Procedure[bool]:
+    def signal(
+        self, task_id: str, queue: str | None, name: str, value: Any, append: bool = False
+    ) -> Procedure[bool]:
         """The requests of `chronosd.Client.signal`."""
         check_step_name("signal", name)
         try:
@@ -43,12 +55,14 @@ class Waits:
             ) from None
         if raw == b"null":
             raise InvalidTask(f"signal {name!r}: the value must not be None, which stands for a timeout")
-        reply = yield from self.send_signal(task_id, queue, name, raw)
+        reply = yield from self.send_signal(task_id, queue, name, raw, append)
         if reply not in ("stored", "duplicate"):
             raise _rejection(reply, f"signal {name!r} was not sent", task_id)
         return reply == "stored"
 
-    def send_signal(self, task_id: str, queue: str | None, name: str, value: bytes) -> Procedure[str]:
+    def send_signal(
+        self, task_id: str, queue: str | None, name: str, value: bytes, append: bool
+    ) -> Procedure[str]:
         """Returns a reply of lua/send_signal.lua."""
         settings = self._settings
         until = time.monotonic() + min(settings.timeout_s, RESEND_S)
@@ -59,7 +73,7 @@ class Waits:
         except TaskNotFound:
             return "absent"
         replies = yield from insist(
-            [send_signal(keys, task_id, name, value)], until, confirm=settings.confirm
+            [send_signal(keys, task_id, name, value, append=append)], until, confirm=settings.confirm
         )
         return str(checked(replies)[0])
 
@@ -68,19 +82,38 @@ class Waits:
         queue = self._namespace.queue(task.queue)
         return self._patiently(ask(read_signal(queue, task.id, name, is_last=is_last)))
 
-    def drop_signal(self, task: Task[Any], name: str, value: bytes) -> Procedure[None]:
+    def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
+        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        queue = self._namespace.queue(task.queue)
+        return self._patiently(ask(read_next_signal(queue, task.id, name, position)))
+
+    def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
         """See `chronosd.broker.workflows.waiting.drop_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(ask(drop_signal(queue, task.id, name, value)))
+        return self._patiently(ask(drop_signal(queue, task.id, name, value, position)))
+
+    def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
+        """Deletes the waits of a decided race's options."""
+        return self._patiently(ask(plain("HDEL", self._namespace.queue(task.queue).task(task.id), *fields)))
+
+    def server_time(self) -> Procedure[float]:
+        return self._patiently(ask(server.time()))
+
+    def read_end(self, record: Record) -> Procedure[float | None]:
+        return self._patiently(read_end(self._namespace, record))
 
     def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
         return self._patiently(find_record(self._namespace, any_id, near))
+
+    def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
+        """See `chronosd.broker.workflows.waiting.read_single_result`."""
+        return self._patiently(ask(read_single_result(self._namespace.queue(task.queue), root)))
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return self._patiently(read_record(self._namespace, record, is_brief=True))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:
-        return self._patiently(read_result(self._namespace, child, MAX_STEP))
+        return self._patiently(read_result(self._namespace, child, MAX_CHILD_RESULTS))
 
     def holds_ordered_key(self, task: Task[Any]) -> Procedure[bool]:
         key = self._namespace.queue(task.queue).task(task.id)

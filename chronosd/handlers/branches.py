@@ -12,7 +12,7 @@ import gc
 from collections.abc import Collection, Iterable, Iterator
 from contextvars import Context
 from functools import cached_property
-from types import FrameType
+from types import FrameType, MethodType
 from typing import Any, TypeAlias
 
 from chronosd.task import Task, running_task
@@ -76,6 +76,16 @@ class Snapshot:
         found = {one for one in self.awaited if one in self._parked}
         while more := {one for one, ends in self._joined.items() if one not in found and found & set(ends)}:
             found |= more
+        return found
+
+    def races(self) -> set[str]:
+        """The constructs around the waits whose outcome depends on timing, and so differs in a replay."""
+        found = set()
+        for branch in self.leading_to_waits():
+            of_branch = [
+                race for frame, owner in _frames_with_owners(branch) if (race := _race(frame, owner))
+            ]
+            found.update(of_branch[:1])  # `wait_for` uses `timeout`
         return found
 
     def owned_by(self, root: Branch) -> list[Branch]:
@@ -143,6 +153,26 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
     return ()
 
 
+def _race(frame: FrameType, owner: object) -> str:
+    """The name of the race or time limit in which a frame is suspended; empty if there is none."""
+    name = frame.f_code.co_name
+    if _is_of_asyncio(frame):
+        variables = frame.f_locals
+        if name == "_wait_for_one":
+            return "asyncio.as_completed"
+        if name in ("wait", "wait_for") and variables.get("timeout") is not None:
+            return f"the timeout of asyncio.{name}"
+        if name == "wait" and variables.get("return_when") == asyncio.FIRST_COMPLETED:
+            return "asyncio.wait"
+        return ""
+    # An open `with` block keeps its context manager, or the bound exit method, on the coroutine's stack.
+    for held in gc.get_referents(owner, frame):
+        manager = held.__self__ if type(held) is MethodType else held
+        if type(manager) is asyncio.Timeout and manager.when() is not None and "active" in repr(manager):
+            return "asyncio.timeout"
+    return ""
+
+
 def _shielded(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
     """What ``shield`` has wrapped in this future."""
     held = _held_by_callbacks(future, "shield.<locals>._outer_done_callback")
@@ -195,6 +225,11 @@ def _is_of_asyncio(frame: FrameType) -> bool:
 
 def _frames(branch: Branch) -> Iterator[FrameType]:
     """The frames of a suspended branch, from the outermost."""
+    return (frame for frame, _ in _frames_with_owners(branch))
+
+
+def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
+    """The same, each with its coroutine or generator."""
     one: Any = branch.get_coro()
     for _ in range(_MOST_FRAMES):
         if one is None:
@@ -205,7 +240,7 @@ def _frames(branch: Branch) -> Iterator[FrameType]:
             inner = (held for held in gc.get_referents(one) if _is_resumable(held))
             one = None if asyncio.isfuture(one) else next(inner, None)
             continue
-        yield frame
+        yield frame, one
         one = getattr(one, "cr_await", None) or getattr(one, "ag_await", getattr(one, "gi_yieldfrom", None))
         if one is None and frame.f_code.co_name == "stepped":  # chronosd.worker.execution.stepping
             one = frame.f_locals.get("coroutine")

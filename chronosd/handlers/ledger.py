@@ -7,6 +7,7 @@ import logging
 import sys
 import time
 from collections.abc import Awaitable, Mapping
+from functools import cached_property
 from typing import NoReturn, Protocol
 
 from chronosd.broker.keys import Field
@@ -14,8 +15,9 @@ from chronosd.broker.tasks.steps import FORGOTTEN, Wait, is_error_field, is_resu
 from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry
 from chronosd.handlers.parking import GRACE_S, Work
 from chronosd.handlers.step_errors import Call, StepErrors
-from chronosd.handlers.step_sorts import Sort, is_usable
+from chronosd.handlers.step_sorts import Sort, is_child_result, is_usable
 from chronosd.handlers.suspension import Suspension
+from chronosd.handlers.taken_signals import TakenSignals
 from chronosd.handlers.unawaited import Unawaited
 from chronosd.wording import is_lazy_text
 
@@ -25,7 +27,10 @@ MAX_STEP = 64 * 1024
 """Bytes of the longest result of a step, and of the longest cursor."""
 
 MAX_STEPS = 1024 * 1024
-"""Bytes of all steps of a task, with their names."""
+"""Bytes of all steps of a task, with their names, but without the results of children."""
+
+MAX_CHILD_RESULTS = 32 * 1024 * 1024
+"""Bytes of the results of all children of a task: as much as the callback of a group may get."""
 
 TOO_LARGE = f"it is larger than {MAX_STEP // 1024} KiB; store the data elsewhere and return its key"
 
@@ -80,7 +85,14 @@ class Ledger:
         self.suspension = Suspension()
         self.unawaited = Unawaited()
         self.used: set[str] = set()
+        self._children_size = sum(map(len, filter(is_child_result, results.values())))
         self.size = sum(len(name) + len(raw) for name, raw in results.items() if is_result_field(name))
+        self.size -= self._children_size
+
+    @cached_property
+    def taken(self) -> TakenSignals:
+        """Most tasks have no signals, and never need it."""
+        return TakenSignals(self.fields, self.waits)
 
     def is_async(self) -> bool:
         """Whether a step that is called here returns an awaitable."""
@@ -107,16 +119,28 @@ class Ledger:
         if not self.is_async():  # else when it is awaited
             self.check_running()
         check_step_name("step", name)
-        if name in self.used:
-            raise InvalidTask(
-                f"step {name!r}: duplicate step name in this attempt; in a loop, include an id in the name"
-            )
+        self.check_unused(name, sort)
         field = Field.STEP + name
         stored = self.waits.get(field) or self.fields.get(field)
         if stored is not None and not is_usable(name, sort, stored):
             del self.waits[field]
         self.used.add(name)
         return self.errors.begin(name, self.suspension.enclosing_field())
+
+    def has_result(self, name: str) -> bool:
+        """Whether the step of this name has ended. ``name`` may be invalid."""
+        return isinstance(name, str) and Field.STEP + name in self.fields
+
+    def check_unused(self, name: str, sort: Sort) -> None:
+        """Raises InvalidTask if this attempt already has a step of that name."""
+        if name in self.used:
+            advice = ""
+            if sort == "wait_for":
+                advice = f', as in wait_for(f"{name}:{{i}}", signal={name!r}), and send with append=True'
+            raise InvalidTask(
+                f"step {name!r}: duplicate step name in this attempt; in a loop, include an id in the"
+                f" name{advice}"
+            )
 
     def working(self, call: Call) -> Work:
         """Surrounds a step or wait from its beginning to its end."""
@@ -166,7 +190,15 @@ class Ledger:
 
     def count(self, name: str, raw: bytes) -> None:
         """Adds a value to the size of the task's steps. Raises SkipRetry if that is too large."""
-        self.size += len(Field.STEP + name) + len(raw)
+        of_child = len(raw) if is_child_result(raw) else 0
+        self._children_size += of_child
+        if of_child and self._children_size > MAX_CHILD_RESULTS:
+            refuse(
+                name,
+                f"the results of the task's children exceed {MAX_CHILD_RESULTS >> 20} MiB in total; store the"
+                " data elsewhere and return its keys",
+            )
+        self.size += len(Field.STEP + name) + len(raw) - of_child
         if self.size > MAX_STEPS:
             most = f"{MAX_STEPS >> 20} MiB"
             refuse(name, f"the task's step results exceed {most} in total; for a long loop, use task.cursor")

@@ -34,6 +34,9 @@ _TURNS: Final = 5
 _POLL_S: Final = (0.001, 0.05)
 """The first and the longest interval at which busy branches are checked."""
 
+_reported_races: set[tuple[str, str]] = set()
+"""Kinds and constructs. A process warns of each once."""
+
 
 class Work:
     """A step that runs, or a wait that does I/O. The attempt does not sleep meanwhile.
@@ -207,9 +210,22 @@ class Parking:
             ", ".join(sorted({"the handler" if one is self._root else position(one) for one in busy})),
         )
 
+    def _warn_of_races(self, snapshot: Snapshot) -> None:
+        kind = "" if self._task is None else self._task.kind
+        for race in sorted(snapshot.races()):
+            if (kind, race) not in _reported_races:
+                _reported_races.add((kind, race))
+                _log.warning(
+                    "a task of kind %s sleeps inside %s, which a replay cannot reproduce: after a sleep, time"
+                    " limits start again and results come in another order; use task.first, which stores the"
+                    " winner and takes a timeout",
+                    *(kind, race),
+                )
+
     def _end(self, snapshot: Snapshot) -> None:
         """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
         self._ending = self._freeze(self.sleeps)
+        self._warn_of_races(snapshot)
         if self._root is None:
             self._fail(*self._parked)
             return

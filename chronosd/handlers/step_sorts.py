@@ -5,16 +5,26 @@ from __future__ import annotations
 import logging
 from typing import Final, Literal, NoReturn
 
+from chronosd.broker.tasks.signal_fields import Receipt
 from chronosd.broker.tasks.steps import Wait, end_of_sleep
 from chronosd.errors import SkipRetry
 
 _log = logging.getLogger("chronosd.worker")
 
-Sort = Literal["step", "sleep", "run", "wait_for"]
+Sort = Literal["step", "sleep", "run", "wait_for", "first"]
 """The method of `chronosd.Task` that makes a step."""
 
 SIGNAL_MARK: Final = b"\t"
 """Follows the stored value of a signal. JSON readers ignore it, and no step's result has one."""
+
+CHILD_MARK: Final = b"\t "
+RACE_MARK: Final = b"\r"
+"""The same for the results of `chronosd.Task.run` and `chronosd.Task.first`."""
+
+
+def is_child_result(stored: bytes) -> bool:
+    """Whether a step holds the result of a child, perhaps as the winner of a race."""
+    return stored.endswith(CHILD_MARK) or (stored.endswith(RACE_MARK) and not Receipt.of(stored))
 
 
 def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:
@@ -26,7 +36,7 @@ def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:
     earlier = _sort_of(stored)
     if earlier is None or earlier == sort:
         return True
-    if earlier == "sleep" or (earlier, sort) == ("run", "wait_for"):
+    if earlier == "sleep" or "first" in (earlier, sort) or (earlier, sort) == ("run", "wait_for"):
         refuse_change(name, sort, f"task.{earlier}")
     _log.warning("%s", _message(name, sort, f"task.{earlier}"))
     return isinstance(stored, bytes)
@@ -44,7 +54,13 @@ def _message(name: str, sort: Sort, earlier: str) -> str:
 
 def _sort_of(stored: bytes | Wait) -> Sort | None:
     if isinstance(stored, Wait):
+        if stored.is_race:
+            return "first"
         return "sleep" if stored.is_timer else "run" if stored.child else "wait_for"
+    if stored.endswith(RACE_MARK):
+        return "first"
+    if stored.endswith(CHILD_MARK):
+        return "run"
     if stored.endswith(SIGNAL_MARK):
         return "wait_for"
     return "sleep" if stored.endswith(b" ") and end_of_sleep(stored, None) is not None else None

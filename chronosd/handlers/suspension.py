@@ -115,7 +115,8 @@ def _combined(sleeps: list[Sleep]) -> Sleep:
     Of timers alone, the earliest is stored as done, so that an operator can end it early. Otherwise a child
     comes first: earlier versions wake a task for one event only, and a signal may depend on the child.
     """
-    events = [one for one in sleeps if not one.wait.is_timer]
+    sleeps = [one for sleep in sleeps for one in (sleep, *sleep.others)]  # a race, and its options
+    events = [one for one in sleeps if one.wait.has_event]
     if events:
         first = min(events, key=lambda one: (not one.wait.child, one.delay_s))
         delay_s = min(one.delay_s for one in sleeps)

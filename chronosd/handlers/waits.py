@@ -1,7 +1,8 @@
-"""Steps that may take several attempts: `Task.sleep`, and the frame of `Task.run` and `Task.wait_for`.
+"""Steps that may take several attempts: `Task.sleep`, and the frame of the waits for events.
 
 A wait looks whether it has ended. If not, a sync handler's attempt ends at once, and a branch of an async
-handler is parked. What the last two look for is in :mod:`chronosd.client.subtasks`.
+handler is parked. What `Task.run`, `Task.wait_for` and `Task.first` look for is in
+:mod:`chronosd.client.subtasks`.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.options import warn_of_unix_time
+from chronosd.broker.tasks.signal_fields import result_of
 from chronosd.broker.tasks.steps import Wait, sleep_until
 from chronosd.config.durations import is_like_unix_time, parse_duration
 from chronosd.errors import BrokerError, Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep, TaskLost
-from chronosd.handlers.ledger import MAX_STEP, MAX_STEPS, TOO_LARGE, Ledger, refuse
+from chronosd.handlers.ledger import MAX_STEPS, Ledger
 from chronosd.handlers.step_errors import Call
 from chronosd.handlers.step_sorts import Sort
 from chronosd.handlers.unawaited import discards_result
@@ -52,6 +54,8 @@ class Waiting(NamedTuple):
     """Makes the handler's value of that JSON."""
     verify: Callable[[bytes], Calls[None]] | None = None
     """Checks the JSON that an earlier attempt has stored."""
+    clean_up: Callable[[], Calls[None]] | None = None
+    """Runs once the result is stored, in every attempt."""
 
 
 class Waits:
@@ -131,7 +135,7 @@ class Waits:
                     except Sleep as wanted:
                         sleep = wanted
                     ledger.suspension.check()
-                    ledger.waits[Field.STEP + call.name] = sleep.wait
+                    ledger.waits |= {Field.STEP + one.name: one.wait for one in (sleep, *sleep.others)}
                     await ledger.suspension.park(work, sleep)
             except asyncio.CancelledError as error:
                 ledger.note_cancellation(call, work, error)
@@ -157,15 +161,15 @@ class Waits:
             yield from self._storing(Field.STEPS, b"1")
         if field not in ledger.fields:
             raw = yield from waiting.look(ledger.waits.get(field))
-            if len(raw.rstrip()) > MAX_STEP:
-                refuse(call.name, TOO_LARGE)
             ledger.count(call.name, raw)
             yield from self._storing(field, raw)
             ledger.fields[field] = raw
         elif waiting.verify is not None:
             yield from waiting.verify(ledger.fields[field])
+        if waiting.clean_up is not None:
+            yield from waiting.clean_up()
         ledger.note_success(call)
-        return waiting.read(ledger.fields[field].rstrip())
+        return waiting.read(result_of(ledger.fields[field]))
 
     def store_wait(self, name: str, wait: Wait) -> Calls[None]:
         """Stores how far a wait has come."""

@@ -61,9 +61,8 @@ class _Life:
             killed_before, self.stopped_by = self._is_killed, ""
             outcome = attempt(_WatchedSteps(self), self.client)
             if isinstance(outcome, Sleeping) and outcome.wait:
-                raise ValueError(
-                    f"the handler waits at {outcome.name!r}; pass its result: steps={{{outcome.name!r}: ...}}"
-                )
+                name = outcome.wait.race or outcome.name
+                raise ValueError(f"the handler waits at {name!r}; pass its result: steps={{{name!r}: ...}}")
             if isinstance(outcome, Sleeping):
                 self.fields |= outcome.fields
             elif self._is_killed == killed_before:

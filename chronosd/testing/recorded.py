@@ -53,7 +53,7 @@ class Recorded:
     progress: Progress = field(default_factory=Progress, compare=False, repr=False)
     """The last progress that its attempt reported."""
     signals: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
-    """The values that ``signal`` has sent to it, by name."""
+    """The values that ``signal`` has sent to it, by name; appended values as ``NAME #2`` and so on."""
     _normal_lock: str = field(default="", init=False, compare=False, repr=False)
     _is_running: bool = field(default=False, init=False, compare=False, repr=False)
     _ended_by: str = field(default="", init=False, compare=False, repr=False)

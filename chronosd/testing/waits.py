@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
@@ -10,6 +11,14 @@ from typing import Any, TypeVar
 from chronosd.broker.commands import Procedure
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Field
+from chronosd.broker.tasks.signal_fields import (
+    NO_VALUE,
+    SignalValue,
+    arrival_field,
+    count_field,
+    label_of,
+    signal_field,
+)
 from chronosd.broker.tasks.steps import Wait, awaited_events, is_error_field
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
@@ -47,6 +56,9 @@ class RecordedWaits(Waits):
     ) -> None:
         self._workflows, self._find, self._key_limits = workflows, find, key_limits
         self._woken: list[Recorded] = []
+        self._ended_at: dict[str, float] = {}
+        """By the id of a child, when one of its tasks last ended."""
+        self._last_event_at = 0.0
 
     def take_woken(self) -> list[Recorded]:
         """The tasks that were woken since the last call."""
@@ -68,9 +80,20 @@ class RecordedWaits(Waits):
             if event in record._fields:
                 self._wake(record, event)
             elif not event.startswith(Field.SIGNAL):
-                self.wake_parent(event)
+                self._wake_parent(event)
 
-    def wake_parent(self, task_id: str) -> None:
+    def note_end(self, task_id: str) -> None:
+        """A task has ended, and perhaps with it the child of another task."""
+        if self._workflows.parent_of(task_id):
+            self._ended_at[workflow_id(task_id)] = self._time_of_event()
+            self._wake_parent(task_id)
+
+    def _time_of_event(self) -> float:
+        """Later than that of the previous event, even if a test has frozen the clock."""
+        self._last_event_at = max(time.time(), math.nextafter(self._last_event_at, math.inf))
+        return self._last_event_at
+
+    def _wake_parent(self, task_id: str) -> None:
         """Wakes the task that waits for this task's workflow, if that has ended."""
         if parent := self._workflows.parent_of(task_id):
             child = self._workflows.records[workflow_id(task_id)]
@@ -91,47 +114,79 @@ class RecordedWaits(Waits):
             record._fields.pop(Field.AWAITS_ANY, None)
             self._woken.append(record)
 
-    def send_signal(self, task_id: str, queue: str | None, name: str, value: bytes) -> Procedure[str]:
+    def send_signal(
+        self, task_id: str, queue: str | None, name: str, value: bytes, append: bool
+    ) -> Procedure[str]:
         try:
-            return without_requests(
-                self._store_signal(self._find(task_id, queue), Field.SIGNAL + name, value)
-            )
+            return without_requests(self._store_signal(self._find(task_id, queue), name, value, append))
         except TaskNotFound:
             return without_requests("absent")
 
-    def _store_signal(self, record: Recorded, field: str, value: bytes) -> str:
-        state = state_of(record)
+    def _store_signal(self, record: Recorded, name: str, value: bytes, append: bool) -> str:
+        state, fields = state_of(record), record._fields
         if state is None or state in FINAL_SETS:
             return state.label if state else "absent"
-        if field in record._fields:
-            return "timed out" if record._fields[field] == b"null" else "duplicate"
-        name = field.removeprefix(Field.SIGNAL)
-        wait = Wait.of(record._fields.get(Field.STEP + name, b""))
-        if wait and 0 < wait.until <= time.time():
+        known, count = fields.get(signal_field(name)), int(fields.get(count_field(name), 0))
+        wait = Wait.of(fields.get(Field.STEP + name, b""))
+        is_overdue, position = bool(wait and 0 < wait.until <= time.time()), 1
+        if append:
+            position = (count or 1) + 1 if known or count or is_overdue else 1
+        elif known and (count or known != NO_VALUE):
+            return "duplicate"
+        elif known or is_overdue:
             return "timed out"
-        record._fields[field] = value
-        record.signals[name] = decode_args(value)
+        field = signal_field(name, position)
+        fields[field], fields[arrival_field(field)] = value, repr(self._time_of_event()).encode()
+        if position > 1:
+            fields[count_field(name)] = b"%d" % position
+        record.signals[label_of(name, position)] = decode_args(value)
         self._wake(record, field)
         return "stored"
 
-    def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
-        fields: dict[str, bytes] = {}
-        with suppress(TaskNotFound):
-            fields = self._find(task.id, task.queue)._fields
-        if is_last:
-            fields.setdefault(Field.SIGNAL + name, b"null")
-        return without_requests(fields.get(Field.SIGNAL + name))
+    def _fields_of(self, task: Task[Any]) -> dict[str, bytes]:
+        try:
+            return self._find(task.id, task.queue)._fields
+        except TaskNotFound:  # run by `chronosd.testing.run`
+            return {}
 
-    def drop_signal(self, task: Task[Any], name: str, value: bytes) -> Procedure[None]:
+    def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
+        fields = self._fields_of(task)
+        if is_last:
+            fields.setdefault(signal_field(name), NO_VALUE)
+        return without_requests(fields.get(signal_field(name)))
+
+    def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
+        fields = self._fields_of(task)
+        last = int(fields.get(count_field(name), signal_field(name) in fields))
+        for found_at in range(position, last + 1):
+            field = signal_field(name, found_at)
+            if (raw := fields.get(field, NO_VALUE)) != NO_VALUE:
+                return without_requests(SignalValue(found_at, raw, float(fields[arrival_field(field)])))
+        return without_requests(SignalValue(last + 1, None))
+
+    def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
         with suppress(TaskNotFound):
-            record = self._find(task.id, task.queue)
-            if record._fields.get(Field.SIGNAL + name) == value:
-                del record._fields[Field.SIGNAL + name]
-                record.signals.pop(name, None)
+            record, field = self._find(task.id, task.queue), signal_field(name, position)
+            if record._fields.get(field) == value:
+                del record._fields[field], record._fields[arrival_field(field)]
+                record.signals.pop(label_of(name, position), None)
         return without_requests(None)
+
+    def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
+        stored = self._fields_of(task)
+        return without_requests([stored.pop(field, None) for field in fields])
+
+    def server_time(self) -> Procedure[float]:
+        return without_requests(time.time())
+
+    def read_end(self, record: Record) -> Procedure[float | None]:
+        return without_requests(self._ended_at.get(record.id))
 
     def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
         return without_requests(self._workflows.records.get(workflow_id(any_id)))
+
+    def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
+        return without_requests(None)
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return without_requests(self._workflows.read(record))

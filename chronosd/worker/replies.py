@@ -8,7 +8,7 @@ from typing import Any
 
 from chronosd import log
 from chronosd.broker.tasks.cancel import CANCELLED
-from chronosd.broker.tasks.finish import RequeueReply, RetainReply
+from chronosd.broker.tasks.finish import EndReply, RequeueReply, RetainReply
 from chronosd.broker.tasks.steps import NotStored
 from chronosd.errors import BrokerError, BrokerUnavailable, Trouble
 from chronosd.ipc.board import Cell
@@ -61,6 +61,8 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
         elif reply and not batch.resent:
             unwritten += [_unwritten(worker, batch.queue, entry) for entry in reply]
             worker.recount(((batch.queue, entry) for entry in reply), End.LOST)
+        if isinstance(reply, EndReply) and reply.has_requested_check:
+            worker.on_check(worker.queues[batch.queue].name)
         if isinstance(reply, RetainReply) and (reply.archived or reply.callbacks):
             _archive(worker, batch, reply)
         elif isinstance(reply, RequeueReply):

@@ -1,8 +1,9 @@
-"""Measures what workflows and waiting parents cost the server. Takes about seven minutes.
+"""Measures how long workflows take, and what they and waiting parents cost the server. Takes eight minutes.
 
-    python -m tests.bench.workflows [--only reads|waiting]
+    python -m tests.bench.workflows [--only latency|reads|waiting]
 
-Commands include the calls inside scripts. The daemon has one worker and the default settings.
+workflow_latency.py describes the first part. In the others, commands include the calls inside scripts, and
+the daemon has one worker and the default settings.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from redis import Redis
 
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
+from tests.bench.workflow_latency import latency
 from tests.support import waiting_jobs as jobs
 from tests.support.daemon import Daemon
 from tests.support.flow import group_of
@@ -83,8 +85,10 @@ def waiting(client, redis, server, folder):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("reads", "waiting"))
+    parser.add_argument("--only", choices=("latency", "reads", "waiting"))
     only = parser.parse_args().only
+    if only in (None, "latency"):
+        latency()
     for part in (reads, waiting):
         if only in (None, part.__name__):
             with (

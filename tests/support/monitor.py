@@ -51,6 +51,11 @@ class Monitor:
         return self.commands
 
     @property
+    def sent(self) -> list[str]:
+        """The commands that clients have sent, without those of scripts."""
+        return [line for line in self._said.splitlines() if " lua] " not in line[:40]]
+
+    @property
     def commands(self) -> list[list[str]]:
         """The words of each command, its name in capitals."""
         found = []

@@ -20,6 +20,7 @@ from chronosd.broker.message import LONGEST, Message, decode
 from chronosd.broker.tasks.attempts import TaskAttempt, read_attempts, read_evidence, read_stack
 from chronosd.broker.tasks.options import OPTIONS
 from chronosd.broker.tasks.read import Raw, read_if_long
+from chronosd.broker.tasks.signal_fields import received_values, result_of
 from chronosd.broker.tasks.steps import (
     Progress,
     Wait,
@@ -106,7 +107,7 @@ class ListedTask:
 
 @dataclass(frozen=True, slots=True)
 class OpenWait:
-    """A call of `Task.run`, `Task.wait_for` or `Task.sleep` that has not returned."""
+    """An unfinished `Task.run`, `Task.wait_for` or `Task.sleep`, or an option of `Task.first`."""
 
     name: str
     kind: Literal["subtask", "signal", "sleep"]
@@ -114,6 +115,12 @@ class OpenWait:
     """Unix seconds at which the sleep ends, or the wait for the signal times out."""
     workflow_id: str = ""
     """The child of `Task.run`."""
+    signal: str = ""
+    """The name to send, for the kind ``signal``."""
+    takes_appended: bool = False
+    """It takes the next value of that signal, which may have to be sent with ``append``."""
+    race: str = ""
+    """The `Task.first` of which it is an option; its own name is then ``RACE[OPTION]``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +181,7 @@ class TaskDetails:
     subtasks: Mapping[str, str] = field(default_factory=dict)
     """By the name of each `Task.run` that has no result, the id of its child."""
     signals: Mapping[str, Any] = field(default_factory=dict)
-    """The values of the signals that it has received, by name."""
+    """The values of the signals that it has received, by name; appended values as ``NAME #2`` and so on."""
     waits_for: str = ""
     """The name of the `Task.run` or `Task.wait_for` in which it sleeps; the first of ``waits``."""
     waits_until: float | None = None
@@ -254,7 +261,7 @@ class TaskDetails:
         entry, consumer, idle_s, deliveries = owner or ("", "", None, 0)
         shown = {Field.MSG, Field.STATE, Field.ATTEMPTS, Field.STACK, Field.EVIDENCE, Field.STEPS}
         progress, cursor = fields.get(Field.PROGRESS), fields.get(Field.CURSOR)
-        steps, signals = _with_prefix(fields, Field.STEP), _with_prefix(fields, Field.SIGNAL)
+        steps, signals = _with_prefix(fields, Field.STEP), received_values(fields)
         waits = {name: wait for name, value in steps.items() if (wait := Wait.of(value))}
         wakes_at = scores.get(State.RETRY) if message and not message.last_err else None
         sleeps = _sleeps(fields, wakes_at)
@@ -278,16 +285,16 @@ class TaskDetails:
             evidence=read_evidence(fields),
             stack=read_stack(fields),
             blocked=json_object(fields.get(Field.BLOCKED)),
-            steps={name: _decoded(value)[0] for name, value in steps.items() if name not in waits},
+            steps={name: _decoded(result_of(value))[0] for name, value in steps.items() if name not in waits},
             subtasks={name: wait.child for name, wait in waits.items() if wait.child},
-            signals={name: _decoded(value)[0] for name, value in signals.items() if value != b"null"},
+            signals={name: _decoded(value)[0] for name, value in signals.items()},
             waits_for=waits_for,
             waits_until=waits[waits_for].until or None if waits_for else None,
             waits=() if state is State.COMPLETED else _open_waits(waits, events, sleeps, wakes_at),
             rejected_signals={
-                name: wait.error
+                wait.signal or name: wait.error
                 for name, wait in waits.items()
-                if wait.error and not wait.child and name not in signals
+                if wait.error and not wait.child and wait.event(name) not in fields
             },
             step_errors=_step_errors(fields),
             cursor=_decoded(cursor)[0] if cursor else None,
@@ -321,8 +328,11 @@ def _with_prefix(fields: Mapping[str, Any], prefix: str) -> dict[str, Any]:
 
 def _awaited(waits: Mapping[str, Wait], events: Sequence[str]) -> list[str]:
     """The names of the waits for these events, in their order."""
-    names = {wait.event(name): name for name, wait in waits.items() if not wait.is_timer}
-    return [names[event] for event in events if event in names]
+    names: dict[str, list[str]] = {}  # several steps may wait for the next value of one signal
+    for name, wait in sorted(waits.items()):
+        if wait.has_event:
+            names.setdefault(wait.event(name), []).append(name)
+    return [name for event in events for name in names.get(event, ())]
 
 
 def _open_waits(
@@ -333,13 +343,19 @@ def _open_waits(
     if events or wakes_at is not None:  # any other wait was left by a branch that has been cancelled
         names = _awaited(waits, events)
     else:
-        names = sorted(name for name, wait in waits.items() if not (wait.is_timer or wait.failed_id))
+        names = sorted(name for name, wait in waits.items() if wait.has_event and not wait.failed_id)
     if wakes_at is not None and not events and (current := _nearest(sleeps, wakes_at)):
         timers[current] = sleeps[current]  # it is stored as done
     found = []
     for name in names:
         wait = waits[name]
-        found.append(OpenWait(name, "subtask" if wait.child else "signal", wait.until or None, wait.child))
+        if wait.child:
+            found.append(OpenWait(name, "subtask", wait.until or None, wait.child, race=wait.race))
+        else:
+            signal = wait.signal or name
+            found.append(
+                OpenWait(name, "signal", wait.until or None, "", signal, bool(wait.signal), wait.race)
+            )
     found += [OpenWait(name, "sleep", timers[name]) for name in sorted(timers, key=timers.__getitem__)]
     return tuple(found)
 

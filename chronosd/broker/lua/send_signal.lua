@@ -1,17 +1,18 @@
--- Purpose  Stores a signal with a task, and makes the task pending if it sleeps until then.
+-- Purpose  Stores a value of a signal with a task, and makes the task pending if it sleeps until then.
 -- KEYS     1 stream (stream)  2 retry (zset)  3 caller (string)
--- ARGV     1 name of the call  2 task key prefix  3 id  4 the signal's field  5 its JSON
---          6 the most bytes of all signals of a task
+-- ARGV     1 name of the call  2 task key prefix  3 id  4 the field of the signal's first value  5 the JSON
+--          6 the most bytes of all signals of a task  7 '1' to append it to earlier values
 -- Returns  'stored' | 'duplicate' (the first value stays) | 'timed out' | 'completed' | 'archived' | 'absent' | 'full'
--- Note     A wait has timed out once its deadline has passed, even if its task has not woken yet.
+-- Note     A wait has timed out once its deadline has passed, even if its task has not woken yet. An appended value
+--          is kept for a later wait. tasks/signal_fields.py describes the fields.
 --#include clock
 --#include once
 --#include states
 --#include wake
 local earlier = earlier_reply()
 if earlier then return earlier end
-local stream, retry, prefix, id, field, value = KEYS[1], KEYS[2], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
-local step_field = 'step:' .. string.sub(field, #'signal:' + 1)
+local stream, retry, prefix, id, first, value = KEYS[1], KEYS[2], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local key, counter, step_field = prefix .. id, first .. '\31count', 'step:' .. string.sub(first, #'signal:' + 1)
 
 -- Whether a step is an open wait that is past its deadline: see Wait in tasks/steps.py.
 local function is_overdue(step)
@@ -20,16 +21,23 @@ local function is_overdue(step)
   return deadline and deadline <= now
 end
 
-local state, known, bytes, step = unpack(redis.call('HMGET', prefix .. id, 'state', field, 'signals', step_field))
+local state, known, bytes, step, count = unpack(redis.call('HMGET', key, 'state', first, 'signals', step_field, counter))
 if not state then return 'absent' end
 if has_ended(state) then return state == COMPLETED and 'completed' or 'archived' end
-if known == 'null' then return 'timed out' end
-if known then return remember('duplicate') end -- a write, so that a confirmation covers the first signal
-if is_overdue(step) then return 'timed out' end
+local position = 1
+if ARGV[7] == '1' then
+  if known or count or is_overdue(step) then position = (tonumber(count or '') or 1) + 1 end
+elseif known and (count or known ~= 'null') then
+  return remember('duplicate') -- a write, so that a confirmation covers the first signal
+elseif known or is_overdue(step) then
+  return 'timed out'
+end
+local field = position == 1 and first or first .. '\31' .. position
 bytes = (tonumber(bytes or '') or 0) + #field + #value
 if bytes > tonumber(ARGV[6]) then return 'full' end
 redis.call('ZCARD', retry) -- raises, before anything is written, if that is no sorted set
 
-redis.call('HSET', prefix .. id, field, value, 'signals', bytes)
+redis.call('HSET', key, field, value, field .. '\31at', string.format('%.6f', now), 'signals', bytes)
+if position > 1 then redis.call('HSET', key, counter, position) end
 wake(stream, retry, prefix, id, field)
 return remember('stored')

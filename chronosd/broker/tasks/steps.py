@@ -16,6 +16,7 @@ import orjson
 from chronosd.broker.commands import Command, by_name, call, plain, text
 from chronosd.broker.keys import GROUP, Field, QueueKeys
 from chronosd.broker.tasks.read import Raw, readable
+from chronosd.broker.tasks.signal_fields import signal_field
 
 _SLEEP = re.compile(rb"(\d{1,11}\.\d{3})( ?)")
 _CLOCKS_S = 5.0
@@ -86,9 +87,10 @@ class Progress:
 
 
 class Wait(NamedTuple):
-    """The step of a `Task.run`, `Task.wait_for` or `Task.sleep` without a result. The result replaces it.
+    """The step of a wait, such as `Task.run` or `Task.sleep`, without a result. The result replaces it.
 
-    It is stored as a JSON object and a line feed, with which no result ends.
+    It is stored as a JSON object and a line feed, with which no result ends. `Task.first` has one for the
+    race, and one for each of its options.
     """
 
     child: str = ""
@@ -103,6 +105,22 @@ class Wait(NamedTuple):
     """When the sleep ends or the wait for a signal times out, in unix seconds; 0 for never."""
     is_timer: bool = False
     """It is a `Task.sleep`, and waits for no event."""
+    signal: str = ""
+    """The signal whose next value it takes; empty if it reads the first value of the step's own name."""
+    position: int = 0
+    """The position of that value."""
+    race: str = ""
+    """The name of the `Task.first` of which it is an option."""
+    is_race: bool = False
+    """It is a `Task.first`, whose options wait for the events."""
+    is_decided: bool = False
+    """The race has its ``winner``, or has timed out. A winning signal is in ``signal`` and ``position``."""
+    winner: str = ""
+
+    @property
+    def has_event(self) -> bool:
+        """Whether it waits for a child or a signal."""
+        return not (self.is_timer or self.is_race)
 
     @classmethod
     def of(cls, stored: bytes) -> Self | None:
@@ -120,7 +138,7 @@ class Wait(NamedTuple):
 
     def event(self, step: str) -> str:
         """The value of `Field.AWAITS` while the task sleeps in this wait."""
-        return self.child or Field.SIGNAL + step
+        return self.child or signal_field(self.signal or step, self.position)
 
 
 def store_steps(queue: QueueKeys, stored: Iterable[Stored]) -> Command[NotStored]:

@@ -16,5 +16,5 @@ task, and the state is read from those keys. Scripts add notes on what a missing
     checks           the schedule on which daemons check records
     failed_members   reports dead letters to groups with ``allow_failures``
 
-The scripts' side is ``lua/parts/workflow_record.lua``.
+The scripts' side is in ``lua/parts/workflow_record.lua`` and ``lua/parts/children.lua``.
 """

@@ -9,7 +9,7 @@ or if no follow-up is left that could carry it; a follow-up is kept for 10 s aft
 from __future__ import annotations
 
 from binascii import a2b_base64
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress
@@ -18,8 +18,10 @@ from typing import Any, Final
 from chronosd.broker.admin.inspect import queue_names
 from chronosd.broker.commands import (
     BATCH,
+    BATCH_BYTES,
     Command,
     Steps,
+    ask,
     ask_all,
     ask_each,
     call,
@@ -94,22 +96,32 @@ def read_result(namespace: Namespace, reading: Reading, most_bytes: int | None =
     Beyond ``most_bytes`` it stops reading, and returns a part that is too long. Raises MessageError.
     """
     record, facts = reading.record, reading.facts
-    tasks, results = record.last_tasks, list[bytes]()
+    tasks, results, size = record.last_tasks, dict[str, bytes](), 0
     if not all(task.id in facts.states or task.id in facts.notes for task in tasks):
         return None
-    for part in in_parts(tasks, _MESSAGES_AT_ONCE):
-        reads: list[Command[bytes | None]] = []
-        for task in part:
-            queue = namespace.queue(task.queue)
-            is_noted = task.id in facts.notes
-            reads.append(_note(queue, "result", task) if is_noted else _message(queue, task))
-        for task, raw in zip(part, (yield from ask_all(reads)), strict=True):
-            if raw is None:
-                return None
-            results.append((a2b_base64(raw) if task.id in facts.notes else decode(raw).result) or b"null")
-        if most_bytes is not None and sum(map(len, results)) > most_bytes:
-            break
-    return record.joined(results)
+    for name in record.queues:
+        left = [task.id for task in tasks if task.queue == name]
+        while left:
+            found = yield from ask(read_results(namespace.queue(name), record.id, left[:BATCH], facts.notes))
+            for task_id, raw in zip(left, found, strict=False):
+                if raw is None:
+                    return None
+                results[task_id] = (
+                    a2b_base64(raw) if task_id in facts.notes else decode(raw).result
+                ) or b"null"
+                size += len(results[task_id])
+            if most_bytes is not None and size > most_bytes:
+                return record.joined([*results.values()])
+            del left[: len(found)]
+    return record.joined([results[task.id] for task in tasks])
+
+
+def read_results(
+    queue: QueueKeys, root: str, ids: Sequence[str], noted: Container[str]
+) -> Command[list[bytes | None]]:
+    """For the first of these tasks, the noted result or else the message; None for a task that is gone."""
+    words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
+    return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])
 
 
 def count_members(queue: QueueKeys, root: str, ids: Sequence[str]) -> Command[list[Any]]:
@@ -120,10 +132,6 @@ def count_members(queue: QueueKeys, root: str, ids: Sequence[str]) -> Command[li
 
 def _note(queue: QueueKeys, name: str, task: PlannedTask) -> Command[bytes | None]:
     return plain("HGET", queue.workflow(task.id[:36]), f"{name} {task.id[36:]}")
-
-
-def _message(queue: QueueKeys, task: PlannedTask) -> Command[bytes | None]:
-    return plain("HGET", queue.task(task.id), Field.MSG)
 
 
 def _run(reads: Iterable[_Read]) -> Steps[None]:
@@ -213,6 +221,7 @@ class _Reader:
 
     def _add_notes(self, fields: list[bytes]) -> None:
         self.facts.has_record |= b"shape" in fields
+        self.facts.has_finished |= b"finished" in fields
         for name in ("deleted", "discarded", "result"):
             self.facts.notes |= dict.fromkeys(self._noted(fields, name), name)
 

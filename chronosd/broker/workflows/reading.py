@@ -34,6 +34,8 @@ class Facts:
     """The archived or deleted members for which an open group waits, with no report of them under way."""
     has_record: bool = True
     """False if the record has expired or was flushed since it was found."""
+    has_finished: bool = False
+    """It is a child whose last task has woken the parent, even if an operator has rerun a task since."""
     is_stopped: bool = False
     """The whole workflow was cancelled."""
     has_follow_ups: bool = False

@@ -38,11 +38,6 @@ def new_workflow_id(*, is_child: bool = False, spans_nodes: bool = False, is_emp
     return f"{start}{random[15:19]}{8 + is_child + 2 * spans_nodes:x}{random[20:]}"
 
 
-def is_child(any_id: str) -> bool:
-    """Whether a workflow with a record was enqueued by `chronosd.Task.run`."""
-    return any_id[19:20] in ("9", "b")
-
-
 def spans_nodes(any_id: str) -> bool:
     """Whether a workflow with a record has several queues on a cluster."""
     return any_id[19:20] in ("a", "b")

@@ -1,21 +1,23 @@
 """Ends the sleep of a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
 
 A task with several open waits wakes at any of their events. An event may happen while the task's attempt
-still runs. lua/retry.lua therefore looks for the signals, and requests a check of each child, in the same
+still runs. lua/retry.lua therefore looks for the signals and children, or requests their checks, in the same
 script that puts the task to sleep.
 """
 
 from __future__ import annotations
 
+from binascii import a2b_base64
 from enum import Enum, auto
 from typing import Any, Final
 
-from chronosd.broker.commands import Command, call, text
+from chronosd.broker.commands import Command, Steps, ask_all, call, plain, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
+from chronosd.broker.tasks.signal_fields import SignalValue, signal_field
 from chronosd.broker.tasks.steps import Wait
-from chronosd.broker.workflows.record import Parent
+from chronosd.broker.workflows.record import Parent, Record
 from chronosd.task import State
 
 MOST_SIGNAL_BYTES: Final = 1 << 20
@@ -53,17 +55,49 @@ def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None
     return call("wake_parent", (queue.stream, queue.retry), [queue.task_prefix, parent.task_id, root])
 
 
-def send_signal(queue: QueueKeys, task_id: str, name: str, value: bytes) -> Command[str]:
+def send_signal(
+    queue: QueueKeys, task_id: str, name: str, value: bytes, *, append: bool = False
+) -> Command[str]:
     """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies."""
-    args = [queue.task_prefix, task_id, Field.SIGNAL + name, value, MOST_SIGNAL_BYTES]
+    args = [queue.task_prefix, task_id, signal_field(name), value, MOST_SIGNAL_BYTES, "1" if append else ""]
     return call_once("send_signal", queue, (queue.stream, queue.retry), args, text)
 
 
 def read_signal(queue: QueueKeys, task_id: str, name: str, *, is_last: bool) -> Command[bytes | None]:
     """The JSON of a signal; None if it has not arrived. After the last read, a signal is rejected as late."""
-    return call("read_signal", (queue.task(task_id),), [Field.SIGNAL + name, "1" if is_last else ""])
+    return call("read_signal", (queue.task(task_id),), [signal_field(name), "1" if is_last else ""])
 
 
-def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes) -> Command[None]:
-    """Deletes a signal if it still has this value, so that another value is accepted. Idempotent."""
-    return call("drop_signal", (queue.task(task_id),), [Field.SIGNAL + name, value])
+def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -> Command[SignalValue]:
+    """The first value of a signal at this position or later, or else the position of the next to arrive."""
+
+    def parse(reply: Any) -> SignalValue:
+        raw, arrived_at = reply[1:] or (None, None)
+        return SignalValue(reply[0], raw, float(arrived_at) if arrived_at else None)
+
+    return call("read_next_signal", (queue.task(task_id),), [signal_field(name), position], parse)
+
+
+def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, position: int = 1) -> Command[None]:
+    """Deletes a signal's value if it is still this one, so that another value is accepted. Idempotent."""
+    return call("drop_signal", (queue.task(task_id),), [signal_field(name, position), value])
+
+
+def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
+    """The result of a child that is one task in its parent's queue; None unless it has been noted."""
+
+    def parse(reply: Any) -> bytes | None:
+        last_task, result = reply
+        return a2b_base64(result) or b"null" if last_task == b":0" and result is not None else None
+
+    return plain("HMGET", queue.workflow(root), "finished", "result :0", parse=parse)
+
+
+def read_end(namespace: Namespace, record: Record) -> Steps[float | None]:
+    """When the last task of a child that has ended did so, in unix seconds by the server's clock.
+
+    None if no task has noted it: chronos-go and release 0.4 do not.
+    """
+    keys = [namespace.queue(name).workflow(record.id) for name in record.queues]
+    times: list[bytes | None] = yield from ask_all([plain("HGET", key, "ended") for key in keys])
+    return max((float(at) for at in times if at), default=None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -123,8 +124,31 @@ def test_a_recording_client_treats_signals_as_redis_does():
     assert Field.AWAITS not in record._fields
     waits.put_to_sleep(record, SimpleNamespace(fields=fields))
     assert waits.take_woken() == [record], "the signal has arrived during the attempt"
-    client.core.drive(waits.drop_signal(Task(record.id, "parent", "default", None), "go", b'"wrong"'))
+    client.core.drive(waits.drop_signal(Task(record.id, "parent", "default", None), "go", b'"wrong"', 1))
     waits.put_to_sleep(record, SimpleNamespace(fields=fields_of({"go": Wait()})))
     assert (waits.take_woken(), record.signals) == ([], {})
     assert Field.AWAITS_ANY not in record._fields
     assert client.signal(record.id, "go", 7)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_redis_and_a_recording_client_agree_on_random_operations_on_a_signal(flow, seed):
+    def replies(client):
+        chance, core = random.Random(seed), client.core
+        task = Task(client.enqueue("parent").id, "parent", "default", None)
+        for number in range(40):
+            position = chance.randint(1, 1 + number // 8)
+            match chance.choice(["send", "append", "append", "read", "time out", "drop"]):
+                case "send" | "append" as verb:
+                    yield core.drive(
+                        core.waits.send_signal(task.id, None, "s", b"%d" % number, verb == "append")
+                    )
+                case "time out":
+                    yield core.drive(core.waits.read_signal(task, "s", is_last=True))
+                case verb:
+                    value = core.drive(core.waits.read_next_signal(task, "s", position))
+                    yield value.position, value.raw, bool(value.arrived_at)
+                    if verb == "drop" and value.raw:
+                        core.drive(core.waits.drop_signal(task, "s", value.raw, value.position))
+
+    assert [*replies(flow.client)] == [*replies(RecordingClient())]

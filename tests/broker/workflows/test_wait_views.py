@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from chronosd import Chain, ResultTimeout
+from chronosd import Chain, ResultTimeout, Signal
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks import finish
@@ -53,8 +53,8 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
     assert task.waits == (
         OpenWait("child 0", "subtask", None, first),
         OpenWait("child 1", "subtask", None, second),
-        OpenWait("approve", "signal", now + 7200),
-        OpenWait("reject", "signal"),
+        OpenWait("approve", "signal", now + 7200, signal="approve"),
+        OpenWait("reject", "signal", signal="reject"),
         OpenWait("nap", "sleep", now + 600),
     )
     assert (task.waits_for, task.waits_until, task.next_deadline) == ("child 0", None, now + 600)
@@ -65,6 +65,9 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
         "kind": "signal",
         "until": now + 7200,
         "workflow_id": "",
+        "signal": "approve",
+        "takes_appended": False,
+        "race": "",
     }
     assert [(reason["code"], reason["workflow_id"]) for reason in as_json["waiting"][:5]] == [
         *[("subtask", first), ("subtask", second), ("signal", ""), ("signal", ""), ("sleep", "")]
@@ -156,3 +159,19 @@ def test_doctor_finds_a_deadlock_behind_the_second_wait(flow, inspector):
         one for one in inspector.why_waiting(inspector.find_task(f"{child.wait.child}:0")) if one.task_id
     ]
     assert reason.text.endswith("is waiting for the subtask 'child 0', and has 1 other open wait")
+
+
+def test_doctor_and_the_console_know_the_options_of_a_race(flow, inspector, bench_url, namespace):
+    limits = KeyLimits(per_key=KeyLimit(ordered=True))
+    flow.run(store_key_limits(flow.queue("default"), limits, may_replace=True))
+    parents = [Gatherer(flow, key=key) for key in "ab"]
+    for parent, needed in zip(parents, "ba", strict=True):
+        options = {"stop": Signal(MARKUP), "done": Chain().then("child", key=needed)}
+        sleep = parent.attempt(lambda task, options=options: task.first("race", options))
+        parent.sleep(sleep)
+    assert flow.fetch() == []
+    assert "deadlock" in {finding.code for finding in inspector.examine().findings}
+    html = page(bench_url, namespace, f"/tasks/default/{parents[0].id}")
+    assert ("race[done]" in html, "&lt;script&gt;" in html, MARKUP in html) == (True, True, False)
+    assert "n the race" in html
+    assert f"the signal {MARKUP!r}" in timeout_of(parents[0])

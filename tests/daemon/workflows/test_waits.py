@@ -100,8 +100,6 @@ def test_a_mistake_gets_a_clear_error(form):
         "unique": "pass unique=False",
     }.items():
         assert expected in error_of(form, jobs.mistake.bind(what))
-    for length in (66_000, 200_000):
-        assert "larger than 64 KiB" in error_of(form, jobs.call.bind("wait:text", {"length": length}))
     place = {"queue": "ordered", "key": "k"}
     assert "ordered key 'k'" in error_of(form, nested("wait:text", {"length": 1}, **place), **place)
     assert result(form, nested("wait:text", {"length": 1}, key="k"), key="k") == "x"

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from tests.support.differential.programs import Program
-from tests.support.differential.world import World, answer, describe
+from tests.support.differential.world import World, answers, describe
 
 
 class ChildFailed(Exception):
@@ -19,11 +20,17 @@ class ChildFailed(Exception):
         self.task_id, self.error = "", describe(cause)
 
 
+@dataclass
+class Signal:
+    name: str
+
+
 class BlockingTask:
     """Stands in for the task of a sync handler. Time passes at once, and requested signals arrive."""
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._unread: dict[str, list[str]] = {}
 
     def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         return function(*args, **options)
@@ -34,8 +41,14 @@ class BlockingTask:
     def run(self, name: str, child: tuple[str, bool]) -> str:
         return asyncio.run(AsyncBlockingTask(self._world).run(name, child))
 
-    def wait_for(self, name: str, timeout: str | None) -> str | None:
-        return answer(name) if timeout in (None, "1h") else None
+    def wait_for(self, name: str, timeout: str | None, signal: str | None = None) -> str | None:
+        signal = signal or name
+        return self._unread.setdefault(signal, answers(signal)).pop(0) if timeout in (None, "1h") else None
+
+    def first(self, name: str, options: dict[str, Any], timeout: str | None = None) -> tuple[Any, Any]:
+        if isinstance(winner := options.get("won"), Signal):
+            return "won", self.wait_for(name, timeout, winner.name)
+        return ("won", self.run(name, winner)) if winner else (None, None)
 
 
 class AsyncBlockingTask:
@@ -43,6 +56,7 @@ class AsyncBlockingTask:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._signals = BlockingTask(world)
         self._never = asyncio.Event()  # also keeps the collector from destroying branches that wait forever
 
     async def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
@@ -62,7 +76,13 @@ class AsyncBlockingTask:
 
     async def wait_for(self, name: str, **options: Any) -> str | None:
         await self._block(name)
-        return BlockingTask(self._world).wait_for(name, **options)
+        return self._signals.wait_for(name, **options)
+
+    async def first(self, name: str, options: dict[str, Any], **limit: Any) -> tuple[Any, Any]:
+        if isinstance(winner := options.get("won"), tuple):
+            return "won", await self.run(name, winner)
+        await self._block(name)
+        return self._signals.first(name, options, **limit)
 
     async def _block(self, name: str) -> None:
         await (self._never.wait() if "never" in name else self._world.io())
@@ -73,16 +93,16 @@ def run_blocking(program: Program, ledger: Path) -> Any:
     world = World(ledger, "blocking", pause_s=0)
 
     async def run_async() -> Any:
-        return await world.run(program.source, AsyncBlockingTask(world), _child, ChildFailed)
+        return await world.run(program.source, AsyncBlockingTask(world), _child, ChildFailed, Signal)
 
     try:
         with world.noting_end():
             if program.is_async:
                 return asyncio.run(run_async())
-            return world.run(program.source, BlockingTask(world), _child, ChildFailed)
+            return world.run(program.source, BlockingTask(world), _child, ChildFailed, Signal)
     except Exception:
         return None
 
 
-def _child(name: str, fails: bool = False) -> tuple[str, bool]:
+def _child(name: str, fails: bool = False, delay: str | None = None) -> tuple[str, bool]:
     return name, fails

@@ -15,7 +15,7 @@ from chronosd import Client, State
 from tests.support.differential import jobs
 from tests.support.differential.blocking import run_blocking
 from tests.support.differential.programs import Program, are_concurrent
-from tests.support.differential.world import answer
+from tests.support.differential.world import answer, answers
 from tests.support.ledger import Entry, Ledger
 from tests.support.waiting import LONG_S
 
@@ -77,6 +77,8 @@ class _Run:
     ledger: Ledger
     task: Any
     sent: set[str] = field(default_factory=set)
+    unsent: list[tuple[str, str]] = field(default_factory=list)
+    """The remaining values of the signal that was chosen last."""
 
 
 @dataclass(slots=True)
@@ -140,10 +142,15 @@ class Comparison:
         entries = run.ledger.entries()
         received = {entry.note for entry in entries if entry.what == "received"}
         asked = {note.removesuffix("?#1") for note in received if note.endswith("?#1")}
-        if asked - run.sent and received.issuperset(map(answer, run.sent)):
+        single = [name for name in run.sent if "queued" not in name]  # a loop may wait for others in between
+        if asked - run.sent and received.issuperset(map(answer, single)) and not run.unsent:
             name = random.choice([*asked - run.sent])
             run.sent.add(name)
-            self.client.signal(run.task, name, answer(name))
+            run.unsent = [(name, value) for value in answers(name)]
+        for _ in range(random.randint(1, 2)):
+            if run.unsent:
+                name, value = run.unsent.pop(0)
+                self.client.signal(run.task, name, value, append="queued" in name)
 
 
 def _error(entries: list[Entry]) -> str:

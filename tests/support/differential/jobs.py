@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from chronosd import Chain, SkipRetry, TaskFailed, current_task, handler
+from chronosd import Chain, Signal, SkipRetry, TaskFailed, current_task, handler
 from tests.support.differential.world import World
 
 _PAUSE_S = 0.004
@@ -51,7 +51,9 @@ def _world(ledger: str) -> World:
 def _call(ledger: str, source: str, child_queue: str) -> Any:
     task = current_task()
 
-    def bind(name: str, fails: bool = False) -> Chain:
-        return Chain().then(child.bind(ledger, name, fails), queue=child_queue, max_retry=task.max_retry)
+    def bind(name: str, fails: bool = False, delay: str | None = None) -> Chain:
+        return Chain().then(
+            child.bind(ledger, name, fails), queue=child_queue, max_retry=task.max_retry, delay=delay
+        )
 
-    return _world(ledger).run(source, task, bind, TaskFailed)
+    return _world(ledger).run(source, task, bind, TaskFailed, Signal)

@@ -2,6 +2,7 @@
 
 Concurrent branches race only if one fails while another is at work. So a branch of a plain ``gather`` or a
 ``TaskGroup`` either catches its errors, or fails once each sibling has ended or reached an endless wait.
+Likewise, only one option of a ``task.first`` can end.
 
 The name of a step or wait begins with its branch: ``g1.0/g4.2/s7`` is in branch 2 of the fork ``g4``, which
 branch 0 of ``g1`` has started. The indexes of loops follow colons.
@@ -101,6 +102,7 @@ class _Writer:
 
     def compound(self, scope: _Scope) -> Lines:
         forms = [self.try_except] * 3 + [self.try_finally, self.with_, self.loop, self.retry, self.outer_step]
+        forms.append(self.messages)
         if self.is_async:
             forms += [self.gather_calls, self.gather_errors, self.join, self.join, self.failing_fork]
         return self.random.choice(forms)(scope)
@@ -111,7 +113,9 @@ class _Writer:
     def call(self, scope: _Scope, *, may_fail: bool = True) -> tuple[Lines, str]:
         """A step or wait as an expression, and the statements that must precede it."""
         fails = may_fail and self.chance(0.45 if scope.is_guarded else 0.05)
-        sort = self.random.choices(("step", "child", "timer", "signal"), (5, 2, 2, 1))[0]
+        sort = self.random.choices(("step", "child", "timer", "signal", "race"), (5, 2, 2, 1, 1))[0]
+        if sort == "race":
+            return self.race(scope, fails)
         if sort == "step":
             return [], self.step(self.name(scope, "s"), self.random.choice((1, 1, 9)) if fails else 0)
         if sort == "child":
@@ -121,8 +125,42 @@ class _Writer:
             return [], self.sleep(scope) if self.chance(0.75) else timeout
         name = self.name(scope, "a")
         timeout = self.random.choice(("None", '"1h"'))
-        asking = f"{self.await_}task.step({_literal(name + '?')}, act, {_literal(name + '?')})"
-        return [asking], f"task.wait_for({_literal(name)}, timeout={timeout})"
+        return [self.asking(name)], f"task.wait_for({_literal(name)}, timeout={timeout})"
+
+    def asking(self, signal: str) -> str:
+        return f"{self.await_}task.step({_literal(signal + '?')}, act, {_literal(signal + '?')})"
+
+    def race(self, scope: _Scope, fails: bool) -> tuple[Lines, str]:
+        """The option "won" is a child or a signal. Without it, the race times out."""
+        options, before = [f'"stop": Signal({_literal(self.name(scope, "never"))})'], []
+        timeout = self.random.choice(("None", '"1h"'))
+        if self.has_timers and self.chance(0.5):
+            options.append(f'"late": child({_literal(self.name(scope, "c"))}, delay="1h")')
+        if fails or self.chance(0.4):
+            options.append(f'"won": child({_literal(self.name(scope, "c"))}, fails={fails})')
+        elif self.has_timers and self.chance(0.4):
+            timeout = '"20ms"'
+        else:
+            signal = self.name(scope, "a")
+            options.append(f'"won": Signal({_literal(signal)})')
+            before = [self.asking(signal)]
+        self.random.shuffle(options)
+        name = _literal(self.name(scope, "r"))
+        return before, f"task.first({name}, {{{', '.join(options)}}}, timeout={timeout})"
+
+    def messages(self, scope: _Scope) -> Lines:
+        """Takes the three values of one signal, and does other things in between."""
+        signal, index = self.name(scope, "queued"), f"i{next(self.numbers)}"
+        inner = scope.inner(indexes=f"{scope.indexes}:{{{index}}}", may_return=False)
+        step = _literal(self.name(inner, "m"))
+        take = self.random.choice(
+            (
+                f"task.wait_for({step}, signal={_literal(signal)}, timeout=None)",
+                f'task.first({step}, {{"stop": Signal("never"), "won": Signal({_literal(signal)})}})',
+            )
+        )
+        between = self.caught_block(inner) if self.chance(0.5) else []
+        return [self.asking(signal), *_under(f"for {index} in range(3):", [self.noted(take), *between])]
 
     def step(self, name: str, failures: int) -> str:
         function = "act_async" if self.is_async and self.chance(0.7) else "act"

@@ -48,17 +48,25 @@ def answer(signal: str) -> str:
     return f"{signal}!"
 
 
+def answers(signal: str) -> list[str]:
+    """All values of a signal, in their order. Several are sent with ``append``."""
+    return [f"{signal} 1", f"{signal} 2"] * ("queued" in signal) + [answer(signal)]
+
+
 class World:
     """The outside world as one task sees it. I/O takes a random time of up to three times ``pause_s``."""
 
     def __init__(self, ledger: str | Path, task_id: str, pause_s: float) -> None:
         self._path, self._task_id, self._pause_s = ledger, task_id, pause_s
 
-    def run(self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception]) -> Any:
-        """Calls a program with this ``task``, whose ``run`` takes ``child(...)`` and raises ``failure``."""
+    def run(
+        self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception], signal: type
+    ) -> Any:
+        """Calls a program with this ``task``, whose waits take ``child(...)`` and ``signal(...)``."""
         names = {
             "task": _WatchedTask(task, self, is_async=source.startswith("async")),
             "child": child,
+            "Signal": signal,
             "TaskFailed": failure,
             "act": self.act,
             "act_async": self.act_async,
@@ -118,6 +126,7 @@ class _WatchedTask:
         self.sleep, self.run = task.sleep, task.run
         watched = _watched_async if is_async else _watched
         self.step, self.wait_for = watched(task.step, world), watched(task.wait_for, world)
+        self.first = watched(task.first, world)
 
 
 def _watched(method: Callable[..., Any], world: World) -> Callable[..., Any]:
@@ -146,6 +155,8 @@ def _noting_error(world: World) -> Iterator[None]:
 
 
 def _noted(world: World, value: Any) -> Any:
+    if isinstance(value, tuple):  # of a race
+        return [value[0], _noted(world, value[1])]
     if isinstance(value, str):
         world.write("received", value)
     return value

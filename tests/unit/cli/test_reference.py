@@ -55,7 +55,8 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
         ("queue name", f"{LONGEST_NAME} bytes"),
         ("stored message", f"{message.LONGEST >> 20} MiB"),
         ("stored error", f"{outcome.MAX_ERROR:,} characters"),
-        ("result of a step or of `task.run`", f"{ledger.MAX_STEP >> 10} KiB"),
+        ("result of a step", f"{ledger.MAX_STEP >> 10} KiB"),
+        ("results of all children of a task", f"{ledger.MAX_CHILD_RESULTS >> 20} MiB"),
         ("all steps of a task", f"{ledger.MAX_STEPS >> 20} MiB"),
         ("error of a step", f"{step_errors.MAX_ERROR_BYTES >> 10} KiB"),
         (

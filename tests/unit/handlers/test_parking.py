@@ -7,6 +7,7 @@ import contextlib
 import gc
 import warnings
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import anyio
 import pytest
@@ -372,3 +373,56 @@ def test_branches_that_a_frozen_attempt_starts_end_quietly():
             await asyncio.gather(branch("b"), task.step("c", calls.append, "c"))
 
     assert (run(handler), calls) == (Sleeping("nap", DAY), [])
+
+
+async def first_completed():
+    await asyncio.wait([asyncio.create_task(nap(name)) for name in "ab"], return_when=asyncio.FIRST_COMPLETED)
+
+
+async def in_order_of_completion():
+    for finished in asyncio.as_completed([nap("a"), nap("b")]):
+        await finished
+
+
+async def within_timeout():
+    async with asyncio.timeout(3600):
+        await with_gather()
+
+
+async def within_wait_for():
+    await asyncio.wait_for(nap(), 3600)
+
+
+async def wait_with_timeout():
+    await asyncio.wait([asyncio.create_task(nap())], timeout=3600)
+
+
+async def after_timeout():
+    async with asyncio.timeout(3600) as limit:
+        await asyncio.sleep(0)
+    async with asyncio.timeout(None):
+        await asyncio.wait([asyncio.create_task(nap(name)) for name in "ab"])
+    return limit
+
+
+@pytest.mark.parametrize(
+    ("body", "construct"),
+    [
+        (first_completed, "asyncio.wait"),
+        (in_order_of_completion, "asyncio.as_completed"),
+        (within_timeout, "asyncio.timeout"),
+        (within_wait_for, "the timeout of asyncio.wait_for"),
+        (wait_with_timeout, "the timeout of asyncio.wait"),
+        (after_timeout, None),
+        (with_gather, None),
+        (with_group, None),
+    ],
+)
+def test_a_sleep_inside_a_native_race_gets_one_warning(caplog, body, construct):
+    async def handler(task):
+        await body()
+
+    kind = str(uuid4())
+    assert [type(run(handler, kind=kind)) for _ in range(2)] == [Sleeping] * 2
+    assert len(caplog.messages) == bool(construct)
+    assert all(f"inside {construct}, " in text and "use task.first" in text for text in caplog.messages)

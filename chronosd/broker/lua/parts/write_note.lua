@@ -3,14 +3,18 @@ local RECORD_TTL = 604800
 
 local function beside(key, name) return string.match(key, '^[^}]*}:') .. name end
 
+local has_requested_check = 0 -- 1 if a check is due at once; a worker then tells its supervisor
+
 local function check_at(key, id, at)
   local checks = beside(key, 'workflows')
+  if at == 0 then has_requested_check = 1 end
   if redis.pcall('ZADD', checks, at, string.sub(id, 1, 36)) == 1 then redis.call('EXPIRE', checks, RECORD_TTL) end
 end
 
-local function write_note(key, id, field, value)
+-- Takes fields and values, alternating.
+local function write_note(key, id, ...)
   local hash = beside(key, 'workflow:' .. string.sub(id, 1, 36))
-  redis.pcall('HSET', hash, field, value)
+  redis.pcall('HSET', hash, ...)
   redis.pcall('EXPIRE', hash, RECORD_TTL)
 end
 

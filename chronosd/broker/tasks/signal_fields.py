@@ -1,0 +1,100 @@
+"""How the values of a signal are stored in a task's hash, and how a step records which of them it has taken.
+
+The first value of a signal is in ``signal:NAME``. Appended values follow in ``signal:NAME\\x1f2`` and so on,
+and ``signal:NAME\\x1fcount`` then has the last position. ``FIELD\\x1fat`` is the time of a value's arrival.
+A rejected value is deleted, and ``null`` in place of the first value means that its wait has timed out.
+
+Values stay until the task ends. A step that takes one stores its position together with its result, so after
+a crash the value is either taken or not.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import orjson
+
+from chronosd.broker.keys import Field
+
+_SEPARATOR: Final = "\x1f"
+"""No name contains it, because names are printable."""
+
+NO_VALUE: Final = b"null"
+
+_RECEIPT = re.compile(rb'\[("(?:[^"\\]|\\.)*"),(\d+),(.*)\]\r[\t\r]', re.DOTALL)
+
+
+class SignalValue(NamedTuple):
+    """One position of a signal."""
+
+    position: int
+    """From 1."""
+    raw: bytes | None
+    """The JSON; None if the value has not arrived yet."""
+    arrived_at: float | None = None
+    """Unix seconds by the server's clock; None also if release 0.4 has sent it."""
+
+
+class Receipt(NamedTuple):
+    """The result of a step that has taken a value of a signal."""
+
+    signal: str
+    position: int
+    result: bytes
+
+    def encode(self) -> bytes:
+        """The caller appends the mark of its sort of step."""
+        return b"[%b,%d,%b]\r" % (orjson.dumps(self.signal), self.position, self.result)
+
+    @classmethod
+    def of(cls, stored: bytes) -> Receipt | None:
+        """From the field of a step; None if that holds anything else."""
+        found = _RECEIPT.fullmatch(stored) if stored[-2:-1] == b"\r" else None
+        try:
+            return found and cls(orjson.loads(found[1]), int(found[2]), found[3])
+        except ValueError:
+            return None
+
+
+def result_of(stored: bytes) -> bytes:
+    """The JSON of a step's result, without a receipt or a mark."""
+    receipt = Receipt.of(stored)
+    return receipt.result if receipt else stored.rstrip()
+
+
+def signal_field(name: str, position: int = 1) -> str:
+    """The field for one value of a signal."""
+    return Field.SIGNAL + (name if position <= 1 else f"{name}{_SEPARATOR}{position}")
+
+
+def count_field(name: str) -> str:
+    """The field for the last position of a signal with appended values."""
+    return f"{signal_field(name)}{_SEPARATOR}count"
+
+
+def arrival_field(field: str) -> str:
+    """The field for the time at which the value in ``field`` has arrived."""
+    return f"{field}{_SEPARATOR}at"
+
+
+def signal_of(field: str) -> str:
+    """The name of the signal that a field belongs to."""
+    return field.removeprefix(Field.SIGNAL).partition(_SEPARATOR)[0]
+
+
+def label_of(name: str, position: int) -> str:
+    """What people see of a value: ``NAME`` for the first, then ``NAME #2``."""
+    return name if position <= 1 else f"{name} #{position}"
+
+
+def received_values(fields: Mapping[str, bytes]) -> dict[str, bytes]:
+    """The values of signals among the fields of a task's hash, by their labels."""
+    found = []
+    for field, raw in fields.items():
+        if field.startswith(Field.SIGNAL) and raw != NO_VALUE:
+            name, _, rest = field.removeprefix(Field.SIGNAL).partition(_SEPARATOR)
+            if not rest or (rest.isdecimal() and len(rest) < 10):
+                found.append((name, int(rest or 1), raw))
+    return {label_of(name, position): raw for name, position, raw in sorted(found)}

@@ -1,0 +1,206 @@
+"""Enqueues the children of a task, and reads how they have ended.
+
+A child's id is random, and is stored in its step before the child is enqueued; with a derived id, a reused
+``task_id`` would find an old child. An interrupted attempt enqueues that id again, and the script that finds
+its record changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from types import GenericAlias
+from typing import Any, Final
+
+from chronosd.broker.commands import Procedure
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.tasks.workflow import is_child, is_recorded
+from chronosd.broker.workflows.reading import Reading
+from chronosd.broker.workflows.record import CHILD_RETENTION_S, Parent
+from chronosd.client.core import Core
+from chronosd.client.declared_workflows import with_declarations
+from chronosd.client.delivery import accepted
+from chronosd.client.wait_requests import request
+from chronosd.client.workflow_drafts import GroupPlan, draft_chain, id_for
+from chronosd.client.workflows import Chain, Group, WorkflowTask, queues_of, tasks_of
+from chronosd.errors import InvalidTask, SkipRetry, Sleep, SubtaskFailed, TaskActive, TaskNotFound
+from chronosd.handlers.kind import Call, declared
+from chronosd.handlers.signature import result_type
+from chronosd.handlers.steps import Steps
+from chronosd.handlers.waits import Blocking, Calls
+from chronosd.task import Task
+
+_SLEEP_S: Final = 24 * 3600.0
+"""A parent looks at its child after this time, in case no daemon could wake it."""
+
+_LEAST_RETENTION_S: Final = 3600
+
+
+class Children:
+    """The children of one attempt. ``wait`` is what is stored of a step; it has no ``child`` at first."""
+
+    def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
+        self._core, self._waits, self._task = core, core.waits, task
+        self._steps, self._errors = steps.waits, steps.ledger.errors
+
+    def result(self, name: str, child: Chain | Group, wait: Wait) -> Calls[bytes]:
+        """The JSON of a child's result. Raises `Sleep` while it runs, and SubtaskFailed."""
+        if wait.failed_id:
+            raise self._failure(name, wait)
+        if wait.child and self._is_single(child):  # the usual child takes one read instead of three
+            read = self._waits.read_single_result(self._task, wait.child)
+            if result := (yield from request(self._core, read)):
+                return result
+        wait, reading = yield from self._ended(name, child, wait)
+        failed_id, error = wait.child, "its record is no longer stored"
+        if reading and reading.failure:
+            failed_id, error, _ = reading.failure
+        elif reading:
+            if result := (yield from request(self._core, self._waits.read_result(reading))):
+                return result
+            error = "its result is no longer stored; `janitor.max_completed` may have deleted it"
+        wait = wait._replace(failed_id=failed_id, error=error)
+        failure = self._failure(name, wait)
+        # If the handler catches it, every attempt takes that path.
+        yield from self._steps.store_wait(name, wait)
+        raise failure
+
+    def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:
+        """When a child has ended, by the server's clock; None if unknown. Raises `Sleep` while it runs."""
+        _, reading = yield from self._ended(name, child, wait)
+        return (yield from request(self._core, self._waits.read_end(reading.record))) if reading else None
+
+    def cancel(self, wait: Wait) -> Calls[None]:
+        """Cancels the unfinished tasks of a child, if it was enqueued. Idempotent."""
+
+        def procedure() -> Procedure[None]:
+            with suppress(TaskNotFound, TaskActive):  # a task that runs in chronos-go cannot be cancelled
+                yield from self._core.cancel_workflow(wait.child, False)
+
+        if (yield from request(self._core, self._waits.find_record(wait.child, [self._task.queue]))):
+            yield from request(self._core, procedure())
+
+    def _is_single(self, child: Chain | Group) -> bool:
+        return (
+            isinstance(child, Chain) and len(child.tasks) == 1 and [*queues_of(child)] == [self._task.queue]
+        )
+
+    def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
+        """Enqueues the child if need be. Raises `Sleep` while it runs. No record, no reading."""
+        near, record = queues_of(child), None
+        if wait.child:
+            record = yield from request(self._core, self._waits.find_record(wait.child, near))
+        if not (record or wait.is_enqueued):
+            wait = yield from self._enqueue(name, child, wait)
+            if near and not self._core.is_recording:  # an empty or inline child has already ended
+                raise Sleep(name, _SLEEP_S, wait._replace(is_enqueued=True))
+            record = yield from request(self._core, self._waits.find_record(wait.child, near))
+        wait = wait._replace(is_enqueued=True)
+        reading = (yield from request(self._core, self._waits.read_child(record))) if record else None
+        if reading and reading.is_running and not reading.facts.has_finished:
+            raise Sleep(name, _SLEEP_S, wait)
+        return wait, reading
+
+    def _failure(self, name: str, wait: Wait) -> SubtaskFailed:
+        what = "workflow" if wait.failed_id == wait.child else "task"
+        message = f"step {name!r}: {what} {wait.failed_id} failed: {wait.error}"
+        error = SubtaskFailed(message, task_id=wait.failed_id, error=wait.error)
+        self._errors.record_child(Field.STEP + name, error, wait._replace(failed_id="", error="").encode())
+        error.reopened = self._errors.reopened
+        return error
+
+    def _enqueue(self, name: str, child: Any, wait: Wait) -> Calls[Wait]:
+        core, task = self._core, self._task
+        yield Blocking(core.look_up, core.alook_up)
+        child = _keeping_result(with_declarations(core.drafter.catalog, child, type(child)))
+        parent = Parent(task.queue, task.id, name, (yield from self._ordered_keys()))
+        _check_keys(parent, child)
+        if not wait.child:
+            wait = wait._replace(child=id_for(core.drafter, child, is_child=True))
+        draft: Callable[..., Any] = draft_chain if isinstance(child, Chain) else GroupPlan
+        first = draft(core.drafter, child, root=wait.child, parent=parent)
+        yield from self._steps.store_wait(name, wait)  # also verifies that the attempt owns its task
+        if isinstance(first, GroupPlan):
+            yield Blocking(core.send_group, core.asend_group, (first,))
+        else:
+            yield Blocking(core.send, core.asend, (first,))
+            accepted(first)
+        return wait
+
+    def _ordered_keys(self) -> Calls[list[tuple[str, str]]]:
+        """The ordered keys that the task and its ancestors keep while they wait."""
+        task, held = self._task, list[tuple[str, str]]()
+        if is_recorded(task.id) and is_child(task.id):
+            own = yield from request(self._core, self._waits.find_record(task.id, [task.queue]))
+            held += own.parent.ordered_keys if own and own.parent else ()
+        if task.key and (yield from request(self._core, self._waits.holds_ordered_key(task))):
+            held.append((task.queue, task.key))
+        return held
+
+
+def as_workflow(name: str, child: Any) -> Chain | Group:
+    """The child of the step ``name``. Raises InvalidTask."""
+    if isinstance(child, Chain | Group):
+        return child
+    if not isinstance(child, Call):
+        raise InvalidTask(
+            f"step {name!r}: expected function.bind(...), a Chain or a Group, got {type(child).__name__};"
+            " for a kind and its arguments, pass Chain().then(kind, args)"
+        )
+    try:
+        return Chain().then(child)
+    except InvalidTask as error:
+        raise InvalidTask(f"step {name!r} runs its call as a chain: {error}") from None
+
+
+def declared_result(part: Call | WorkflowTask | Chain | Group) -> Any:
+    """The type of a part's result, by the annotations of its last functions."""
+    if isinstance(part, Call):
+        return _result_of_kind(part.kind.name)
+    if isinstance(part, WorkflowTask):
+        return _result_of_kind(part.message.kind) if part.given is None else Any
+    if isinstance(part, Chain):
+        return declared_result(part.tasks[-1]) if part.tasks else Any
+    if part.callback:
+        return declared_result(part.callback)
+    last_tasks = [[*tasks_of(member)][-1] for member in part.members]
+    types = [*map(declared_result, {task.message.kind: task for task in last_tasks}.values())]
+    return GenericAlias(list, types[0]) if types and types.count(types[0]) == len(types) else Any
+
+
+def _result_of_kind(kind: str) -> Any:
+    declaration = declared(kind)
+    if declaration is None:
+        return Any
+    return declaration.arguments.result_type if declaration.arguments else result_type(declaration.func)
+
+
+def _keeping_result(part: Any) -> Any:
+    """A copy whose last tasks have a retention, so that any worker stores their results."""
+    if isinstance(part, WorkflowTask):
+        own_s = part.message.retention
+        retention = max(own_s, _LEAST_RETENTION_S) if own_s else CHILD_RETENTION_S
+        return replace(part, message=replace(part.message, retention=retention))
+    part = copy(part)
+    if isinstance(part, Chain):
+        last = max((i for i, link in enumerate(part.tasks) if any(tasks_of(link))), default=-1)
+        part.tasks = [_keeping_result(link) if i == last else link for i, link in enumerate(part.tasks)]
+    elif part.callback:
+        part.callback = _keeping_result(part.callback)
+    else:
+        part.members = [*map(_keeping_result, part.members)]
+    return part
+
+
+def _check_keys(parent: Parent, child: Chain | Group) -> None:
+    """Lending the key to the child would break the key's order."""
+    for task in tasks_of(child) if parent.ordered_keys else ():
+        if task.flow and (task.message.queue, task.flow.key) in parent.ordered_keys:
+            raise SkipRetry(
+                f"step {parent.step!r}: {task.message.kind} would wait forever for the ordered key"
+                f" {task.flow.key!r}, which this task or a task that waits for it holds;"
+                " give the subtask key=False or another queue"
+            )

@@ -1,0 +1,121 @@
+"""Reads the values of a task's signals for its waits; see `chronosd.broker.tasks.signal_fields`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue
+from chronosd.broker.tasks.steps import Wait
+from chronosd.client.core import Core
+from chronosd.client.wait_requests import is_late, request
+from chronosd.errors import InvalidPayload, Sleep
+from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
+from chronosd.handlers.step_sorts import SIGNAL_MARK, refuse_change
+from chronosd.handlers.steps import Steps
+from chronosd.handlers.waits import Calls
+from chronosd.task import Task
+
+_log = logging.getLogger("chronosd.worker")
+
+_LONGEST_REJECTION: Final = 500
+
+Read = Callable[[bytes], Any]
+"""Validates the JSON of a value. Raises InvalidPayload."""
+
+
+def time_left(wait: Wait) -> float:
+    """The seconds until a wait times out, but no more than a task can sleep."""
+    return min(wait.until - time.time(), MAX_DELAY_S) if wait.until else MAX_DELAY_S
+
+
+class Signals:
+    """The signals of one attempt. ``until`` is the deadline of a wait that begins now, or 0."""
+
+    def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
+        self._core, self._waits, self._task = core, core.waits, task
+        self._steps, self._ledger = steps.waits, steps.ledger
+
+    def first_value(self, name: str, until: float, read: Read, wait: Wait | None) -> Calls[bytes]:
+        """The result of ``wait_for(name)``. After its timeout, the signal is rejected as late."""
+        if wait is None:
+            wait = Wait(until=until)
+            if until:  # the attempt may fail in another branch
+                yield from self._steps.store_wait(name, wait)
+        wait = wait._replace(signal="", position=0)  # a deployment may have removed `signal=`
+        while True:
+            left_s = time_left(wait)
+            raw = yield from request(
+                self._core, self._waits.read_signal(self._task, name, is_last=left_s <= 0)
+            )
+            if not raw:
+                raise Sleep(name, left_s, wait)
+            if raw == NO_VALUE:
+                return raw
+            if not (error := _rejection(read, raw)):
+                return raw + SIGNAL_MARK
+            wait = yield from self._drop(name, wait._replace(error=error), SignalValue(1, raw))
+
+    def verify_first_value(self, name: str, stored: bytes) -> Calls[None]:
+        """A result without the mark is a timeout, a signal that release 0.4 has read, or of another sort."""
+        if stored.endswith(SIGNAL_MARK) or self._core.is_recording:
+            return
+        if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
+            refuse_change(name, "wait_for", "another sort of step")
+
+    def next_value(self, name: str, signal: str, until: float, read: Read, wait: Wait | None) -> Calls[bytes]:
+        """The result of ``wait_for(name, signal=signal)``. A late value stays for the next wait."""
+        is_new = wait is None
+        wait = (wait or Wait(until=until))._replace(signal=signal)
+        while True:
+            is_over = time_left(wait) <= 0
+            try:
+                value = yield from self.peek(name, wait, read)
+            except Sleep as sleep:
+                if is_over:
+                    return NO_VALUE
+                if is_new and until:  # as in `first_value`
+                    yield from self._steps.store_wait(name, sleep.wait)
+                raise
+            if is_over and not is_new and (yield from is_late(self._core, value.arrived_at, wait.until)):
+                return NO_VALUE
+            if self._ledger.taken.claim(signal, value.position, name):
+                assert value.raw is not None
+                return Receipt(signal, value.position, value.raw).encode() + SIGNAL_MARK
+
+    def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
+        """The oldest valid value of ``wait.signal`` that no step has taken; else raises `Sleep`."""
+        taken, position = self._ledger.taken, 1
+        while True:
+            position = taken.first_free(wait.signal, position)
+            value = yield from self.value_from(wait.signal, position)
+            position = value.position
+            if value.raw is None:
+                raise Sleep(name, time_left(wait), wait._replace(position=position))
+            if taken.first_free(wait.signal, position) != position:
+                continue
+            if not (error := _rejection(read, value.raw)):
+                return value
+            wait = yield from self._drop(name, wait._replace(error=error), value)
+
+    def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
+        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        return request(self._core, self._waits.read_next_signal(self._task, signal, position))
+
+    def _drop(self, name: str, wait: Wait, value: SignalValue) -> Calls[Wait]:
+        assert value.raw is not None
+        _log.warning("signal rejected, the task goes on waiting: %s", wait.error)
+        yield from self._steps.store_wait(name, wait)
+        drop = self._waits.drop_signal(self._task, wait.signal or name, value.raw, value.position)
+        yield from request(self._core, drop)
+        return wait
+
+
+def _rejection(read: Read, raw: bytes) -> str:
+    try:
+        read(raw)
+    except InvalidPayload as error:
+        return safe_str(error, _LONGEST_REJECTION)
+    return ""

@@ -1,0 +1,54 @@
+"""Knows which values of signals the steps of a task have taken, so that each value goes to one step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.signal_fields import Receipt
+from chronosd.broker.tasks.steps import Wait
+from chronosd.handlers.step_sorts import SIGNAL_MARK
+
+
+class TakenSignals:
+    """The values that earlier attempts have taken, and those that the branches of this attempt have claimed.
+
+    Args:
+        results: the results of steps, by field. Later results appear in it.
+        waits: the open waits, by field.
+    """
+
+    def __init__(self, results: Mapping[str, bytes], waits: Mapping[str, Wait]) -> None:
+        self._results = results
+        self._owners: dict[tuple[str, int], str] = {}
+        """By signal and position, the field of the step that has the value."""
+        self._lowest: dict[str, int] = {}
+        """By signal, a position before which every value is taken."""
+        for field, raw in list(results.items()):
+            if receipt := Receipt.of(raw):
+                self._owners[receipt.signal, receipt.position] = field
+        for field, wait in list(waits.items()):
+            if wait.is_decided and wait.signal:
+                self._owners[wait.signal, wait.position] = field
+
+    def first_free(self, signal: str, position: int = 1) -> int:
+        """The first position from this one on whose value no step has taken."""
+        lowest = self._lowest.get(signal, 1)
+        free = max(position, lowest)
+        while self._is_taken(signal, free):
+            free += 1
+        if position <= lowest:
+            self._lowest[signal] = free
+        return free
+
+    def claim(self, signal: str, position: int, step: str) -> bool:
+        """Gives a value to a step; False if another branch was faster. From any thread."""
+        field = Field.STEP + step
+        return self._owners.setdefault((signal, position), field) == field
+
+    def _is_taken(self, signal: str, position: int) -> bool:
+        if (signal, position) in self._owners:
+            return True
+        # `wait_for(NAME)` has the first value, and stores no receipt
+        named = self._results.get(Field.STEP + signal, b"") if position == 1 else b""
+        return named.endswith(SIGNAL_MARK) and not Receipt.of(named)
