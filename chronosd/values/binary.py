@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from pydantic_core import to_jsonable_python
 
-from chronosd.values.payload_checks import COLLECTIONS, field_values, has_bytes, walk
+from chronosd.values.payload_checks import COLLECTIONS, field_values, walk
 
 _KEY: Final = "chronosd:base64"
 MARK: Final = _KEY.encode()
@@ -27,8 +27,8 @@ def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = Fa
     Args:
         all_bytes: valid UTF-8 is binary data too.
     """
-    is_binary = has_bytes if all_bytes else _has_binary
-    if not (all_bytes and has_bytes(value)):
+    is_binary = _has_bytes if all_bytes else _has_binary
+    if not (all_bytes and _has_bytes(value)):
         try:
             return to_jsonable_python(value, fallback=fallback)
         except ValueError:
@@ -58,6 +58,10 @@ def bytes_of(data: dict[str, Any]) -> bytes | None:
     with suppress(KeyError, TypeError, ValueError):
         return a2b_base64(data[_KEY], strict_mode=True) if len(data) == 1 else None
     return None
+
+
+def _has_bytes(value: Any) -> bool:
+    return any(isinstance(part, bytes | bytearray) for _, part in walk(value, ""))
 
 
 def _has_binary(value: Any) -> bool:

@@ -93,11 +93,6 @@ def has_non_finite(values: Iterable[Any]) -> bool:
     return False
 
 
-def has_bytes(value: Any) -> bool:
-    """Whether there are bytes anywhere in a value."""
-    return any(isinstance(part, bytes | bytearray) for _, part in walk(value, ""))
-
-
 def check_scalars(value: Any, name: str) -> None:
     """Raises InvalidTask for the first number or text in a value that JSON cannot hold."""
     for path, one in walk(value, name):

@@ -51,6 +51,15 @@ def json_reader(wanted: Any) -> Callable[[bytes], Any]:
     return read
 
 
+def has_text_or_bytes(wanted: Any) -> bool:
+    """Whether a type contains a union of ``str`` and ``bytes``. Raises whatever pydantic raises."""
+    from pydantic import TypeAdapter
+
+    from chronosd.values.written_form import WrittenForm
+
+    return WrittenForm(TypeAdapter(supported_type(wanted)).core_schema).has_text_or_bytes
+
+
 def type_name(hint: Any) -> str:
     """A type as it is written in code."""
     return hint.__name__ if inspect.isclass(hint) and not typing.get_args(hint) else str(hint)

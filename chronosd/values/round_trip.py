@@ -27,13 +27,12 @@ from chronosd.values.payload_checks import (
     check_keys,
     child_path,
     error_line,
-    has_bytes,
     has_fields,
     path_of,
     walk,
 )
 from chronosd.values.payload_size import check_size
-from chronosd.values.readers import NO_ARGS, json_reader, type_name
+from chronosd.values.readers import NO_ARGS, has_text_or_bytes, json_reader, type_name
 from chronosd.wording import is_lazy_text
 
 _log = logging.getLogger("chronosd.client")
@@ -50,7 +49,8 @@ def encode_value(value: Any, name: str, max_bytes: int, likely_type: Any = Any) 
 
     Args:
         name: what errors call the value.
-        likely_type: an annotation that nothing enforces. It only permits keys that are not strings.
+        likely_type: an annotation that nothing enforces. It only permits keys that are not strings, and
+            keeps bytes apart from text.
 
     Raises:
         InvalidTask: it cannot be stored faithfully; the message has the path of the field and the reason.
@@ -59,8 +59,7 @@ def encode_value(value: Any, name: str, max_bytes: int, likely_type: Any = Any) 
     raw = encode_plain(value, name, max_bytes)
     if raw is not None:
         return raw
-    encoder = Encoder(value, name, max_bytes)
-    raw = encoder.encode()
+    encoder, raw = _encode_for(likely_type, value, name, max_bytes)
     if encoder.has_other_keys:
         _check(encoder, value, raw, likely_type, must_fit=True)
     else:
@@ -75,8 +74,10 @@ def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit:
     Args:
         must_fit: False accepts a value that the type rejects, for a caller that reports this itself.
     """
-    encoder = Encoder(value, name, max_bytes)
-    raw = encode_plain(value, name, max_bytes) or encoder.encode()
+    if raw := encode_plain(value, name, max_bytes):
+        encoder = Encoder(value, name, max_bytes)
+    else:
+        encoder, raw = _encode_for(declared, value, name, max_bytes)
     _check(encoder, value, raw, declared, must_fit=must_fit)
     return raw
 
@@ -93,18 +94,7 @@ def encode_exactly(
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
         raise ValueChanged(f"{name}: lazy text would arrive as a string")
-    try:
-        return _encode_and_compare(Encoder(value, name, max_bytes), declared, is_default)
-    except ValueChanged:
-        if not is_default and has_bytes(value):  # `str | bytes` reads their text as a string
-            with contextlib.suppress(ValueChanged):
-                return _encode_and_compare(Encoder(value, name, max_bytes, all_bytes=True), declared, False)
-        raise
-
-
-def _encode_and_compare(encoder: Encoder, declared: Any, is_default: bool) -> bytes:
-    value, name = encoder.value, encoder.name
-    raw = encoder.encode()
+    encoder, raw = _encode_for(Any if is_default else declared, value, name, max_bytes)
     read = reader_of(object if declared is Any else declared)
     assert read is not None, "the caller has checked the type"
     try:
@@ -120,6 +110,39 @@ def _encode_and_compare(encoder: Encoder, declared: Any, is_default: bool) -> by
 def encode_unchecked(value: Any) -> bytes:
     """The JSON of a result, without reading it back."""
     return encode_plain(value, "result", sys.maxsize) or Encoder(value, "result").encode()
+
+
+def _encode_for(declared: Any, value: Any, name: str, max_bytes: int) -> tuple[Encoder, bytes]:
+    """Writes all bytes as base64 if the value arrives equal only then, as under ``str | bytes``."""
+    encoder = Encoder(value, name, max_bytes)
+    raw = encoder.encode()
+    if declared is not Any and _has_text_or_bytes(declared) and not _arrives_equal(declared, value, raw):
+        binary = Encoder(value, name, max_bytes, all_bytes=True)
+        if _arrives_equal(declared, value, as_binary := binary.encode()):
+            return binary, as_binary
+    return encoder, raw
+
+
+def _arrives_equal(declared: Any, value: Any, raw: bytes) -> bool:
+    try:
+        return bool((read := reader_of(declared)) and is_equal(value, read(raw)))
+    except Exception:  # the application's validators may raise anything
+        return False
+
+
+def _has_text_or_bytes(declared: Any) -> bool:
+    try:
+        return _cached_has_text_or_bytes(declared)
+    except TypeError:  # a type that cannot be hashed
+        return True
+
+
+@lru_cache(maxsize=1024)
+def _cached_has_text_or_bytes(declared: Any) -> bool:
+    try:
+        return has_text_or_bytes(declared)
+    except Exception:  # as in `_reader`
+        return False
 
 
 def _check_as_own_class(encoder: Encoder, part: Any, raw: bytes | None = None) -> None:

@@ -52,6 +52,8 @@ class WrittenForm:
         self.differs = False
         """False for most types: they need no translation."""
         self.has_bytes = False
+        self.has_text_or_bytes = False
+        """A union has both, and only one of them can be read from a JSON string."""
         self._index(schema, {})
 
     def translate(self, raw: bytes) -> Any:
@@ -73,6 +75,10 @@ class WrittenForm:
         self.has_bytes |= schema.get("type") == "bytes"
         for child in children:
             self._index(child, config)
+        if _choices(schema):
+            self.has_text_or_bytes |= {"str", "bytes"} <= {
+                one.get("type") for one in self._alternatives(schema)
+            }
 
     def _alternatives(self, schema: Schema) -> Iterator[Schema]:
         """The schemas behind references, validators, defaults and unions."""

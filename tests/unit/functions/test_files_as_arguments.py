@@ -12,6 +12,7 @@ from pydantic import Base64Bytes, BaseModel, Field, RootModel
 from chronosd import Chain, InvalidTask, Kind, handler
 from chronosd.errors import InvalidPayload
 from chronosd.handlers.cursor import cursor_fields, read_cursor
+from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.outcome import Rejected, UnknownArguments, from_exception
 from chronosd.handlers.signature import validator
 from chronosd.testing import RecordingClient
@@ -111,9 +112,11 @@ class Note:
     ],
 )
 def test_text_and_bytes_each_arrive_as_their_own_type(hint, wrap, body):
-    function = echo(hint)
-    arrived = function.declaration.arguments.validator()(function.bind(wrap(body)).payload)
-    assert arrived == {"value": wrap(body)}
+    value, client = wrap(body), RecordingClient(inline=True, raise_errors=True)
+    assert client.result(client.enqueue(echo(hint).bind(value)), type=hint) == value
+    recorder = RecordingClient()
+    recorder.enqueue(Kind("typed", hint), value)
+    assert validator(hint)(recorder.enqueued[0].payload) == value
 
 
 def test_each_order_of_a_union_is_checked_as_its_receiver_reads_it():
@@ -121,6 +124,7 @@ def test_each_order_of_a_union_is_checked_as_its_receiver_reads_it():
     assert echo(str | bytes).bind(b"text").payload == b'{"value":{"chronosd:base64":"dGV4dA=="}}'
     with pytest.raises(InvalidTask, match=r"str would arrive as bytes; put str first in the union"):
         echo(bytes | str).bind("text")
+    assert [result_reader(hint, "it")(b'"text"') for hint in (bytes | str, str | bytes)] == [b"text", "text"]
 
 
 def test_a_cursor_keeps_any_bytes():
