@@ -146,7 +146,7 @@ def test_an_interval_with_a_start_returns_to_its_times(client: Client, stage: St
         return info.zone, info.next_times[:2]
 
     assert client.schedule("s", "job", every="3d", start=start)
-    assert not client.schedule("s", "job", every="3d", start=start)
+    assert not client.schedule("s", "job", every="3d", start=start.isoformat(), timezone="Asia/Kolkata")
     assert listed() == ("Asia/Kolkata", (first, first + 72 * HOUR))
     client.pause_schedule("s")
     client.resume_schedule("s")
