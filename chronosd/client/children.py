@@ -71,7 +71,11 @@ class Children:
     def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:
         """When a child has ended, by the server's clock; None if unknown. Raises `Sleep` while it runs."""
         _, reading = yield from self._ended(name, child, wait)
-        return (yield from request(self._core, self._waits.read_end(reading.record))) if reading else None
+        if reading is None:
+            return None
+        if not reading.record.queues:  # an empty group has ended before anything else could
+            return 0.0
+        return (yield from request(self._core, self._waits.read_end(reading.record)))
 
     def cancel(self, wait: Wait) -> Calls[None]:
         """Cancels the unfinished tasks of a child, if it was enqueued. Idempotent."""

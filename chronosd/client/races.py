@@ -73,7 +73,8 @@ class Race:
                 f"step {name!r}: expected a dict with at least one option, such as"
                 f' {{"done": function.bind(...), "stop": Signal("stop")}}, got {options!r:.100}'
             )
-        self._core, self._task, self._name, self._until = core, task, name, until
+        self._core, self._task, self._name = core, task, name
+        self.unbegun = Wait(is_race=True, until=until)
         self._steps, self._ledger = steps.waits, steps.ledger
         self._children, self._signals = Children(core, task, steps), Signals(core, task, steps)
         self._options = {key: _option(name, key, source) for key, source in options.items()}
@@ -114,7 +115,7 @@ class Race:
 
     def _decide(self, wait: Wait | None) -> Calls[Wait]:
         """The wait with the decision. Raises `Sleep` if there is none yet."""
-        is_new, wait = wait is None, wait or Wait(is_race=True, until=self._until)
+        is_new, wait = wait is None, wait or self.unbegun
         while True:
             is_over = time_left(wait) <= 0
             events, sleeps = yield from self._poll(self._begun(), wait)
@@ -220,6 +221,8 @@ def _option(race: str, name: str, source: Any) -> _Option:
             f" got {type(source).__name__}"
         )
     child = as_workflow(step, source)
+    if isinstance(child, Chain) and not child.tasks:  # before another option is enqueued
+        raise InvalidTask(f"step {step!r}: the chain has no tasks")
     return _Option(
         name, step, result_reader(declared_result(child), f"the result of step {step!r}"), "", child
     )

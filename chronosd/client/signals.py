@@ -32,73 +32,64 @@ def time_left(wait: Wait) -> float:
 
 
 class Signals:
-    """The signals of one attempt. ``until`` is the deadline of a wait that begins now, or 0."""
+    """The signals of one attempt."""
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
         self._core, self._waits, self._task = core, core.waits, task
         self._steps, self._ledger = steps.waits, steps.ledger
 
-    def first_value(self, name: str, until: float, read: Read, wait: Wait | None) -> Calls[bytes]:
-        """The result of ``wait_for(name)``. After its timeout, the signal is rejected as late."""
-        if wait is None:
-            wait = Wait(until=until)
-            if until:  # the attempt may fail in another branch
-                yield from self._steps.store_wait(name, wait)
-        wait = wait._replace(signal="", position=0)  # a deployment may have removed `signal=`
-        while True:
-            left_s = time_left(wait)
-            raw = yield from request(
-                self._core, self._waits.read_signal(self._task, name, is_last=left_s <= 0)
-            )
-            if not raw:
-                raise Sleep(name, left_s, wait)
-            if raw == NO_VALUE:
-                return raw
-            if not (error := _rejection(read, raw)):
-                return raw + SIGNAL_MARK
-            wait = yield from self._drop(name, wait._replace(error=error), SignalValue(1, raw))
+    def take(self, name: str, unbegun: Wait, read: Read, wait: Wait | None) -> Calls[bytes]:
+        """The result of ``wait_for``: the oldest value that no step has taken, unless it came too late.
 
-    def verify_first_value(self, name: str, stored: bytes) -> Calls[None]:
-        """A result without the mark is a timeout, a signal that release 0.4 has read, or of another sort."""
-        if stored.endswith(SIGNAL_MARK) or self._core.is_recording:
-            return
-        if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
-            refuse_change(name, "wait_for", "another sort of step")
-
-    def next_value(self, name: str, signal: str, until: float, read: Read, wait: Wait | None) -> Calls[bytes]:
-        """The result of ``wait_for(name, signal=signal)``. A late value stays for the next wait."""
-        is_new = wait is None
-        wait = (wait or Wait(until=until))._replace(signal=signal)
+        Without ``signal=``, the signal has the step's name, and the timeout rejects a first value as late.
+        Other values stay for the next wait.
+        """
+        is_new, wait = wait is None, (wait or unbegun)._replace(signal=unbegun.signal)
+        signal = wait.signal or name
         while True:
             is_over = time_left(wait) <= 0
+            if is_over and not wait.signal:  # first, so that no value is accepted after the last look
+                yield from request(self._core, self._waits.read_signal(self._task, name, is_last=True))
             try:
                 value = yield from self.peek(name, wait, read)
             except Sleep as sleep:
                 if is_over:
                     return NO_VALUE
-                if is_new and until:  # as in `first_value`
+                if is_new and wait.until:  # the attempt may fail in another branch
                     yield from self._steps.store_wait(name, sleep.wait)
                 raise
-            if is_over and not is_new and (yield from is_late(self._core, value.arrived_at, wait.until)):
+            assert value.raw is not None
+            is_plain = not wait.signal and value.position == 1  # its sender has checked the deadline
+            may_be_late = is_over and not (is_new or is_plain)
+            if may_be_late and (yield from is_late(self._core, value.arrived_at, wait.until)):
                 return NO_VALUE
             if self._ledger.taken.claim(signal, value.position, name):
-                assert value.raw is not None
-                return Receipt(signal, value.position, value.raw).encode() + SIGNAL_MARK
+                stored = value.raw if is_plain else Receipt(signal, value.position, value.raw).encode()
+                return stored + SIGNAL_MARK
+
+    def verify(self, name: str, stored: bytes) -> Calls[None]:
+        """For a wait without ``signal=``, a result without the mark is a timeout, a signal that release 0.4
+        has read, or of another sort."""
+        if stored.endswith(SIGNAL_MARK) or self._core.is_recording:
+            return
+        if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
+            refuse_change(name, "wait_for", "another sort of step")
 
     def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
-        """The oldest valid value of ``wait.signal`` that no step has taken; else raises `Sleep`."""
-        taken, position = self._ledger.taken, 1
+        """The oldest valid value of a wait's signal that no step has taken; else raises `Sleep`."""
+        taken, signal, position = self._ledger.taken, wait.signal or name, 1
         while True:
-            position = taken.first_free(wait.signal, position)
-            value = yield from self.value_from(wait.signal, position)
+            asked, releases = taken.first_free(signal, position), taken.releases
+            value = yield from self.value_from(signal, asked)
             position = value.position
-            if value.raw is None:
-                raise Sleep(name, time_left(wait), wait._replace(position=position))
-            if taken.first_free(wait.signal, position) != position:
-                continue
-            if not (error := _rejection(read, value.raw)):
-                return value
-            wait = yield from self._drop(name, wait._replace(error=error), value)
+            if taken.releases != releases:  # an older value may be free again
+                position = 1
+            elif value.raw is None:
+                raise Sleep(name, time_left(wait), wait._replace(position=position if position > 1 else 0))
+            elif taken.first_free(signal, position) == position:
+                if not (error := _rejection(read, value.raw)):
+                    return value
+                wait = yield from self._drop(name, wait._replace(error=error), value)
 
     def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
         """See `chronosd.broker.workflows.waiting.read_next_signal`."""

@@ -134,6 +134,8 @@ def _rejection(reply: str, start: str, task_id: str) -> Exception:
             f"{start}: the signals of task {task_id!r} would exceed {MOST_SIGNAL_BYTES >> 20} MiB"
         )
     if reply == "timed out":
-        return SignalTooLate(f"{start}: the wait of task {task_id!r} for it has timed out")
+        return SignalTooLate(
+            f"{start}: the wait of task {task_id!r} for it has timed out; for a later wait, append it"
+        )
     remedy = "; run it again first" if reply == "archived" else ""
     return SignalTooLate(f"{start}: task {task_id!r} has finished, and is {reply}{remedy}")

@@ -185,9 +185,14 @@ class Parking:
     def _wait_for_others(self, now: float, delay_s: float) -> None:
         if now < self._look_at:
             self._schedule(max(delay_s, _POLL_S[0]), self._check)
-            return
+        else:
+            self.look_again()
+
+    def look_again(self) -> None:
+        """Lets the parked waits go on."""
         for future, _ in self._parked.values():
-            future.set_result(None)
+            if not future.done():
+                future.set_result(None)
 
     def _snapshot(self) -> Snapshot:
         branches = {*self._parked, *(() if self._task is None else branches_of(self._task))}

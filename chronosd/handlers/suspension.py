@@ -66,6 +66,11 @@ class Suspension:
             self.suspend(sleep)
         await self._parking.park(work, sleep)
 
+    def look_again(self) -> None:
+        """Has the parked waits look for their events at once."""
+        if self._parking is not None and self._parking.loop is asyncio.get_running_loop():
+            self._parking.look_again()
+
     def work(self, field: str) -> Work:
         """Surrounds a step or wait."""
         return Work(field, self._working, self._work_ended)

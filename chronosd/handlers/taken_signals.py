@@ -24,6 +24,8 @@ class TakenSignals:
         """By signal and position, the field of the step that has the value."""
         self._lowest: dict[str, int] = {}
         """By signal, a position before which every value is taken."""
+        self.releases = 0
+        """How often a value has become free again."""
         for field, raw in list(results.items()):
             if receipt := Receipt.of(raw):
                 self._owners[receipt.signal, receipt.position] = field
@@ -45,6 +47,15 @@ class TakenSignals:
         """Gives a value to a step; False if another branch was faster. From any thread."""
         field = Field.STEP + step
         return self._owners.setdefault((signal, position), field) == field
+
+    def release(self, step: str) -> bool:
+        """Frees the value that a step has claimed but not returned; False if it has none."""
+        claimed = [value for value, field in list(self._owners.items()) if field == Field.STEP + step]
+        for value in claimed:
+            del self._owners[value]
+            self._lowest.pop(value[0], None)
+            self.releases += 1
+        return bool(claimed)
 
     def _is_taken(self, signal: str, position: int) -> bool:
         if (signal, position) in self._owners:

@@ -56,6 +56,8 @@ class Waiting(NamedTuple):
     """Checks the JSON that an earlier attempt has stored."""
     clean_up: Callable[[], Calls[None]] | None = None
     """Runs once the result is stored, in every attempt."""
+    unbegun: Wait | None = None
+    """If it may take the value of a signal: what is stored in its place if it has to give that value back."""
 
 
 class Waits:
@@ -114,7 +116,7 @@ class Waits:
         call = ledger.begin(name, sort)
         look = partial(self._look, call, waiting)
         if ledger.is_async():
-            return ledger.unawaited.add(name, self._wait_async(call, look))
+            return ledger.unawaited.add(name, self._wait_async(call, look, waiting.unbegun))
         with ledger.working(call), self._ending_attempt(name):
             ledger.note_progress()
             try:
@@ -122,8 +124,9 @@ class Waits:
             except Sleep as sleep:
                 ledger.suspension.suspend(sleep)
 
-    async def _wait_async(self, call: Call, look: Callable[[], Calls[T]]) -> T:
+    async def _wait_async(self, call: Call, look: Callable[[], Calls[T]], unbegun: Wait | None = None) -> T:
         ledger = self._ledger
+        is_replay = ledger.has_result(call.name)
         ledger.unawaited.begin(call.name)
         with ledger.working(call) as work, self._ending_attempt(call.name):
             try:
@@ -138,8 +141,19 @@ class Waits:
                     ledger.waits |= {Field.STEP + one.name: one.wait for one in (sleep, *sleep.others)}
                     await ledger.suspension.park(work, sleep)
             except asyncio.CancelledError as error:
+                if unbegun is not None and ledger.is_live and not is_replay:
+                    self._give_back(call.name, unbegun)
                 ledger.note_cancellation(call, work, error)
                 raise
+
+    def _give_back(self, name: str, unbegun: Wait) -> None:
+        """A wait that the handler cancels takes no value, even if its result is already being stored."""
+        ledger, field = self._ledger, Field.STEP + name
+        if ledger.taken.release(name):
+            ledger.fields.pop(field, None)
+            ledger.waits[field] = unbegun
+            ledger.store_soon({field: unbegun.encode()})
+            ledger.suspension.look_again()
 
     @contextmanager
     def _ending_attempt(self, name: str) -> Iterator[None]:

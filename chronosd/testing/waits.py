@@ -128,13 +128,16 @@ class RecordedWaits(Waits):
             return state.label if state else "absent"
         known, count = fields.get(signal_field(name)), int(fields.get(count_field(name), 0))
         wait = Wait.of(fields.get(Field.STEP + name, b""))
-        is_overdue, position = bool(wait and 0 < wait.until <= time.time()), 1
+        is_late, position = bool(not known and not count and wait and 0 < wait.until <= time.time()), 1
         if append:
-            position = (count or 1) + 1 if known or count or is_overdue else 1
-        elif known and (count or known != NO_VALUE):
+            position = (count or 1) + 1 if known or count or is_late else 1
+        elif count or known not in (None, NO_VALUE):
             return "duplicate"
-        elif known or is_overdue:
+        elif known or is_late:
             return "timed out"
+        if is_late:
+            fields[signal_field(name)] = NO_VALUE
+            self._wake(record, signal_field(name))
         field = signal_field(name, position)
         fields[field], fields[arrival_field(field)] = value, repr(self._time_of_event()).encode()
         if position > 1:

@@ -61,8 +61,8 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
         elif reply and not batch.resent:
             unwritten += [_unwritten(worker, batch.queue, entry) for entry in reply]
             worker.recount(((batch.queue, entry) for entry in reply), End.LOST)
-        if isinstance(reply, EndReply) and reply.has_requested_check:
-            worker.on_check(worker.queues[batch.queue].name)
+        if isinstance(reply, EndReply) and reply.chores:
+            worker.on_chores(worker.queues[batch.queue].name, reply.chores)
         if isinstance(reply, RetainReply) and (reply.archived or reply.callbacks):
             _archive(worker, batch, reply)
         elif isinstance(reply, RequeueReply):

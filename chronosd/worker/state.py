@@ -238,8 +238,8 @@ class Worker:
         """How many more runs may start in this process."""
         self.on_spent: Callable[[], object] = lambda: None
         """Called just before the last of them starts, and then with every cycle."""
-        self.on_check: Callable[[str], object] = lambda _: None
-        """Called with a queue in which a script has requested the check of a workflow."""
+        self.on_chores: Callable[[str, Sequence[str]], object] = lambda *_: None
+        """Called with a queue and the `chronosd.broker.tasks.finish.EndReply.chores` of a reply."""
         self.governor: Governor | None = None
         """Set with ``concurrency: auto``, if there are sync handlers."""
         self.review_at = self.look_at = 0.0

@@ -21,6 +21,7 @@ def options_of(names):
         "page": fetch.bind(7),
         "broken": fetch.bind(-1),
         "pages": Group().add(fetch.bind(1)).add(fetch.bind(2)),
+        "empty": Group(),
         "blocked": blocked.bind(),
         "other": Chain().then(fetch.bind(8), queue="other"),
         "another": Chain().then(fetch.bind(9), queue="another"),
@@ -64,6 +65,7 @@ def mistake(what: str):
         "list": [Signal("a")],
         "text": {"a": "approve"},
         "key": {1: Signal("a")},
+        "no tasks": {"a": blocked.bind(), "b": Chain()},
         "twice": {"a": Signal("a"), "b": Signal("a")},
     }
     if what == "loop":
@@ -92,6 +94,48 @@ async def consumers(count: int):
     return [first, sorted(await asyncio.gather(*takes))]
 
 
+@handler("race:forms", **KEPT)
+async def forms():
+    """Takes numbers of one signal in every form."""
+    task = current_task()
+    await task.wait_for("go", timeout=None)
+    _, raced = await task.first("race", {"number": Signal("message", type=int)})
+    plain = task.wait_for("message", timeout=None, type=int)
+    return [
+        raced,
+        *sorted(await asyncio.gather(plain, task.wait_for("next", signal="message", timeout=None, type=int))),
+    ]
+
+
+@handler("race:cancelled", **KEPT)
+async def cancelled(is_race: bool, steps: int):
+    """A sibling fails after some steps, perhaps while a wait takes its value."""
+    task = current_task()
+    await task.wait_for("go", timeout=None)
+
+    async def fail():
+        for n in range(steps):
+            await task.step(f"step:{n}", asyncio.sleep, 0)
+        raise ValueError
+
+    async def take():
+        if is_race:
+            return (await task.first("take", {"other": Signal("other"), "message": Signal("message")}))[1]
+        return await task.wait_for("take", signal="message", timeout=None)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            taking = group.create_task(take())
+            group.create_task(fail())
+    except* ValueError:
+        pass
+    taken = await task.step("taken", lambda: [] if taking.cancelled() else [taking.result()])
+    while len(taken) < 3:
+        await task.run(f"replay:{len(taken)}", text.bind(1))
+        taken.append(await task.wait_for(f"rest:{len(taken)}", signal="message", timeout=0))
+    return taken
+
+
 @handler("race:rounds", **KEPT)
 def rounds(count: int, ledger: str):
     """Races two signals and a child, again and again. Every attempt writes down each winner."""
@@ -112,4 +156,18 @@ def map_texts(count: int, length: int, times: int = 1):
     return [sum(map(len, current_task().run(f"map:{n}", group))) for n in range(times)]
 
 
-FUNCTIONS = (blocked, race, async_race, race_file, mistake, chat, consumers, map_texts, fetch, read, text)
+FUNCTIONS = (
+    blocked,
+    race,
+    async_race,
+    race_file,
+    mistake,
+    chat,
+    consumers,
+    forms,
+    cancelled,
+    map_texts,
+    fetch,
+    read,
+    text,
+)

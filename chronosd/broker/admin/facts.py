@@ -313,7 +313,9 @@ class TaskDetails:
             fields={
                 name: text(value)
                 for name, value in fields.items()
-                if name not in shown and not is_steps_field(name) and not name.startswith(Field.SIGNAL)
+                if name not in shown
+                and not is_steps_field(name)
+                and not name.startswith((Field.SIGNAL, Field.ARRIVED))
             },
         )
 
@@ -354,7 +356,15 @@ def _open_waits(
         else:
             signal = wait.signal or name
             found.append(
-                OpenWait(name, "signal", wait.until or None, "", signal, bool(wait.signal), wait.race)
+                OpenWait(
+                    name,
+                    "signal",
+                    wait.until or None,
+                    "",
+                    signal,
+                    bool(wait.signal) or wait.position > 1,
+                    wait.race,
+                )
             )
     found += [OpenWait(name, "sleep", timers[name]) for name in sorted(timers, key=timers.__getitem__)]
     return tuple(found)

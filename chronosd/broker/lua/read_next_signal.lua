@@ -7,7 +7,7 @@ local has_first, count = unpack(redis.call('HMGET', key, first, first .. '\31cou
 local last = tonumber(count or '') or (has_first and 1 or 0)
 for position = from, last do
   local field = position == 1 and first or first .. '\31' .. position
-  local value, arrived_at = unpack(redis.call('HMGET', key, field, field .. '\31at'))
+  local value, arrived_at = unpack(redis.call('HMGET', key, field, 'arrived:' .. field))
   if value and value ~= 'null' then return { position, value, arrived_at } end
 end
 return { last + 1 }

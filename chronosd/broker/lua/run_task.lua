@@ -23,7 +23,9 @@ redis.call('XLEN', stream) -- raises, before anything is written, if that is no 
 
 local function forget_signals(key)
   for _, field in ipairs(redis.call('HKEYS', key)) do
-    if field == 'signals' or string.sub(field, 1, 7) == 'signal:' then redis.call('HDEL', key, field) end
+    if field == 'signals' or string.sub(field, 1, 7) == 'signal:' then
+      redis.call('HDEL', key, field, 'arrived:' .. field)
+    end
   end
 end
 

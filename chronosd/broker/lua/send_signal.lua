@@ -24,12 +24,12 @@ end
 local state, known, bytes, step, count = unpack(redis.call('HMGET', key, 'state', first, 'signals', step_field, counter))
 if not state then return 'absent' end
 if has_ended(state) then return state == COMPLETED and 'completed' or 'archived' end
-local position = 1
+local position, is_late = 1, not known and not count and is_overdue(step)
 if ARGV[7] == '1' then
-  if known or count or is_overdue(step) then position = (tonumber(count or '') or 1) + 1 end
-elseif known and (count or known ~= 'null') then
+  if known or count or is_late then position = (tonumber(count or '') or 1) + 1 end
+elseif count or (known and known ~= 'null') then
   return remember('duplicate') -- a write, so that a confirmation covers the first signal
-elseif known or is_overdue(step) then
+elseif known or is_late then
   return 'timed out'
 end
 local field = position == 1 and first or first .. '\31' .. position
@@ -37,7 +37,11 @@ bytes = (tonumber(bytes or '') or 0) + #field + #value
 if bytes > tonumber(ARGV[6]) then return 'full' end
 redis.call('ZCARD', retry) -- raises, before anything is written, if that is no sorted set
 
-redis.call('HSET', key, field, value, field .. '\31at', string.format('%.6f', now), 'signals', bytes)
+redis.call('HSET', key, field, value, 'arrived:' .. field, string.format('%.6f', now), 'signals', bytes)
 if position > 1 then redis.call('HSET', key, counter, position) end
+if is_late then -- another step may await the position that was passed over
+  redis.call('HSET', key, first, 'null')
+  wake(stream, retry, prefix, id, first)
+end
 wake(stream, retry, prefix, id, field)
 return remember('stored')

@@ -1,7 +1,7 @@
 """How the values of a signal are stored in a task's hash, and how a step records which of them it has taken.
 
 The first value of a signal is in ``signal:NAME``. Appended values follow in ``signal:NAME\\x1f2`` and so on,
-and ``signal:NAME\\x1fcount`` then has the last position. ``FIELD\\x1fat`` is the time of a value's arrival.
+and ``signal:NAME\\x1fcount`` then has the last position. ``arrived:FIELD`` is the time of a value's arrival.
 A rejected value is deleted, and ``null`` in place of the first value means that its wait has timed out.
 
 Values stay until the task ends. A step that takes one stores its position together with its result, so after
@@ -76,7 +76,7 @@ def count_field(name: str) -> str:
 
 def arrival_field(field: str) -> str:
     """The field for the time at which the value in ``field`` has arrived."""
-    return f"{field}{_SEPARATOR}at"
+    return Field.ARRIVED + field
 
 
 def signal_of(field: str) -> str:

@@ -11,7 +11,17 @@ from tests.support.waiting import LONG_S
 from tests.support.waiting_jobs import KEPT, fetch
 
 NEVER = "1h"
-SHAPES = ("call", "chain", "group", "callback", "failure", "discard", "other queue", "before the sleep")
+SHAPES = (
+    "call",
+    "chain",
+    "group",
+    "callback",
+    "allowed failure",
+    "failure",
+    "discard",
+    "other queue",
+    "before the sleep",
+)
 
 
 def child_of(shape, here, there):
@@ -26,6 +36,10 @@ def child_of(shape, here, there):
             return pair
         case "callback":
             return pair.on_complete(fetch.bind(3), queue=here)
+        case "allowed failure":
+            return pair.add(fetch.bind(-1), queue=here).on_complete(
+                fetch.bind(3), queue=here, allow_failures=True
+            )
         case "failure" | "discard":
             return task(-1, discard=shape == "discard")
         case "other queue":

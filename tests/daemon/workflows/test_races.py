@@ -64,6 +64,7 @@ def test_the_winner_is_returned_with_its_type_in_every_attempt(form, race):
         (["no", "page"], "('page', Page(number=7))"),
         (["blocked", "pages"], "('pages', [Page(number=1), Page(number=2)])"),
         (["no", "other"], "('other', Page(number=8))"),
+        (["empty", "page"], "('empty', [])"),
         (["blocked", "broken"], "'ValueError: no such page'"),
     ):
         assert outcome(form, form.enqueue(race.bind(names))) == expected
@@ -158,6 +159,7 @@ def test_a_mistake_gets_a_clear_error(form):
         "list": "expected a dict with at least one option",
         "text": "step 'race[a]': expected Signal(name), function.bind(...), a Chain or a Group, got str",
         "key": "option: the name must be a string",
+        "no tasks": "step 'race[b]': the chain has no tasks",
         "twice": "two options have the same signal",
         "loop": """as in wait_for(f"message:{i}", signal='message'), and send with append=True""",
     }.items():
@@ -183,6 +185,27 @@ def test_concurrent_waits_and_a_plain_wait_each_get_their_own_value(form):
     for value in (2, 3):
         form.signal(task, "message", value, append=True)
     assert form.result(task, timeout=LONG_S) == [9, [1, 2, 3]]
+
+
+def test_each_form_of_wait_passes_over_invalid_and_taken_values(form):
+    task = asleep(form, jobs.forms.bind())
+    for value in ("invalid", 1, "invalid", 2):
+        form.signal(task, "message", value, append=True)
+    form.signal(task, "go")
+    assert not form.signal(task, "message", 9)
+    form.signal(task, "message", 3, append=True)
+    assert form.result(task, timeout=LONG_S) == [1, 2, 3]
+
+
+@with_a_server
+@pytest.mark.parametrize("is_race", [False, True])
+def test_a_cancelled_wait_takes_no_value(form, is_race):
+    for steps in [*range(1, 7)] * 3:
+        task = form.enqueue(jobs.cancelled.bind(is_race, steps))
+        for value in (1, 2, 3):
+            form.signal(task, "message", value, append=True)
+        form.signal(task, "go")
+        assert form.result(task, timeout=LONG_S) == [1, 2, 3]
 
 
 def test_a_value_that_comes_after_a_timeout_is_kept_for_the_next_wait(
