@@ -4,8 +4,11 @@ So a worker can be replaced while the files on disk are broken, or belong to the
 hook copies each module's source into the release's folder, and later workers import the copy. Libraries are
 not kept: their Python files have to match their native code and data.
 
-The folder has an entry for each module, under its name and under a digest of its path, and one for each
-search of the disk. An entry is complete or absent, and never changes.
+An import searches as Python does, and then gets the kept bytes of the file that it has found. A kept file
+that has been deleted is still found, in its place on the search path.
+
+The folder has an entry for each file, under a digest of its path, and one for each search of the disk. The
+first file of each module name is also under that name. An entry is complete or absent, and never changes.
 """
 
 from __future__ import annotations
@@ -25,33 +28,41 @@ from importlib.util import decode_source, spec_from_file_location
 from types import CodeType
 from typing import Any, NamedTuple, TypeVar
 
-from chronosd.log import get_logger
-
-log = get_logger("chronosd.worker")
+from chronosd.handlers import pool_children
 
 _T = TypeVar("_T")
 _finder: _Finder | None = None
+_get_code_from_disk = SourceFileLoader.get_code
 
 
 class _Module(NamedTuple):
     path: str
-    found_in: str
-    """The entry of the search path that has it; empty if a hook supplied it, as for an editable install."""
+    is_from_hook: bool
+    """Whether it was found outside the search path, as for some editable installs."""
     source: bytes
 
 
-def serve(folder: str, began_at: float, pythonpath: Collection[str], packages: Collection[str]) -> None:
+def serve(
+    folder: str,
+    began_at: float,
+    pythonpath: Collection[str],
+    packages: Collection[str],
+    *,
+    is_loading: bool = True,
+) -> None:
     """Imports the application from ``folder`` from now on, and adds the modules that it lacks.
 
     Args:
         began_at: when the release was deployed, in Unix seconds.
         pythonpath, packages: folders and top-level names of the application, even if pip installed there.
+        is_loading: false for a process that will not call `finish_loading`.
     """
     global _finder
     with suppress(OSError):  # another worker was first, or storing reports it
         os.mkdir(folder, 0o700)
-    _finder = _Finder(folder, began_at, pythonpath, packages)
+    _finder = _Finder(folder, began_at, pythonpath, packages, is_loading)
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _finder)
+    SourceFileLoader.get_code = _get_code  # type: ignore[method-assign,assignment]
     # linecache asks a loader only if the file is missing, and filling it in advance would cost memory
     linecache.updatecache = partial(_cache_lines, linecache.updatecache)
 
@@ -97,56 +108,73 @@ class _Finder:
     began_at: float
     pythonpath: Collection[str]
     packages: Collection[str]
-    _is_loading: bool = True
+    is_loading: bool = True
     _has_warned: bool = False
     _parents: set[str] = field(default_factory=lambda: {""})
     """The packages whose modules may belong to the application."""
-    _skipped: set[str] = field(default_factory=set)
-    """Modules that are being searched for, or have been imported: a second import is meant to see an edit."""
+    _searching: set[str] = field(default_factory=set)
+    _imported: set[tuple[str, str]] = field(default_factory=set)
+    """Names and paths. A second import of a file is meant to see an edit."""
     _missing: set[str] = field(default_factory=set)
-    _newer: dict[str, _Module] = field(default_factory=dict)
+    _newer: list[tuple[str, _Module]] = field(default_factory=list)
     """Modules that were written after the release began. They are kept only if the application loads."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name.rpartition(".")[0] not in self._parents or name in self._skipped or target is not None:
+        if name.rpartition(".")[0] not in self._parents or name in self._searching or target is not None:
             return None
         search_path = sys.path if path is None else path
-        if kept := _read(self.folder, name):
-            module = _Module(*kept)
-            if not module.found_in or module.found_in in search_path:
-                self._parents.add(name)
-                return spec_from_file_location(name, module.path, loader=_Loader(name, module.path, module))
         spec = self._find_on_disk(name, path)
+        found = spec.origin if spec is not None and spec.has_location else None
+        kept = self._find_kept(name, search_path, found)
+        if kept and kept != found and (name, kept) not in self._imported:
+            return spec_from_file_location(name, kept, loader=_Loader(name, kept))
         if spec is None or spec.loader is None:
             return self._without_file(name, spec)
-        if spec.origin and type(spec.loader) is SourceFileLoader and self._is_application(name, spec.origin):
-            if self._is_loading and name in (_read(self.folder, "-missing") or ()):
+        if found and isinstance(spec.loader, SourceFileLoader) and self._is_application(name, found):
+            if self.is_loading and not kept and name in (_read(self.folder, "-missing") or ()):
                 # such as a new admin.py, which Django imports if it exists
                 raise ModuleNotFoundError(f"No module named {name!r} until the next reload", name=name)
-            self._parents.add(name)
-            parent = _ancestor(spec.origin, 1)
-            spec.loader = _Loader(name, spec.origin, found_in=parent if parent in search_path else "")
+            if type(spec.loader) is SourceFileLoader:
+                spec.loader = loader = _Loader(name, found)
+                loader.is_from_hook = _ancestor(_absolute(found), 1) not in _folders(search_path)
         return spec
 
+    def _find_kept(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
+        """The kept file that Python would find if the disk were unchanged, where it has ``found`` now."""
+        if not (entry := _read(self.folder, name)):
+            return None
+        if found and self.is_loading and self._is_newer(found) and source_of(found) is None:
+            found = None  # it belongs to the next deployment, and must not hide a kept file
+        tail, last_folder = name.rpartition(".")[2], found and _ancestor(_absolute(found), 1)
+        for folder in _folders(search_path):
+            for path in (f"{folder}/{tail}/__init__.py", f"{folder}/{tail}.py"):
+                if kept := _read(self.folder, _digest(path)):
+                    return found if found and _absolute(found) == path else _Module(*kept).path
+            if folder == last_folder:
+                return None
+        first = _Module(*entry)
+        is_gone = found is None and not os.path.exists(first.path)
+        return first.path if first.is_from_hook and is_gone else None
+
     def _find_on_disk(self, name: str, path: Any) -> ModuleSpec | None:
-        self._skipped.add(name)  # a later finder may ask all others in turn
+        self._searching.add(name)  # a later finder may ask all others in turn
         try:
             later = sys.meta_path[sys.meta_path.index(self) + 1 :] if self in sys.meta_path else []
             specs = (finder.find_spec(name, path, None) for finder in later if hasattr(finder, "find_spec"))
             return next(filter(None, specs), None)
         finally:
-            self._skipped.discard(name)
+            self._searching.discard(name)
 
     def _without_file(self, name: str, spec: ModuleSpec | None) -> ModuleSpec | None:
         """Handles a missing module, and a namespace package, whose directory may have been deleted."""
         self._parents.add(name)
         if spec is not None:
-            if self._is_loading:
+            if self.is_loading:
                 self.store(list(spec.submodule_search_locations or ()), f"-namespace-{name}")
         elif (folders := _read(self.folder, f"-namespace-{name}")) and not any(map(os.path.isdir, folders)):
             spec = ModuleSpec(name, None)
             spec.submodule_search_locations = folders
-        elif self._is_loading and "." in name:
+        elif self.is_loading and "." in name:
             self._missing.add(name)
         return spec
 
@@ -154,65 +182,108 @@ class _Finder:
         root = _ancestor(path, name.count(".") + 1)
         return name.partition(".")[0] in self.packages or root in self.pythonpath or not _has_libraries(root)
 
-    def note_import(self, name: str, module: _Module, *, is_kept: bool) -> None:
-        self._skipped.add(name)
-        if is_kept:
-            return
-        with suppress(OSError):
-            if os.stat(module.path).st_ctime <= self.began_at:
-                self.store(tuple(module), name, _digest(module.path))
-                return
-        if self._is_loading:  # otherwise a task has generated it, or it is part of the next deployment
-            self._newer[name] = module
+    def _is_newer(self, path: str) -> bool:
+        """Whether a file has been written or deleted since the release began."""
+        try:
+            return os.stat(path).st_ctime > self.began_at
+        except OSError:
+            return True
+
+    def serves(self, loader: SourceFileLoader) -> bool:
+        """Whether a loader makes the first import of one of the application's files."""
+        # Import hooks such as typeguard's and beartype's bring a subclass, and may bypass this finder.
+        is_import = type(loader) is _Loader or (
+            _is_plain_subclass(loader)
+            and loader.name in sys.modules
+            and not loader.name.startswith("chronosd.")  # see chronosd.snapshot
+            and self._is_application(loader.name, loader.path)
+        )
+        return is_import and (loader.name, loader.path) not in self._imported
+
+    def get_code(self, loader: SourceFileLoader) -> CodeType:
+        """Uses the cached bytecode of an unchanged file, and otherwise compiles the kept source."""
+        name, path = loader.name, loader.path
+        kept = source_of(path)
+        source = loader.get_data(path) if kept is None else kept
+        code = _code_on_disk(loader, source) or loader.source_to_code(source, path)
+        self._parents.add(name)
+        self._imported.add((name, path))
+        module = _Module(path, getattr(loader, "is_from_hook", False), source)
+        if kept is not None or not self._is_newer(path):
+            self._keep(name, module)
+        elif self.is_loading:  # otherwise a task has generated it, or it is part of the next deployment
+            self._newer.append((name, module))
+        return code
+
+    def _keep(self, name: str, module: _Module) -> None:
+        self.store(tuple(module), _digest(module.path), name)
 
     def finish_loading(self) -> None:
-        self._is_loading = False
+        self.is_loading = False
         while self._newer:
-            name, module = self._newer.popitem()
-            self.store(tuple(module), name, _digest(module.path))
+            self._keep(*self._newer.pop())
         # not a set difference, which would touch every name in sys.modules and so copy shared pages
         self.store([name for name in self._missing if name not in sys.modules], "-missing")
 
     def store(self, value: Any, *names: str) -> None:
-        if os.path.exists(f"{self.folder}/{names[0]}"):
+        entries = [entry for name in names if not os.path.exists(entry := f"{self.folder}/{name}")]
+        if not entries:
             return
-        draft = f"{self.folder}/{names[0]}-{os.getpid()}"
+        draft = f"{entries[0]}-{os.getpid()}"
         try:
             with open(draft, "wb") as file:
                 marshal.dump(value, file)
-            for name in names:
-                os.link(draft, f"{self.folder}/{name}")
-        except FileExistsError:
-            pass  # another worker was first
+            for entry in entries:
+                with suppress(FileExistsError):  # another worker was first
+                    os.link(draft, entry)
         except OSError as error:
             if not self._has_warned:
-                self._has_warned = True
+                from chronosd.log import get_logger  # the children of a process pool start faster without it
+
+                self._has_warned, log = True, get_logger("chronosd.worker")
                 log.warning("cannot keep the source; new workers import it from disk", error=str(error))
         with suppress(OSError):
             os.unlink(draft)
 
 
 class _Loader(SourceFileLoader):
-    """Uses the cached bytecode of an unchanged file, and otherwise compiles the kept source."""
+    """Marks an import. A file that the application loads by its path is read from disk."""
 
-    def __init__(self, name: str, path: str, kept: _Module | None = None, found_in: str = "") -> None:
-        super().__init__(name, path)
-        self._kept, self._found_in = kept, found_in
+    is_from_hook = False
 
-    def get_code(self, fullname: str | None) -> CodeType | None:
-        kept, self._kept = self._kept, None  # the loader lives as long as its module
-        module = kept or _Module(self.path, self._found_in, self.get_data(self.path))
-        code = self._code_on_disk(module.source) or self.source_to_code(module.source, self.path)
-        if _finder is not None:
-            _finder.note_import(self.name, module, is_kept=kept is not None)
-        return code
 
-    def _code_on_disk(self, source: bytes) -> CodeType | None:
-        with suppress(OSError, SyntaxError, ValueError, EOFError):
-            code = super().get_code(self.name)
-            if self.get_data(self.path) == source:  # afterwards, because it may be replaced at any moment
-                return code
-        return None
+def _get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+    """Replaces ``SourceFileLoader.get_code``."""
+    assert _finder is not None
+    if fullname in pool_children.LAUNCHERS:
+        pool_children.prepare(_finder.folder, _finder.began_at, _finder.pythonpath, _finder.packages)
+    return _finder.get_code(loader) if _finder.serves(loader) else _get_code_from_disk(loader, fullname)
+
+
+def _is_plain_subclass(loader: SourceFileLoader) -> bool:
+    """Whether it is of a subclass that reads its file as Python does."""
+    cls, base = type(loader), SourceFileLoader
+    is_plain = cls.get_data is base.get_data and cls.get_filename is base.get_filename
+    return cls is not base and is_plain and isinstance(loader.path, str)
+
+
+def _code_on_disk(loader: SourceFileLoader, source: bytes) -> CodeType | None:
+    with suppress(OSError, SyntaxError, ValueError, EOFError):
+        code = _get_code_from_disk(loader, loader.name)
+        if loader.get_data(loader.path) == source:  # afterwards, because it may be replaced at any moment
+            return code
+    return None
+
+
+def _folders(search_path: Iterable[Any]) -> Iterator[str]:
+    return (_absolute(entry) for entry in search_path if isinstance(entry, str))
+
+
+def _absolute(path: str) -> str:
+    """One spelling for each path. It keeps ``..``, which may follow a link."""
+    with suppress(OSError):  # the working directory has been deleted
+        path = path if path.startswith("/") else f"{os.getcwd()}/{path}"
+    return "".join(f"/{part}" for part in path.split("/") if part not in ("", "."))
 
 
 def _ancestor(path: str, levels: int) -> str:
@@ -232,7 +303,7 @@ def _has_libraries(folder: str) -> bool:
 
 
 def _digest(path: str) -> str:
-    return f"-{hashlib.blake2s(path.encode(errors='surrogatepass')).hexdigest()}"
+    return f"-{hashlib.blake2s(_absolute(path).encode(errors='surrogatepass')).hexdigest()}"
 
 
 def _read(folder: str, name: str) -> Any:
