@@ -167,6 +167,11 @@ def _check_outermost(outer: Any) -> None:
 
     with contextlib.suppress(ValueError):  # __wrapped__ leads back to itself
         if not is_declared(outer) and is_declared(inspect.unwrap(outer, stop=is_declared)):
+            if hasattr(outer, "__beartype_wrapper"):  # its import hook adds it, unseen in the source
+                raise HandlerError(
+                    "has @beartype above @handler, which removes .enqueue(); move it below, or pass"
+                    " conf=BeartypeConf(claw_decor_place_func=BeartypeDecorPlace.FIRST) to its import hook"
+                )
             raise HandlerError("has a decorator above @handler, which tasks would bypass; put @handler first")
 
 

@@ -79,6 +79,11 @@ def test_the_supervisor_applies_the_declared_policy_after_a_crash(project):
         ("", "[orders, {k: {retry_on: [int]}}]", "must be an exception class"),
         ("", "[orders, {k: {retry_on: [OSErorr]}}]", "retry_on: .*OSErorr"),
         ("import functools; f = functools.cache(f)", "[orders]", "decorator above @handler"),
+        (
+            "import functools; f = functools.cache(f); f.__beartype_wrapper = True",
+            "[orders]",
+            "@beartype above @handler.*claw_decor_place_func",
+        ),
         ("@handler\ndef g(task: Task[int]): ...", "[orders]", "current_task"),
         ("handler('k')(lambda: 1)", "[orders]", "two handlers"),
         ("f.schedule('a', every=1, args={'n': 'x'})", "[orders]", "orders:f: schedule a: args.n"),
