@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 
@@ -39,6 +40,20 @@ def through_link(base: Path) -> Path:
 def release_link(directory: Path) -> Path | None:
     """The innermost link on the way to *directory*; None if there is none."""
     return next((one for one in (directory, *directory.parents) if os.path.islink(one)), None)
+
+
+def links_to(directories: Iterable[Path]) -> dict[str, Path]:
+    """The links on the way to these directories, by the real path of their present target."""
+    ways = (way for directory in directories for way in (*reversed(directory.parents), directory))
+    return {os.path.realpath(way): way for way in ways if os.path.islink(way)}
+
+
+def follow_release(file: str, links: Mapping[str, Path]) -> str:
+    """Names a file through the innermost of these `links_to` whose target contains it, if any."""
+    for folder in Path(file).parents:
+        if link := links.get(os.path.realpath(folder)):
+            return file if os.path.islink(folder) else str(link / Path(file).relative_to(folder))
+    return file
 
 
 def shared_dir(directory: Path) -> Path | None:

@@ -32,7 +32,7 @@ from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.places import Place
 from chronosd.supervisor.processes.release import Release
 from chronosd.supervisor.processes.stat import rss_bytes
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, Phase, Worker
 from chronosd.supervisor.selector import align_to_tick
 from chronosd.wording import counted
 
@@ -161,6 +161,9 @@ class Recycler:
     def _replace(self, place: Place, reason: Reason) -> Iterator[None]:
         """Replaces one worker; each ``yield`` waits for the next tick."""
         if reason is Reason.RESTART:
+            if self._release and (problem := self._release.why_not_deployable(self._fleet.config)):
+                self._end_restart(EXIT_COULD_NOT_LOAD, problem)
+                return
             more = len(self._outdated())
             if problem := (yield from wait_for_room(self._fleet, self._task_lookup, more)):
                 self._end_restart(1, f"cannot restart yet: {problem}")

@@ -22,7 +22,7 @@ from chronosd import framework, linux, snapshot
 from chronosd.broker.connection import addresses
 from chronosd.config import command_line
 from chronosd.supervisor import signals
-from chronosd.supervisor.processes import fork
+from chronosd.supervisor.processes import environment, fork, launch
 from chronosd.supervisor.processes.process import Exit
 from chronosd.supervisor.processes.stacks import Stacks
 
@@ -42,11 +42,16 @@ def fail(code, why):
     os._exit(code)
 try:
     import pickle
+    state = open(int(state_fd), "rb")
+    folders, variables = pickle.load(state)
+    sys.path[:] = dict.fromkeys([*folders, *sys.path])
+    for name, value in variables.items():
+        os.environ.pop(name, None) if value is None else os.environ.update({{name: value}})
     from chronosd import snapshot
     if not hasattr(snapshot, "checksum") or snapshot.checksum() != checksum:
         fail({EXIT_OTHER_VERSION}, "it has another version of chronosd or Python; restart the daemon")
-    with open(int(state_fd), "rb") as file:
-        resume = pickle.load(file)
+    with state:
+        resume = pickle.load(state)
 except Exception as error:
     fail({EXIT_BROKEN}, f"{{type(error).__name__}}: {{error}}; {_REPAIR}")
 resume()
@@ -78,14 +83,17 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
         *(partial(os.set_inheritable, fd, False) for fd in fds),
     ]
     state_fd = linux.memfd_create("chronosd-state")  # not an argument: it holds passwords
-    os.pwrite(state_fd, pickle.dumps(partial(_resume, run, steps, sys.argv)), 0)
+    folders = [*launch.archive_folders(), *environment.added_folders(python)]
+    state = [(folders, environment.changes(python)), partial(_resume, run, steps, sys.argv)]
+    os.pwrite(state_fd, b"".join(map(pickle.dumps, state)), 0)
     for fd in (*fds, state_fd):
         os.set_inheritable(fd, True)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     if getattr(sys.stdout, "write_through", False):
         flags.append("-u")
+    words = [python, *flags, "-c", _BOOT, str(state_fd), str(stack_fd), _checksum]
     try:
-        os.execve(python, [python, *flags, "-c", _BOOT, str(state_fd), str(stack_fd), _checksum], os.environ)
+        os.execve(python, words, environment.at_start(python))
     except OSError as error:
         if stack_fd is not None:
             os.write(stack_fd, os.fsencode(f"cannot use {python}: {error.strerror}; {_REPAIR}"))

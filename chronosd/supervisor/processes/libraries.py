@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
+from chronosd.supervisor.processes import launch
+
 _INSTALLED = (".pth", ".dist-info", ".egg-info", ".egg-link")
 _SITE_PACKAGES = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
-_named_python = ""
-"""The interpreter by the name that the daemon was started with, which may lead through a release link."""
 _imported: list[str] = []
 _at_start: Libraries | None = None
 
@@ -31,7 +31,8 @@ class Libraries:
     @classmethod
     def current(cls) -> Libraries:
         """Those that a restart would use."""
-        return cls._of(_resolved(_named_python)) if _named_python else cls()
+        python = launch.current_python()
+        return cls._of(python) if python else cls()
 
     @classmethod
     def _of(cls, python: str) -> Libraries:
@@ -52,16 +53,8 @@ class Libraries:
 
 
 def remember() -> None:
-    """Notes the supervisor's libraries. To be called before the first fork, once ``$PWD`` is set."""
-    global _named_python, _at_start
-    # pip writes the real path into a script's first line, and Python resolves the working directory
-    program = sys.orig_argv[0] if sys.argv[0].endswith("__main__.py") else sys.argv[0]
-    program = os.path.join(os.environ["PWD"], program)
-    with suppress(OSError):  # such as /usr/local/bin/chronosd
-        if os.path.basename(program) == "chronosd":
-            program = os.path.join(os.path.dirname(program), os.readlink(program))
-    beside = os.path.join(os.path.dirname(program), os.path.basename(sys.executable))
-    _named_python = beside if _resolved(beside) == _resolved(sys.executable) else sys.executable
+    """Notes the supervisor's libraries. To be called before the first fork, after `launch.remember`."""
+    global _at_start
     modules = [
         getattr(module, "__dict__", {})
         for name, module in list(sys.modules.items())
@@ -79,11 +72,6 @@ def remember() -> None:
             folders[:] = map(pinned, folders)
     _imported[:] = [pinned(file) for module in modules if (file := module.get("__file__"))]
     _at_start = Libraries.current()
-
-
-def _resolved(python: str) -> str:
-    """The file itself stays a link: its target is outside the virtual environment."""
-    return os.path.join(os.path.realpath(os.path.dirname(python)), os.path.basename(python))
 
 
 def _installed(folders: Iterable[str]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,6 +23,7 @@ from chronosd.handlers import kept_source
 from chronosd.handlers.credentials import provider_of
 from chronosd.handlers.imports import prepend_path
 from chronosd.log import get_logger
+from chronosd.supervisor.processes import launch
 from chronosd.supervisor.processes.libraries import Libraries
 from chronosd.supervisor.selector import align_to_tick
 
@@ -31,9 +33,10 @@ _LOOK_S = 1.0
 
 
 def remember_directory(config: Config) -> None:
-    """Notes in ``$PWD`` by which name the daemon has entered its working directory."""
+    """Notes in ``$PWD`` by which name the daemon has entered its working directory, and the links."""
     prepend_path(())  # `python -m` has put the first release on sys.path
     os.environ["PWD"] = str(releases.working_directory(config.base) or config.base)
+    launch.remember([_base_in(os.environ["PWD"], config), *_pythonpath_in(os.environ["PWD"], config)])
 
 
 def follow_directory() -> None:
@@ -64,9 +67,21 @@ class Release:
     def current(cls, config: Config, libraries: Libraries | None = None) -> Release:
         """Where the links lead now."""
         here = os.path.realpath(os.environ.get("PWD", "."))
-        base = Path(os.path.abspath(os.path.join(here, config.source))).parent
-        moved = (_rebased(Path(folder), config.base, base) for folder in config.pythonpath)
-        return cls(here, tuple(map(os.path.realpath, moved)), libraries or Libraries.current())
+        pythonpath = tuple(map(os.path.realpath, _pythonpath_in(here, config)))
+        return cls(here, pythonpath, libraries or Libraries.current())
+
+    def why_not_deployable(self, config: Config) -> str:
+        """Why its workers would run the previous code, although they load without an error; else empty."""
+        if problem := launch.replaced_archive():
+            return problem
+        for package in () if self.libraries.new_interpreter else sorted(_packages(config)):
+            folder = next((folder for folder in (*self.pythonpath, *sys.path) if _has(folder, package)), "")
+            if folder and folder not in self.pythonpath and launch.is_in_former_release(folder):
+                return (
+                    f"{package} would still be imported from the previous release ({folder}); install the new"
+                    " release in a virtual environment inside its directory, or restart the daemon"
+                )
+        return ""
 
     @property
     def is_deleted(self) -> bool:
@@ -109,8 +124,19 @@ def _packages(config: Config) -> set[str]:
     return {name.replace(":", ".").partition(".")[0] for name in named if name}
 
 
-def _rebased(path: Path, old: Path, new: Path) -> Path:
-    return new / path.relative_to(old) if path.is_relative_to(old) else path
+def _has(folder: str, package: str) -> bool:
+    return os.path.isdir(f"{folder}/{package}") or os.path.isfile(f"{folder}/{package}.py")
+
+
+def _base_in(directory: str, config: Config) -> Path:
+    """The directory of the configuration file, for a process with this working directory."""
+    return Path(os.path.abspath(os.path.join(directory, config.source))).parent
+
+
+def _pythonpath_in(directory: str, config: Config) -> list[Path]:
+    old, new = config.base, _base_in(directory, config)
+    folders = map(Path, config.pythonpath)
+    return [new / folder.relative_to(old) if folder.is_relative_to(old) else folder for folder in folders]
 
 
 def share_state(config: Config) -> None:

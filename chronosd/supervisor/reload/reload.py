@@ -26,6 +26,7 @@ from chronosd.ipc.metrics import RELOADS
 from chronosd.log import get_logger, is_watched
 from chronosd.supervisor import recycle
 from chronosd.supervisor.maintenance.maintenance import Maintenance
+from chronosd.supervisor.processes import launch
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.libraries import Libraries
 from chronosd.supervisor.processes.release import Release, follow_directory
@@ -191,11 +192,18 @@ class Reload:
     def _reload(self) -> _Stages:
         self.stage = Stage.CHECKING
         limit_at = self._began_at + self._fleet.config.reload_timeout
+        if problem := launch.replaced_archive():  # first: the new file may not fit the previous code
+            raise ReloadFailed([problem], EXIT_COULD_NOT_LOAD, needs_restart=True)
         libraries = Libraries.current()
         if python := libraries.new_interpreter:
             log.info("libraries have changed since the start; using a new interpreter", python=python)
         config = yield from self._check(limit_at, python)
-        self._next = Generation(self._fleet, config, Release.current(config, libraries), limit_at)
+        release = Release.current(config, libraries)
+        if problem := release.why_not_deployable(config):
+            raise ReloadFailed([problem], EXIT_COULD_NOT_LOAD, needs_restart=True)
+        if warning := launch.missing_environment():
+            self._warnings += (warning,)
+        self._next = Generation(self._fleet, config, release, limit_at)
         count = self._next.count
         log.info("configuration checked", changes=list(self._changes), workers=count)
         for warning in self._warnings:

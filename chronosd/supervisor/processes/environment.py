@@ -1,0 +1,63 @@
+"""The environment variables of a new interpreter.
+
+It starts with the variables that the daemon was started with: a launcher such as ``opentelemetry-instrument``
+passes its hook in ``PYTHONPATH``, and the hook removes itself when it has run. Afterwards the interpreter
+repeats the changes that the supervisor has made since, so that it has the same variables as a fork.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+_PATH_VARIABLES = ("PATH", "PYTHONPATH", "VIRTUAL_ENV")
+
+
+def _read_original() -> dict[str, str]:
+    try:
+        entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).removesuffix("\0").split("\0")
+        return dict(entry.split("=", 1) for entry in entries)
+    except (OSError, ValueError):  # unreadable, or already overwritten
+        return dict(os.environ)
+
+
+_original = _read_original()  # at import, because the process title overwrites it
+_first_python = Path(os.path.realpath(os.path.dirname(sys.executable)))
+
+
+def at_start(python: str) -> dict[str, str]:
+    """The variables with which to execute ``python``."""
+    return _moved(_original, python)
+
+
+def changes(python: str) -> dict[str, str | None]:
+    """The variables that differ from `at_start` in this process; None for those that were removed."""
+    before, now = at_start(python), _moved(os.environ, python)
+    return {name: now.get(name) for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
+
+
+def added_folders(python: str) -> list[str]:
+    """The entries that the daemon's launcher has added to ``PYTHONPATH`` for interpreters that it starts."""
+    before = at_start(python).get("PYTHONPATH", "").split(os.pathsep)
+    now = _moved(os.environ, python).get("PYTHONPATH", "").split(os.pathsep)
+    return [folder for folder in now if folder and folder not in before]
+
+
+def _moved(variables: Mapping[str, str], python: str) -> dict[str, str]:
+    """Points search paths from the first release to the release of ``python``, where that has the folder."""
+    old, new = _first_python, Path(python).parent
+    while old.name and old.name == new.name:
+        old, new = old.parent, new.parent
+
+    def move(entry: str) -> str:
+        if old == new or Path(entry).is_relative_to(new) or not Path(entry).is_relative_to(old):
+            return entry
+        moved = new / Path(entry).relative_to(old)
+        return str(moved) if os.path.exists(moved) else entry
+
+    return {
+        name: os.pathsep.join(map(move, value.split(os.pathsep))) if name in _PATH_VARIABLES else value
+        for name, value in variables.items()
+    }
