@@ -72,6 +72,8 @@ class _Connection:
     def __init__(self, login: Login, left_s: Callable[[], float], **options: Any) -> None:
         self.left_s = left_s
         options |= {"protocol": 2, "parser_class": _Parser, "socket_timeout": None}
+        # It reads only the replies to the login, and a reference cycle keeps its buffer after a disconnect.
+        options["socket_read_size"] = 1024
         super().__init__(**options, **login._asdict(), **_NO_SETINFO)
 
     def supply(self, sock: socket.socket) -> _DeadlineSocket:

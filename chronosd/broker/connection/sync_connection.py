@@ -140,6 +140,7 @@ class SyncConnection:
         connection, self._redis = self._redis, None
         if connection is not None:
             connection.disconnect()
+            self._buffer = bytearray()  # the traceback of an error may keep this object until a collection
 
     def __del__(self) -> None:
         if self._redis is not None:  # a client that was never closed ends without a ResourceWarning

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -296,6 +297,19 @@ def test_a_child_after_fork_never_uses_or_ends_its_parents_connections(bench: Be
     assert os.read(readers, 10) == b"ok"
     os.close(readers)
     assert bench.run(plain("CLIENT", "ID")) == number
+
+
+def test_a_closed_connection_frees_its_buffers_without_a_garbage_collection(runner: SyncRunner) -> None:
+    runner.run(plain("PING"))
+    kept = []  # as the tracebacks of errors do
+    tracemalloc.start()
+    try:
+        for _ in range(20):
+            kept.append(runner.open_connection("test", LONG_S))
+            kept[-1].close()
+        assert tracemalloc.get_traced_memory()[0] / len(kept) < 30_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_closed_runner_can_be_used_again_and_leaves_no_descriptor(bench_url: str) -> None:
