@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import signal
 import socket
 from dataclasses import dataclass
 from functools import cache, partial
@@ -22,6 +23,7 @@ from chronosd.config.schema import Config
 from chronosd.ipc.board import Board
 from chronosd.ipc.link import Link, WorkerSpec
 from chronosd.log import get_logger
+from chronosd.supervisor import signals
 from chronosd.supervisor.processes import fork
 from chronosd.supervisor.processes.release import Release
 
@@ -82,8 +84,11 @@ class TemplateProcess:
     def run(self) -> int:
         """Serves requests until the supervisor closes its end; returns the exit code."""
         link = Link(self.requests)
+        # Some platforms send SIGTERM to every process. The exit hooks have to run after the last worker.
+        signals.ignore(signal.SIGTERM)
         if code := self.application.load(self.config, self.redis_url, link):
             return code
+        signals.ignore(signal.SIGTERM)  # an import may have installed a handler
         link.send({"t": "ready"})
         self.requests.setblocking(True)
         config_for = cache(partial(worker_config, self.config))
@@ -106,6 +111,7 @@ class TemplateProcess:
 
     def _run_worker(self, request: ForkRequest, config: Config, fds: list[int]) -> int:
         answer_fd, link_fd, stack_fd = fds
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as in a worker that the supervisor has forked
         self.requests.close()
         os.set_inheritable(link_fd, False)
         # faulthandler keeps its descriptor: registering it again would replace the application's handlers

@@ -6,6 +6,7 @@
     execute         calls the handler in the event loop or in one of the ``threads``
     main_thread     runs and interrupts sync handlers in a named pool with ``concurrency: 1``
     cancellation    stops a handler
+    termination     recognises failures that a SIGTERM to every process has caused
     expiry          ends a task that has expired before its start
     stepping        records which async handler holds the event loop
     stacks          shows where handlers are waiting

@@ -35,6 +35,7 @@ from chronosd.errors import Interrupted
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import (
+    MIN_DELAY_S,
     SUCCEEDED,
     Failed,
     Outcome,
@@ -51,7 +52,7 @@ from chronosd.handlers.outcome import (
 from chronosd.handlers.steps import Steps
 from chronosd.ipc.board import MOST_THREADS, Board, Cell
 from chronosd.task import Task, running_task
-from chronosd.worker.execution import cancellation, flask_context, forks
+from chronosd.worker.execution import cancellation, flask_context, forks, termination
 from chronosd.worker.execution.default_pool import DefaultPool
 from chronosd.worker.execution.error_reports import is_final, report_failure
 from chronosd.worker.execution.expiry import ExpiryLog, has_expired
@@ -332,7 +333,7 @@ class Executor:
         handler, or a library in between, has made of the CancelledError. A retry or rejection that the
         handler asks for stands."""
         if run.cancelled is None:
-            return run.handler.outcome_of(task, error)
+            return _uncharged_if_terminated(run.handler.outcome_of(task, error), error)
         outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
         if run.cancelled is Cancelled.REQUEST:
             return CANCELLED
@@ -428,6 +429,13 @@ class Executor:
             cancellation.cancel(run, why, self._loop)
         elif self._main_thread is not None and not run.handler.is_async:
             self._main_thread.interrupt(run, why)
+
+
+def _uncharged_if_terminated(outcome: Outcome, error: BaseException) -> Outcome:
+    # Rejected: by `retry_on`, which does not list the errors of a platform's stop
+    if isinstance(outcome, Failed | Rejected) and termination.explains(error):
+        return Postponed(MIN_DELAY_S, False, safe_str(f"interrupted by a stop: {outcome.error}"))
+    return outcome
 
 
 def _raise(error: BaseException) -> None:

@@ -28,7 +28,7 @@ from chronosd.errors import Interrupted
 from chronosd.handlers.outcome import Outcome, describe
 from chronosd.ipc.main_thread import INTERRUPT, LOOP_THREAD
 from chronosd.task import Task
-from chronosd.worker.execution import cancellation, forks
+from chronosd.worker.execution import cancellation, forks, termination
 from chronosd.worker.execution.run import Cancelled, Run
 from chronosd.worker.execution.threads import Job
 
@@ -55,10 +55,11 @@ class MainThread:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_sigterm: Callable[[], None]) -> None:
         self._loop = loop
+        self._on_sigterm = on_sigterm
         self._ident = threading.get_ident()
         self._context = contextvars.copy_context()
         self._signal_handlers: dict[int, Callable[[int, FrameType | None], None]] = {
-            signal.SIGTERM: lambda *_: self._call_on_loop(on_sigterm),
+            signal.SIGTERM: self._handle_sigterm,
             INTERRUPT: self._handle_interrupt,
         }
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
@@ -107,6 +108,10 @@ class MainThread:
     def _install_signal_handlers(self) -> None:
         for signum, handler in self._signal_handlers.items():
             signal.signal(signum, handler)
+
+    def _handle_sigterm(self, _signum: int, _frame: FrameType | None) -> None:
+        termination.note_signal()
+        self._call_on_loop(self._on_sigterm)
 
     def _handle_interrupt(self, _signum: int, frame: FrameType | None) -> None:
         run = self._interruptible

@@ -26,7 +26,7 @@ from chronosd.handlers.outcome import Sleeping, describe, from_exception
 from chronosd.ipc.board import Cell, WorkerState
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
-from chronosd.worker.execution import error_reports, forks
+from chronosd.worker.execution import error_reports, forks, termination
 from chronosd.worker.execution.execute import Executor, hide
 from chronosd.worker.execution.main_thread import MainThread
 from chronosd.worker.finish import finish, take_back
@@ -130,6 +130,7 @@ class _Process(Lifecycle):
         )
         if self._main_thread is None:
             loop.add_signal_handler(signal.SIGTERM, self._drain, config.shutdown_timeout)
+            termination.watch(loop)
             forks.reset_in_children(signal.SIGTERM)
         loop.add_reader(spec.link.fileno(), self._read_link)
         return executor

@@ -1,0 +1,95 @@
+"""Recognises attempts that fail because the platform has sent SIGTERM to every process.
+
+Heroku and systemd's ``KillMode=control-group`` do that. The supervisor stops a worker with a message, so a
+SIGTERM to the worker itself has probably also ended its child processes. Handlers report such an end with any
+exception, so every exception counts from then on, provided that the worker has started a process at all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+import time
+from types import FrameType
+
+from chronosd.handlers.outcome import Failed, from_exception
+from chronosd.linux import IS_UNIX
+
+_LOOP_S = 1.0
+"""The longest wait for an event loop that is blocked."""
+_SENDER_S = 0.5
+"""How much later than its child the worker may get the signal."""
+_DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
+"""The return codes of a program and of a shell."""
+
+_has_arrived = False
+_main_loop: asyncio.AbstractEventLoop | None = None
+
+
+def note_signal() -> None:
+    """To be called by the handler of the signal."""
+    global _has_arrived
+    _has_arrived = True
+
+
+def watch(loop: asyncio.AbstractEventLoop) -> None:
+    """Extends the SIGTERM handler of a loop in the main thread, whose callback runs only at its next turn."""
+    global _main_loop
+    _main_loop, of_loop = loop, signal.getsignal(signal.SIGTERM)
+
+    def handle(signum: int, frame: FrameType | None) -> None:
+        note_signal()
+        if callable(of_loop):
+            of_loop(signum, frame)
+
+    signal.signal(signal.SIGTERM, handle)
+    signal.siginterrupt(signal.SIGTERM, False)  # as the loop has set it
+
+
+def explains(error: BaseException) -> bool:
+    """Whether the signal may be the cause of a handler's exception. `SkipRetry` and `RetryIn` never count."""
+    if not _has_started_processes():
+        return False
+    if not _has_arrived:
+        _wait_for_signal(error)
+    return _has_arrived and isinstance(from_exception(error), Failed)
+
+
+def _has_started_processes() -> bool:
+    if not IS_UNIX:
+        return False
+    import resource  # Windows lacks it
+
+    if any(resource.getrusage(resource.RUSAGE_CHILDREN)):
+        return True
+    try:
+        if hasattr(os, "waitid"):  # macOS has it only since Python 3.13
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _wait_for_signal(error: BaseException) -> None:
+    """A handler may notice the end of its child before the main thread has handled the signal."""
+    if _names_sigterm(error):
+        until = time.monotonic() + _SENDER_S
+        while not _has_arrived and time.monotonic() < until:
+            time.sleep(0.005)
+    elif _main_loop is not None and threading.current_thread() is not threading.main_thread():
+        has_turned = threading.Event()
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            _main_loop.call_soon_threadsafe(has_turned.set)
+            has_turned.wait(_LOOP_S)
+
+
+def _names_sigterm(error: BaseException) -> bool:
+    """Whether it is, or was raised for, a `subprocess.CalledProcessError` of that signal."""
+    try:
+        causes = (error, error.__cause__, error.__context__)
+        return any(getattr(cause, "returncode", None) in _DIED_OF_SIGTERM for cause in causes)
+    except BaseException:  # the application's exception may raise anything
+        return False
