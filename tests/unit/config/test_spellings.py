@@ -50,6 +50,30 @@ def test_a_line_end_after_a_variable_is_not_part_of_it(end):
     assert (config.namespace, config.workers, config.name) == ("prod-shop", 4, "blue")
 
 
+@pytest.mark.parametrize(
+    ("file", "value", "items"),
+    [
+        ("handlers: [app]\nqueues: %s", "a,b", "[a, b]"),
+        ("handlers: [app]\nqueues: %s", " a, b,\n", "[a, b]"),
+        ("handlers: [app]\nqueues: [a, b, c]\npools:\n  p:\n    queues: %s", "a,b", "[a, b]"),
+        ("queues: [q]\nhandlers: %s", "app.mail,app.ocr", "[app.mail, app.ocr]"),
+    ],
+)
+def test_commas_in_a_variable_separate_the_items_of_a_list(file, value, items):
+    assert read(file % "${LIST}", LIST=value) == read(file % items)
+
+
+def test_a_variable_that_is_an_item_stays_one_item():
+    assert list(read("handlers: [app]\nqueues: ['${LIST}']", LIST="a,b").queues) == ["a,b"]
+
+
+@pytest.mark.parametrize("value", [",", "secret,secret", "a,secret b"])
+def test_a_mistake_in_such_a_list_names_the_variable_and_not_its_value(value):
+    (problem,) = problems("handlers: [app]\nqueues: ${LIST}", LIST=value)
+    assert "${LIST}" in problem
+    assert "secret" not in problem
+
+
 def test_a_users_file_may_begin_with_a_byte_order_mark(tmp_path):
     path = tmp_path / "users"
     path.touch(0o600)
