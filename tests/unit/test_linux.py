@@ -76,6 +76,13 @@ def test_a_kernel_without_a_call_is_named(tmp_path, command, call, number, code)
     assert ended.returncode == 78
 
 
+def test_the_refusal_names_a_way_that_works_without_the_call(tmp_path):
+    without_pidfd = (WITHOUT_A_CALL + MAIN, "434", str(errno.ENOSYS))  # as under gVisor
+    assert "`chronosd run --in-process`" in run(tmp_path, *without_pidfd, "run").stderr
+    ended = run(tmp_path, *without_pidfd, "run", "--in-process", "--burst")
+    assert ended.returncode == 0, ended.stderr
+
+
 @pytest.mark.parametrize(("command", "module"), [("check", "ctypes"), ("run", "ctypes"), ("demo", "sqlite3")])
 def test_a_build_without_an_optional_module_is_named(tmp_path, command, module):
     ended = run(tmp_path, f"import sys; sys.modules['_{module}'] = None; {MAIN}", command)
