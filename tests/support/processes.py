@@ -14,6 +14,10 @@ import psutil
 
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
+_WITHOUT_OVERRIDES = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]
+OBEYING = _WITHOUT_OVERRIDES if os.geteuid() == 0 else []
+"""The beginning of a command in which root, too, obeys the permissions of its own files."""
+
 OF_THE_SESSION: set[int] = set()
 """The ids of processes that may outlive a test."""
 

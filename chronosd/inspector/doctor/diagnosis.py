@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import socket
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from chronosd.broker.admin.daemons import host_in_names
+from chronosd.config.paths import may_be_in_private_tmp
 from chronosd.errors import ChronosError
 from chronosd.inspector.doctor.daemon import NameOf, daemon_findings
 from chronosd.inspector.doctor.examine import ordered
 from chronosd.inspector.doctor.finding import Finding
-from chronosd.ipc.control_client import ControlClient, DaemonNotResponding, DaemonStatus, NoDaemon
+from chronosd.ipc.control_client import (
+    RUNTIME_REMEDY,
+    ControlClient,
+    DaemonNotResponding,
+    DaemonStatus,
+    NoDaemon,
+)
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
@@ -56,6 +65,20 @@ class LocalDaemons:
         else:
             if answer.get("ok"):  # an earlier version does not know the question
                 self.answers.append((daemon, DaemonStatus(answer)))
+
+    def unreached(self, config: Config, running: Collection[str]) -> list[Finding]:
+        """A warning if no daemon has answered, although Redis lists one of this host that may be hidden.
+
+        Args:
+            running: the names of the daemons of all hosts.
+        """
+        host = host_in_names(socket.gethostname())
+        here = [name for name in running if name.rpartition("-")[0] == host]
+        if self.answers or self.unanswered or not here or not may_be_in_private_tmp(config):
+            return []
+        problem = f"daemon {here[0]} runs on this host, but was not checked: its control socket was not found"
+        remedy = f"if it is a service with PrivateTmp, {RUNTIME_REMEDY}, and restart it"
+        return [Finding("daemon-not-checked", problem, remedy, is_error=False)]
 
     @property
     def first(self) -> DaemonStatus | None:

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,9 @@ import pytest
 
 from chronosd import Client
 from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.processes import OBEYING
 from tests.support.waiting import LONG_S, wait_until
 
-# without this capability, root obeys the permissions of its own files
-OBEYING = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
 CHRONOSD = [*OBEYING, sys.executable, "-m", "chronosd"]
 MakeProject = Callable[..., Daemon]
 
@@ -40,11 +40,11 @@ def project(daemon: MakeDaemon, tmp_path_factory: pytest.TempPathFactory) -> Ite
         folder.chmod(0o755)
 
 
-def run(one: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
+def run(one: Daemon, *words: str, **env: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [*CHRONOSD, *words],
         cwd=one.directory,
-        env=one.environment,
+        env=one.environment | env,
         capture_output=True,
         text=True,
         timeout=LONG_S,
@@ -64,6 +64,63 @@ def test_the_daemon_starts_and_commands_find_it(project: MakeProject, client: Cl
             process.terminate()
     assert process.returncode == 0
     assert not (one.directory / ".chronosd").exists()
+
+
+@contextmanager
+def running(one: Daemon, **env: str) -> Iterator[int]:
+    """Runs the daemon with further variables; yields its pid."""
+    with subprocess.Popen([*CHRONOSD, "run"], cwd=one.directory, env=one.environment | env) as process:
+        try:
+            wait_until(lambda: list(Path(env["TMPDIR"]).glob("*/control.sock")), what="the socket")
+            yield process.pid
+        finally:
+            process.terminate()
+
+
+@pytest.mark.parametrize("private", ["", "systemd-private-1-app.service-2/tmp"])
+def test_a_user_who_can_write_to_the_project_finds_the_daemon(project: MakeProject, private: str) -> None:
+    """As root does, also in the directory that systemd mounts on /tmp for ``PrivateTmp``."""
+    one = project()
+    temporary = Path(one.environment["TMPDIR"], private)
+    temporary.mkdir(parents=True, exist_ok=True)
+    with running(one, TMPDIR=str(temporary)) as pid:
+        one.directory.chmod(0o755)
+        assert json.loads(run(one, "status", "--json").stdout)["pid"] == pid
+        assert json.loads(run(one, "doctor", "--json").stdout)["daemon"]["pid"] == pid
+
+
+def test_a_login_session_finds_a_daemon_that_was_started_outside_one(
+    daemon: MakeDaemon, tmp_path: Path
+) -> None:
+    one = daemon(env={"RUNTIME_DIRECTORY": None}).start()
+    status = run(one, "status", "--json", XDG_RUNTIME_DIR=str(tmp_path))
+    assert json.loads(status.stdout)["pid"] == one.pid
+
+
+def test_a_user_who_cannot_see_a_private_tmp_is_told_the_remedy(project: MakeProject) -> None:
+    one = project()
+    (private := Path(one.environment["TMPDIR"], "systemd-private-1-app.service-2")).mkdir(0)
+    try:
+        assert "RuntimeDirectory=chronosd" in run(one, "status").stderr
+    finally:
+        private.rmdir()
+
+
+@pytest.mark.root
+def test_the_socket_of_another_user_is_named_with_the_remedy_but_not_trusted(project: MakeProject) -> None:
+    one = project()
+    temporary = Path(one.environment["TMPDIR"])
+    with running(one, TMPDIR=str(temporary)):
+        (runtime,) = temporary.iterdir()
+        os.chown(runtime, 65534, -1)
+        try:
+            status, doctor = one.run_command("status"), one.run_command("doctor")
+        finally:
+            os.chown(runtime, 0, -1)
+    assert status.returncode == 1
+    for text in (status.stderr, doctor.stdout):
+        assert f"may be running in {runtime}" in text
+        assert "RuntimeDirectory=chronosd" in text
 
 
 def test_a_worker_in_process_starts(project: MakeProject) -> None:
