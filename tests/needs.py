@@ -11,6 +11,7 @@ import glob
 import importlib.util
 import os
 import shutil
+import subprocess
 from collections.abc import Callable
 
 from tests.support import server_binaries, systemd
@@ -18,6 +19,17 @@ from tests.support import server_binaries, systemd
 
 def _has(*modules: str) -> bool:
     return all(importlib.util.find_spec(name) is not None for name in modules)
+
+
+def with_inotify_limit(name: str, limit: int) -> list[str]:
+    """The beginning of a command that runs in a user namespace with its own, lower limit."""
+    script = f'echo {limit} > /proc/sys/user/max_inotify_{name} && exec "$@"'
+    return ["unshare", "--map-root-user", "sh", "-c", script, "sh"]
+
+
+def _has_user_namespaces() -> bool:
+    command = [*with_inotify_limit("watches", 1), "true"]
+    return bool(shutil.which("unshare")) and subprocess.run(command, capture_output=True).returncode == 0
 
 
 NEEDS: dict[str, Callable[[], object]] = {
@@ -37,6 +49,7 @@ NEEDS: dict[str, Callable[[], object]] = {
     "root": lambda: os.geteuid() == 0,
     "servers": server_binaries.can_download,
     "systemd": systemd.can_boot,
+    "userns": _has_user_namespaces,
 }
 """Marker: whether that is here."""
 

@@ -14,6 +14,7 @@ Most commands are in a module or package of the same name. The exceptions and su
     manual, markdown                ``help``, and its rendering for a terminal
     check_imports, check_meaning    the import check of ``check``, and its explanation of the settings
     autoreload, in_process          ``run --reload``, and ``run --in-process``
+    edits                           finds the edited files for ``run --reload``
     private_daemon                  the daemon of ``demo`` and ``bench``
     starter/                        the files that ``init`` copies
     options, arguments              the options and arguments that several commands share

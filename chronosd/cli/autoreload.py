@@ -13,24 +13,22 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from importlib.util import cache_from_source
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
-import watchfiles
 
 from chronosd import log, logterminal
 from chronosd.broker.embedded.tied_process import TiedProcess
 from chronosd.cli.check_imports import import_all
+from chronosd.cli.edits import edits
 from chronosd.cli.failure import CONFIG, OK, say
-from chronosd.config.load import load, load_code
+from chronosd.config.load import load
 from chronosd.config.passwords import mask
 from chronosd.config.schema import LogConfig
-from chronosd.errors import ChronosError, ConfigError
+from chronosd.errors import ConfigError
 from chronosd.supervisor import signals
 
-_TICK_MS = 100
 _HANGUP_S = 2.0
 """How soon after the loss of the terminal a SIGHUP means that it was closed. A later one reloads."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
@@ -43,18 +41,16 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
         words: further options of ``chronosd run``.
         folders: directories to watch besides ``pythonpath``.
         in_process: runs the child with ``--in-process``.
-
-    Raises ChronosError if the files cannot be watched.
     """
-    edits = _edits(config_file, folders)
-    next(edits)  # the watch is set up before the daemon reads a file
     with contextlib.ExitStack() as cleanup:
         report = _Report(config_file, cleanup)
+        ticks = edits(config_file, folders, report.warn)
+        next(ticks)  # the watch is set up before the daemon reads a file
         if report.is_brief:
             report.say("info", "watching for edits; press Ctrl-C to stop")
         daemon = _Daemon(config_file, words, in_process, report)
         while not daemon.has_stopped():
-            if edited := next(edits):
+            if edited := next(ticks):
                 report.note_edit(os.path.relpath(min(edited)))
                 daemon.reload()
             daemon.forward_signals()
@@ -87,6 +83,9 @@ class _Report:
             Path(os.environ[logterminal.EDIT_VARIABLE]).write_bytes(os.fsencode(file))
         else:
             say([f"{file} changed: reloading"], OK)
+
+    def warn(self, text: str) -> None:
+        self.say("warning", text)
 
     def say(self, level: str, text: str, problems: Sequence[str] = ()) -> None:
         if self.is_brief:
@@ -163,51 +162,3 @@ def _load_problems(config_file: Path) -> Sequence[str]:
     except ConfigError as error:
         return error.problems
     return import_all(config, config.reload_timeout).problems
-
-
-def _edits(config_file: Path, folders: Sequence[Path]) -> Iterator[set[str]]:
-    """Yields the files that have changed, or an empty set at each tick. Follows changes of ``pythonpath``."""
-    text, edited = _read(config_file), set[str]()
-    while True:
-        for modules in _edited_modules([*_pythonpath(config_file), *folders]):
-            yield edited | modules
-            edited = set()
-            if (new_text := _read(config_file)) != text:
-                text, edited = new_text, {str(config_file)}
-                break
-
-
-def _read(file: Path) -> bytes | None:
-    try:
-        return file.read_bytes()
-    except OSError:  # an editor is replacing it
-        return None
-
-
-def _pythonpath(config_file: Path) -> list[Path]:
-    config = load_code(config_file)
-    named = [] if config is None else map(Path, config.pythonpath)
-    return [folder for folder in named if folder.is_dir()] or [config_file.absolute().parent]
-
-
-def _edited_modules(folders: Sequence[Path]) -> Iterator[set[str]]:
-    watch = watchfiles.watch(
-        *folders,
-        # not PythonFilter: nothing is yielded while only filtered files change, such as a server's log
-        watch_filter=None,
-        debounce=5 * _TICK_MS,
-        rust_timeout=_TICK_MS,
-        yield_on_timeout=True,
-        ignore_permission_denied=True,
-    )
-    is_module = watchfiles.PythonFilter()
-    try:
-        for changes in watch:
-            files = {file for change, file in changes if is_module(change, file)}
-            for file in files:
-                # Python keeps using the bytecode if a file keeps its size and the second of its last change
-                with contextlib.suppress(OSError):
-                    os.unlink(cache_from_source(file))
-            yield files
-    except (OSError, RuntimeError) as error:
-        raise ChronosError(f"cannot watch for edits: {error}; try WATCHFILES_FORCE_POLLING=1") from error

@@ -2,7 +2,12 @@
 
 import os
 import signal
+import sys
 
+import pytest
+
+from tests.needs import with_inotify_limit
+from tests.support.processes import OBEYING
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": {"version": "handlers:version"}, "pythonpath": ["."]}
@@ -70,3 +75,57 @@ def test_a_further_directory_is_watched_and_a_stop_reports_the_failed_start(daem
 
 def test_a_missing_file_is_reported_at_once(daemon):
     assert daemon().run_command("run", "--reload", "-c", "missing.yaml").returncode == 78
+
+
+def watcher(daemon, prefix, folders):
+    """Watches a project with a module in each folder. Its daemon cannot start, which makes edits cheap."""
+    one = daemon(config={"workers": "many"} | CONFIG, args=["--reload"])
+    modules = [one.directory / folder / "module.py" for folder in folders]
+    for module in modules:
+        module.parent.mkdir()
+        module.touch()
+    return one, modules, lambda: one.start(wait=False, launcher=[*prefix, sys.executable, "-m", "chronosd"])
+
+
+def assert_noticed(one, modules):
+    for module in modules:
+        module.write_text("edited = True\n")
+        wait_for_log(one, f"{module.relative_to(one.directory)} changed")
+
+
+def test_an_unreadable_folder_hides_no_edit(daemon):
+    one, modules, start = watcher(daemon, OBEYING, ["first", "second"])
+    # Each folder has one, so the system's order does not matter.
+    unreadable = [module.with_name("pgdata") for module in modules]
+    for folder in unreadable:
+        folder.mkdir(0)
+    try:
+        start()
+        wait_for_log(one, "exit code 78")
+        assert_noticed(one, modules)
+        assert "polling for edits" in one.log_text()
+    finally:
+        for folder in unreadable:
+            folder.rmdir()
+
+
+@pytest.mark.userns
+@pytest.mark.parametrize(("name", "limit"), [("watches", 1), ("instances", 0)])
+def test_an_exhausted_inotify_limit_hides_no_edit(daemon, name, limit):
+    one, modules, start = watcher(daemon, with_inotify_limit(name, limit), ["app"])
+    start()
+    wait_for_log(one, "exit code 78")
+    assert_noticed(one, modules)
+    assert "polling for edits" in one.log_text()
+
+
+@pytest.mark.userns
+def test_a_limit_that_new_folders_exhaust_hides_no_edit(daemon):
+    one, _, start = watcher(daemon, with_inotify_limit("watches", 5), [])
+    start()
+    wait_for_log(one, "exit code 78")
+    assert "polling for edits" not in one.log_text()
+    for number in range(10):
+        (one.directory / f"app{number}").mkdir()
+    wait_for_log(one, "polling for edits")
+    assert_noticed(one, [one.directory / "app9/module.py"])
