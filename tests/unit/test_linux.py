@@ -78,7 +78,7 @@ def test_a_kernel_without_a_call_is_named(tmp_path, command, call, number, code)
 
 def test_the_refusal_names_a_way_that_works_without_the_call(tmp_path):
     without_pidfd = (WITHOUT_A_CALL + MAIN, "434", str(errno.ENOSYS))  # as under gVisor
-    assert "`chronosd run --in-process`" in run(tmp_path, *without_pidfd, "run").stderr
+    assert "`run --in-process`" in run(tmp_path, *without_pidfd, "run").stderr
     ended = run(tmp_path, *without_pidfd, "run", "--in-process", "--burst")
     assert ended.returncode == 0, ended.stderr
 
