@@ -85,6 +85,8 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
             raise
         found = _unexamined("Redis rejected the login", explain(error))
         findings = daemons.findings(lambda _: {})
+    if server.config is not None:
+        findings += daemons.unreached(server.config, found.daemons)
     if answer is None and not findings and not (found.daemons or is_partial) and server.config is not None:
         findings = [_no_daemon(server.namespace, server.config)]
     if server.config is not None and (mistakes := _config_findings(server.config)):

@@ -25,6 +25,15 @@ def test_a_file_without_a_server_warns_of_the_ignored_variable(tmp_path, redis):
     assert (config.redis.url in str(pitfalls(config, {"CHRONOSD_REDIS_URL": "redis://x"}))) == (not redis)
 
 
+@pytest.mark.parametrize(
+    ("queues", "count"), [("['${QUEUES}']", 1), ("{'${QUEUES}': 2}", 1), ("${QUEUES}", 0)]
+)
+def test_a_queue_with_a_comma_in_its_name_gets_a_warning(tmp_path, queues, count):
+    env = {"QUEUES": "a,b"}
+    config = parse(f"queues: {queues}\nhandlers: [tasks]", source="c.yaml", base=tmp_path, env=env)
+    assert ["one queue with a comma" in line for line in pitfalls(config, env)] == [True] * count
+
+
 def test_a_client_s_warning_of_the_ignored_variable_begins_with_the_file(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("CHRONOSD_REDIS_URL", "embedded://")
     (file := tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: [tasks]")

@@ -24,6 +24,7 @@ from chronosd.errors import Interrupted, TaskLost
 from chronosd.handlers.kind import Declaration, Kind, declarations, declared
 from chronosd.handlers.outcome import from_exception
 from chronosd.task import Task
+from chronosd.worker.execution import termination
 from chronosd.worker.execution.error_reports import is_final, is_logged
 from chronosd.worker.execution.run import Cancelled
 
@@ -118,6 +119,8 @@ class _Attempt:
         """Notes what the function raised. Returns False if the task has not ended by it."""
         why = str(error) if isinstance(error, asyncio.CancelledError | Interrupted) else ""
         if isinstance(error, TaskLost) or why in (Cancelled.DRAIN.value, Cancelled.LOST.value):
+            return False
+        if not why and termination.explains(error):
             return False
         if why == Cancelled.TIMEOUT.value:
             error = TimeoutError("the task timed out").with_traceback(error.__traceback__)

@@ -97,11 +97,13 @@ def test_a_login_session_finds_a_daemon_that_was_started_outside_one(
     assert json.loads(status.stdout)["pid"] == one.pid
 
 
-def test_a_user_who_cannot_see_a_private_tmp_is_told_the_remedy(project: MakeProject) -> None:
+def test_a_user_who_cannot_see_a_private_tmp_is_told_the_remedy(project: MakeProject, tmp_path: Path) -> None:
     one = project()
     (private := Path(one.environment["TMPDIR"], "systemd-private-1-app.service-2")).mkdir(0)
     try:
         assert "RuntimeDirectory=chronosd" in run(one, "status").stderr
+        with running(one, TMPDIR=str(tmp_path)):
+            wait_until(lambda: "RuntimeDirectory=chronosd" in run(one, "doctor").stdout, what="the warning")
     finally:
         private.rmdir()
 
