@@ -1,4 +1,4 @@
-"""Measures how long workflows take, and what they and waiting parents cost the server. Takes eight minutes.
+"""Measures how long workflows take, and what they and waiting parents cost the server. Takes ten minutes.
 
     python -m tests.bench.workflows [--only latency|reads|waiting]
 

@@ -4,7 +4,7 @@ import json
 import os
 
 from celery import Celery, chain, group
-from timing import median_ms
+from timing import medians_ms
 
 app = Celery("bench", broker=os.environ["BENCH_URL"], backend=os.environ["BENCH_URL"])
 
@@ -16,9 +16,7 @@ def one():
 
 if __name__ == "__main__":
     shapes = {
-        "100 children in parallel": median_ms(
-            lambda: sum(group(one.si() for _ in range(100))().get(60)), 100
-        ),
-        "a chain of 10": median_ms(lambda: chain(one.si() for _ in range(10))().get(60), 1),
+        "100 children in parallel": (lambda: sum(group(one.si() for _ in range(100))().get(60)), 100),
+        "a chain of 10": (lambda: chain(one.si() for _ in range(10))().get(60), 1),
     }
-    print(json.dumps(shapes))
+    print(json.dumps(medians_ms(shapes)))

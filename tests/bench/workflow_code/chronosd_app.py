@@ -1,7 +1,7 @@
 """The shapes in chronosd."""
 
 from chronosd import Chain, Group, current_task, handler
-from tests.bench.workflow_code.timing import median_ms
+from tests.bench.workflow_code.timing import medians_ms
 
 
 @handler("one")
@@ -37,8 +37,8 @@ def group_of(count):
     return group
 
 
-def _call_ms(client, call, expected):
-    return median_ms(lambda: client.result(client.enqueue(call)), expected)
+def _call(client, call, expected):
+    return (lambda: client.result(client.enqueue(call)), expected)
 
 
 def measure(client):
@@ -46,19 +46,21 @@ def measure(client):
     for _ in range(9):
         chain.then(one.bind())
     chain.then(one.bind(), retention="1h")
-    return {
-        "10 steps": _call_ms(client, steps.bind(10), 10),
-        "100 children in parallel": _call_ms(client, parallel.bind(100), 100),
-        "a chain of 10": median_ms(lambda: client.result(client.enqueue_chain(chain)), 1),
-        "10 children in sequence": _call_ms(client, sequence.bind(10), 10),
-        "100 children in sequence": _call_ms(client, sequence.bind(100), 100),
+    shapes = {
+        "10 steps": _call(client, steps.bind(10), 10),
+        "100 children in parallel": _call(client, parallel.bind(100), 100),
+        "a chain of 10": (lambda: client.result(client.enqueue_chain(chain)), 1),
+        "10 children in sequence": _call(client, sequence.bind(10), 10),
+        "100 children in sequence": _call(client, sequence.bind(100), 100),
     }
+    return medians_ms(shapes)
 
 
 def measure_wakes(client):
     """The three ways in which a parent is woken."""
-    return {
-        "10 children in sequence": _call_ms(client, sequence.bind(10), 10),
-        "10 children in another queue": _call_ms(client, sequence.bind(10, "other"), 10),
-        "10 groups of 3 in sequence": _call_ms(client, groups.bind(10), 30),
+    shapes = {
+        "10 children in sequence": _call(client, sequence.bind(10), 10),
+        "10 children in another queue": _call(client, sequence.bind(10, "other"), 10),
+        "10 groups of 3 in sequence": _call(client, groups.bind(10), 30),
     }
+    return medians_ms(shapes)

@@ -4,7 +4,7 @@ import json
 import os
 
 from dbos import DBOS
-from timing import median_ms
+from timing import medians_ms
 
 DBOS(config={"name": "bench", "system_database_url": os.environ["BENCH_URL"], "log_level": "ERROR"})
 
@@ -38,10 +38,11 @@ def sequence(count):
 if __name__ == "__main__":
     DBOS.launch()
     shapes = {
-        "10 steps": median_ms(lambda: steps(10), 10),
-        "100 children in parallel": median_ms(lambda: parallel(100), 100),
-        "10 children in sequence": median_ms(lambda: sequence(10), 10),
-        "100 children in sequence": median_ms(lambda: sequence(100), 100),
+        "10 steps": (lambda: steps(10), 10),
+        "100 children in parallel": (lambda: parallel(100), 100),
+        "10 children in sequence": (lambda: sequence(10), 10),
+        "100 children in sequence": (lambda: sequence(100), 100),
     }
+    times = medians_ms(shapes)
     DBOS.destroy()
-    print(json.dumps(shapes))
+    print(json.dumps(times))
