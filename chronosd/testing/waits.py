@@ -10,15 +10,8 @@ from typing import Any, TypeVar
 
 from chronosd.broker.commands import Procedure
 from chronosd.broker.key_limits import KeyLimits
-from chronosd.broker.keys import Field
-from chronosd.broker.tasks.signal_fields import (
-    NO_VALUE,
-    SignalValue,
-    arrival_field,
-    count_field,
-    label_of,
-    signal_field,
-)
+from chronosd.broker.keys import Field, arrival_field, signal_count_field, signal_field
+from chronosd.broker.tasks.signal_fields import NO_VALUE, SignalValue, label_of
 from chronosd.broker.tasks.steps import Wait, awaited_events, is_error_field
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
@@ -126,7 +119,7 @@ class RecordedWaits(Waits):
         state, fields = state_of(record), record._fields
         if state is None or state in FINAL_SETS:
             return state.label if state else "absent"
-        known, count = fields.get(signal_field(name)), int(fields.get(count_field(name), 0))
+        known, count = fields.get(signal_field(name)), int(fields.get(signal_count_field(name), 0))
         wait = Wait.of(fields.get(Field.STEP + name, b""))
         is_late, position = bool(not known and not count and wait and 0 < wait.until <= time.time()), 1
         if append:
@@ -141,7 +134,7 @@ class RecordedWaits(Waits):
         field = signal_field(name, position)
         fields[field], fields[arrival_field(field)] = value, repr(self._time_of_event()).encode()
         if position > 1:
-            fields[count_field(name)] = b"%d" % position
+            fields[signal_count_field(name)] = b"%d" % position
         record.signals[label_of(name, position)] = decode_args(value)
         self._wake(record, field)
         return "stored"
@@ -160,7 +153,7 @@ class RecordedWaits(Waits):
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
         fields = self._fields_of(task)
-        last = int(fields.get(count_field(name), signal_field(name) in fields))
+        last = int(fields.get(signal_count_field(name), signal_field(name) in fields))
         for found_at in range(position, last + 1):
             field = signal_field(name, found_at)
             if (raw := fields.get(field, NO_VALUE)) != NO_VALUE:

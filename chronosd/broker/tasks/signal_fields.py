@@ -16,10 +16,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from chronosd.broker.keys import Field
-
-_SEPARATOR: Final = "\x1f"
-"""No name contains it, because names are printable."""
+from chronosd.broker.keys import SIGNAL_SEPARATOR, Field
 
 NO_VALUE: Final = b"null"
 
@@ -64,26 +61,6 @@ def result_of(stored: bytes) -> bytes:
     return receipt.result if receipt else stored.rstrip()
 
 
-def signal_field(name: str, position: int = 1) -> str:
-    """The field for one value of a signal."""
-    return Field.SIGNAL + (name if position <= 1 else f"{name}{_SEPARATOR}{position}")
-
-
-def count_field(name: str) -> str:
-    """The field for the last position of a signal with appended values."""
-    return f"{signal_field(name)}{_SEPARATOR}count"
-
-
-def arrival_field(field: str) -> str:
-    """The field for the time at which the value in ``field`` has arrived."""
-    return Field.ARRIVED + field
-
-
-def signal_of(field: str) -> str:
-    """The name of the signal that a field belongs to."""
-    return field.removeprefix(Field.SIGNAL).partition(_SEPARATOR)[0]
-
-
 def label_of(name: str, position: int) -> str:
     """What people see of a value: ``NAME`` for the first, then ``NAME #2``."""
     return name if position <= 1 else f"{name} #{position}"
@@ -94,7 +71,7 @@ def received_values(fields: Mapping[str, bytes]) -> dict[str, bytes]:
     found = []
     for field, raw in fields.items():
         if field.startswith(Field.SIGNAL) and raw != NO_VALUE:
-            name, _, rest = field.removeprefix(Field.SIGNAL).partition(_SEPARATOR)
+            name, _, rest = field.removeprefix(Field.SIGNAL).partition(SIGNAL_SEPARATOR)
             if not rest or (rest.isdecimal() and len(rest) < 10):
                 found.append((name, int(rest or 1), raw))
     return {label_of(name, position): raw for name, position, raw in sorted(found)}

@@ -14,9 +14,8 @@ from typing import Any, Final, NamedTuple, Self
 import orjson
 
 from chronosd.broker.commands import Command, by_name, call, plain, text
-from chronosd.broker.keys import GROUP, Field, QueueKeys
+from chronosd.broker.keys import GROUP, Field, QueueKeys, signal_field
 from chronosd.broker.tasks.read import Raw, readable
-from chronosd.broker.tasks.signal_fields import signal_field
 
 _SLEEP = re.compile(rb"(\d{1,11}\.\d{3})( ?)")
 _CLOCKS_S = 5.0

@@ -12,10 +12,10 @@ from enum import Enum, auto
 from typing import Any, Final
 
 from chronosd.broker.commands import Command, Steps, ask_all, call, plain, text
-from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.keys import Field, Namespace, QueueKeys, signal_field
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
-from chronosd.broker.tasks.signal_fields import SignalValue, signal_field
+from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.workflows.record import Parent, Record
 from chronosd.task import State
