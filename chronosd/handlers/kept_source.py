@@ -205,7 +205,8 @@ class _Finder:
         name, path = loader.name, loader.path
         kept = source_of(path)
         source = loader.get_data(path) if kept is None else kept
-        code = _code_on_disk(loader, source) or loader.source_to_code(source, path)
+        fullname = (name,) if sys.version_info >= (3, 15) else ()  # as Python calls a hook's loader
+        code = _code_on_disk(loader, source) or loader.source_to_code(source, path, *fullname)
         self._parents.add(name)
         self._imported.add((name, path))
         module = _Module(path, getattr(loader, "is_from_hook", False), source)

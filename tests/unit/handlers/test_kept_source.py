@@ -18,8 +18,9 @@ HOOKS = """
     from importlib.machinery import FileFinder, PathFinder, SourceFileLoader
 
     class Loader(SourceFileLoader):
-        def source_to_code(self, data, path):
-            return super().source_to_code(data + b"\\nIS_INSTRUMENTED = True", path)
+        def source_to_code(self, data, path, *name):
+            assert len(name) == (sys.version_info >= (3, 15))
+            return super().source_to_code(data + b"\\nIS_INSTRUMENTED = True", path, *name)
 
     class Finder:
         def find_spec(name, path, target=None):
