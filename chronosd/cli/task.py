@@ -208,6 +208,7 @@ def _details_as_json(
         "state": found.state.label if found.state is not None else None,
         "places": {state.label: at for state, at in found.places.items()},
         "message": message,
+        "timeout_s": found.timeout_s,
         "raw": found.raw.decode("utf-8", "backslashreplace"),
         "workflow_id": workflow_of(found.id) or None,
         "waiting": [asdict(one) for one in reasons],

@@ -28,6 +28,7 @@ ALIASES = {
     "countdown": "delay",
     "eta": "at",
     "job_id": "task_id",
+    "job_timeout": "timeout",
     "max_retries": "max_retry",
     "result_ttl": "retention",
     "retries": "max_retry",

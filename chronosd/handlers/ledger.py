@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Mapping
-from functools import cached_property
 from typing import NoReturn, Protocol
 
 from chronosd.broker.keys import Field
@@ -88,11 +88,16 @@ class Ledger:
         self._children_size = sum(map(len, filter(is_child_result, results.values())))
         self.size = sum(len(name) + len(raw) for name, raw in results.items() if is_result_field(name))
         self.size -= self._children_size
+        self._taken: TakenSignals | None = None
+        self._taken_lock = threading.Lock()
 
-    @cached_property
+    @property
     def taken(self) -> TakenSignals:
-        """Most tasks have no signals, and never need it."""
-        return TakenSignals(self.fields, self.waits)
+        """Built at first use, since most tasks have no signals. All threads of a handler must share one."""
+        with self._taken_lock:
+            if self._taken is None:
+                self._taken = TakenSignals(self.fields, self.waits)
+            return self._taken
 
     def is_async(self) -> bool:
         """Whether a step that is called here returns an awaitable."""

@@ -7,13 +7,10 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, TypedDict
 
-from chronosd.config.durations import parse_duration
+from chronosd.broker.tasks.options import time_limit_s
 from chronosd.errors import InvalidTask
 
 ExceptionTypes = tuple[type[BaseException], ...]
-
-_SHORTEST_S = 0.001
-_LONGEST_S = 100 * 365 * 86400.0  # deadlines are 64-bit nanoseconds
 
 
 class Backoff(TypedDict, total=False):
@@ -27,7 +24,8 @@ class PolicyOptions(TypedDict, total=False):
     """Options that workers apply. They are not stored with a task, and an entry under ``handlers`` wins."""
 
     timeout: str | float | timedelta | None
-    """Time limit per attempt; default: ``timeout`` of chronos.yaml."""
+    """Time limit per attempt, unless the call has its own. None means ``timeout`` of chronos.yaml, which is
+    30 minutes by default."""
     retry: Backoff | None
     """The backoff, such as ``{"base": "1s", "cap": "1m"}``; default: ``retry`` of chronos.yaml."""
     retry_on: type[BaseException] | ExceptionTypes | None
@@ -85,12 +83,4 @@ def _exception_types(value: Any) -> ExceptionTypes:
 
 
 def _seconds(option: str, value: Any) -> float | None:
-    if value is None:
-        return None
-    try:
-        seconds = parse_duration(value)
-    except ValueError as error:
-        raise InvalidTask(f"{option}: {error}") from None
-    if not _SHORTEST_S <= seconds <= _LONGEST_S:
-        raise InvalidTask(f"{option}: must be between 1ms and 100 years (got {ascii(value)[:60]})")
-    return seconds
+    return None if value is None else time_limit_s(option, value)

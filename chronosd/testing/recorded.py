@@ -54,6 +54,9 @@ class Recorded:
     """The last progress that its attempt reported."""
     signals: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
     """The values that ``signal`` has sent to it, by name; appended values as ``NAME #2`` and so on."""
+    timeout: float | None = None
+    """The time limit of the call, in seconds. It is not enforced."""
+    _started_at: float | None = field(default=None, init=False, compare=False, repr=False)
     _normal_lock: str = field(default="", init=False, compare=False, repr=False)
     _is_running: bool = field(default=False, init=False, compare=False, repr=False)
     _ended_by: str = field(default="", init=False, compare=False, repr=False)

@@ -158,6 +158,7 @@ KEYS: dict[str, Key] = {
     "schedules.tick.key": Key("customer-42", ("1.5", "true", *TEXTLESS)),
     "schedules.tick.priority": Key("-10", ("high", "1.5", "true", *TEXTLESS), ("-101",), ("101",)),
     "schedules.tick.expires": duration("5m", "0", nullable=True),
+    "schedules.tick.timeout": duration("5m", "0", nullable=True),
     "outbox.connect": text("app.db:connect", *PATHS),
     "outbox.every": duration("5s", "0", "50ms"),
     "timeout": duration("30m", "0", "0s", "0.0001"),

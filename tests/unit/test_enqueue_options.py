@@ -43,7 +43,7 @@ def lua(part):
 
 
 def test_the_typed_dicts_have_the_options_of_their_scopes():
-    assert set(EnqueueOptions.__annotations__) == names("call", "kind", "flow")
+    assert set(EnqueueOptions.__annotations__) == names("call", "kind", "flow", "policy")
     assert set(KindOptions.__annotations__) == names("kind", "flow")
     assert set(FlowOptions.__annotations__) == names("flow")
 
@@ -86,7 +86,7 @@ def test_schedules_have_the_stored_options():
     stored = {option.name for option in STORED_OPTIONS}
     assert ScheduleConfig.model_fields.keys() & OPTIONS.keys() == stored | {"queue"}
     in_code = NamedScheduleOptions.__annotations__.keys() - ScheduleOptions.__annotations__
-    assert in_code == stored & names("flow")
+    assert in_code == stored & names("flow", "policy")
 
 
 @pytest.mark.parametrize("option", HASH_OPTIONS, ids=name_of)

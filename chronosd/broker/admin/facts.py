@@ -18,7 +18,7 @@ from chronosd.broker.commands import Command, Steps, ask, call, number, text
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import LONGEST, Message, decode
 from chronosd.broker.tasks.attempts import TaskAttempt, read_attempts, read_evidence, read_stack
-from chronosd.broker.tasks.options import OPTIONS
+from chronosd.broker.tasks.options import OPTIONS, stored_timeout_s
 from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.signal_fields import received_values, result_of
 from chronosd.broker.tasks.steps import (
@@ -230,6 +230,11 @@ class TaskDetails:
     def is_only_fetched(self) -> bool:
         """Whether a worker has it and has not reported its start. chronos-go reports none."""
         return bool(self.entry) and self.fields.get(Field.SID) == self.entry and self.started_at is None
+
+    @property
+    def timeout_s(self) -> float | None:
+        """The time limit that its call has set; None if that of its kind applies."""
+        return stored_timeout_s(self.fields.get(Field.TIMEOUT))
 
     @property
     def is_cancelled(self) -> bool:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from chronosd.broker.commands import BATCH, BATCH_BYTES, Command, call, number, plain, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.limits import Limit
+from chronosd.broker.tasks.options import stored_timeout_s
 from chronosd.headers import detach
 
 _UNLIMITED = Limit().words
@@ -56,6 +57,8 @@ class Fetched(NamedTuple):
     """Marks the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
     """How often it was requeued uncharged after a worker's death."""
+    timeout_s: float | None = None
+    """The time limit that its call has set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +111,7 @@ def parse_delivery(reply: Any) -> Delivery:
             continue
         if task_id and task_id.isascii():
             # the common task, without the constructor's Python frame
-            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0)
+            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0, None)
             tasks.append(tuple.__new__(Fetched, fields))
         else:
             task_id, msg = id_and_message(task_id, msg)
@@ -121,7 +124,7 @@ def parse_delivery(reply: Any) -> Delivery:
 
 
 def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]) -> Fetched:
-    key, slot, expires_at, crashes, unknown_since, free_starts, attached, requeues = details
+    key, slot, expires_at, crashes, unknown_since, free_starts, attached, requeues, timeout_ms = details
     history = number(crashes), _float(unknown_since), number(free_starts)
     defaults = b""
     if attached and attached.count(b"\n") > 1:  # see lua/parts/trace.lua
@@ -129,7 +132,8 @@ def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]
     trace, headers = detach(attached) if attached else ("", None)
     flow = FlowFacts(text(key) or None, expires_at, slot) if key or expires_at or slot else NO_FLOW
     name, msg = id_and_message(task_id, msg)
-    return Fetched(entry, name, msg, *history, trace, headers, flow, text(defaults), number(requeues))
+    last = text(defaults), number(requeues), stored_timeout_s(timeout_ms)
+    return Fetched(entry, name, msg, *history, trace, headers, flow, *last)
 
 
 def _float(value: Any) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
 import orjson
@@ -67,13 +67,15 @@ class Progress:
     text: str = ""
     at: float | None = None
     """When it was reported, in unix seconds; None if it never was."""
+    data: Any = field(default=None, hash=False)
+    """The JSON value that was reported with it."""
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
         """From the field of a task's hash; as if nothing were reported if that holds something else."""
         try:
-            done, total, words, at = orjson.loads(stored or b"")
-            return cls(done + 0, None if total is None else total + 0, str(words), at + 0)
+            done, total, words, at, *data = orjson.loads(stored or b"")
+            return cls(done + 0, None if total is None else total + 0, str(words), at + 0, *data[:1])
         except (ValueError, TypeError):
             return cls()
 

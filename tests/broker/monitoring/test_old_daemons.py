@@ -84,6 +84,26 @@ def test_several_waits_and_stored_errors_name_the_daemons_of_version_0_4(old_fin
     assert problem.endswith("call the failed steps again: new-1, old-1, old-3")
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda client, **limit: client.enqueue("a", queue="q", **limit),
+        lambda client, **limit: client.enqueue("a", queue="q", delay="1h", **limit),
+        lambda client, **limit: client.enqueue_chain(chain(key="k", **limit)),
+        lambda client, **limit: client.schedule("s", "a", {"timeout_ms": 1}, every="1h", queue="q", **limit),
+    ],
+    ids=["pending", "scheduled", "later in a chain", "stored schedule"],
+)
+def test_the_timeout_of_a_call_names_the_daemons_of_version_0_4(old_findings, client, bench, use):
+    bench.run(server.announce(bench.namespace, "old-3", 30, ["q"], limits={"q": None}, level=2))
+    bench.run(server.announce(bench.namespace, "new-2", 30, ["q"], limits={"q": None}))
+    use(client)
+    assert not [problem for problem in old_findings() if "timeout" in problem]
+    use(client, timeout="3s")
+    (problem,) = [problem for problem in old_findings() if "timeout" in problem]
+    assert problem.endswith("apply the kind's timeout instead: new-1, old-1, old-3")
+
+
 def test_a_daemon_that_announces_no_queues_is_found_by_its_workers(old_findings, client, bench):
     for name in ("oldest-1", "oldest-2"):
         bench.run(server.announce(bench.namespace, name, 30, ["q"]))

@@ -13,23 +13,16 @@ import pytest
 from chronosd import Inspector, State, TaskFailed, Worker
 from chronosd.testing import RecordingClient, assert_idempotent, run
 from tests.support import racing_jobs as jobs
+from tests.support.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 QUEUES = {"default": {}, "other": {}, "another": {}}
 CONFIG = {"handlers": [jobs.__name__, "tests.support.waiting_jobs"], "queues": QUEUES, "workers": 1}
 
 
-@pytest.fixture(params=["daemon", "Worker", "inline"])
-def form(request, daemon, client, redis_url, namespace):
-    """A client whose tasks are run."""
-    if request.param == "inline":
-        with RecordingClient.from_config(daemon(config=CONFIG).config_path, inline=True) as inline:
-            yield inline
-    elif request.param == "Worker":
-        with Worker(jobs.FUNCTIONS, redis=redis_url, namespace=namespace, queues=QUEUES):
-            yield client
-    else:
-        daemon(config=CONFIG).start()
+@pytest.fixture(params=FORMS)
+def form(request):
+    with client_in_form(request, CONFIG, jobs.FUNCTIONS) as client:
         yield client
 
 

@@ -21,6 +21,7 @@ from chronosd import (
 )
 from chronosd.testing import RecordingClient
 from tests.support import waiting_jobs as jobs
+from tests.support.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 QUEUES = {"default": {}, "ordered": {"per_key": {"ordered": True}}}
@@ -28,17 +29,9 @@ CONFIG = {"handlers": [jobs.__name__], "queues": QUEUES, "workers": 1, "concurre
 """With one slot, a parent that held it would block its child."""
 
 
-@pytest.fixture(params=["daemon", "Worker", "inline"])
-def form(request, daemon, client, redis_url, namespace):
-    """A client whose tasks are run."""
-    if request.param == "inline":
-        with RecordingClient.from_config(daemon(config=CONFIG).config_path, inline=True) as inline:
-            yield inline
-    elif request.param == "Worker":
-        with Worker(jobs.FUNCTIONS, redis=redis_url, namespace=namespace, queues=QUEUES, concurrency=1):
-            yield client
-    else:
-        daemon(config=CONFIG).start()
+@pytest.fixture(params=FORMS)
+def form(request):
+    with client_in_form(request, CONFIG, jobs.FUNCTIONS) as client:
         yield client
 
 

@@ -7,6 +7,7 @@ local function line_start(id) return '\n' .. string.sub(id, 37) .. ' ' end
 local function set_options(key, id, json)
   local flow = cjson.decode(json)
   set_rank(key, flow, string.sub(key, 1, -#id - 3) .. 'flow')
+  set_timeout(key, flow)
   local expires_at = flow.expires_at_ms or flow.expires_in_ms and now_ms + flow.expires_in_ms
   if expires_at then redis.call('HSET', key, 'expires_at', string.format('%d', expires_at)) end
 end

@@ -55,7 +55,7 @@ local function take_task(entry, id)
   local key = prefix .. id
   local task = redis.pcall(
     'HMGET', key, 'msg', 'state', 'crashes', 'unknown_since', 'sid', 'free_starts', 'traceparent', 'steps', 'key',
-    'expires_at', 'debounce', 'awaits', 'returned'
+    'expires_at', 'debounce', 'awaits', 'returned', 'timeout_ms'
   )
   local msg, details, expiry = task[1], task[9], 0
   if not msg then
@@ -71,9 +71,9 @@ local function take_task(entry, id)
     if normal then drop_pointer(normal, prefix) end
   end
   if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any') end -- or that event could end a later sleep
-  if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] then
+  if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] or task[14] then
     if task[10] then expiry = expiry_of(task[10]) end
-    details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13] }
+    details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }
   end
   -- A task without `sid` has had no attempt: chronos-go has stored it under the id of one that had ended, and left
   -- the steps of that.

@@ -1,0 +1,26 @@
+"""The three ways in which an application's tasks run, for features that must hold in each."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+from chronosd import Worker
+from chronosd.testing import RecordingClient
+
+FORMS = ["daemon", "Worker", "inline"]
+
+
+@contextmanager
+def client_in_form(request, config, functions):
+    """A client whose tasks are run in the form ``request.param``, with these keys of chronos.yaml."""
+    fixture = request.getfixturevalue
+    if request.param == "inline":
+        with RecordingClient.from_config(fixture("daemon")(config=config).config_path, inline=True) as inline:
+            yield inline
+    elif request.param == "Worker":
+        settings = {key: config[key] for key in ("queues", "concurrency") if key in config}
+        with Worker(functions, redis=fixture("redis_url"), namespace=fixture("namespace"), **settings):
+            yield fixture("client")
+    else:
+        fixture("daemon")(config=config).start()
+        yield fixture("client")
