@@ -18,9 +18,12 @@ DOCUMENTS = {file.stem: file.read_text() for file in _FILES}
 """Their text, by the name that `chronosd help` takes; and README's."""
 
 
-def blocks(name: str, language: str) -> list[str]:
-    """The code of one language in a document, in order."""
-    return re.findall(rf"```{language}\n(.*?)```", DOCUMENTS[name], re.DOTALL)
+def blocks(name: str, language: str, section: str | None = None) -> list[str]:
+    """The code of one language in a document, or under one of its ``##`` headings, in order."""
+    text = DOCUMENTS[name]
+    if section is not None:
+        text = text.split(f"\n## {section}\n")[1].partition("\n## ")[0]
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
 def execute(source: str, names: dict[str, Any]) -> None:

@@ -5,7 +5,7 @@ from tests.support.waiting import wait_until
 
 
 def unnamed(language):
-    """The blocks that name a file belong to test_task_table.py."""
+    """The blocks that name a file belong to test_task_table.py and test_rq_recipes.py."""
     return [block for block in blocks("celery", language) if not block.startswith("# ")]
 
 

@@ -74,7 +74,7 @@ ENQUEUE = r"""
 
 
 def test_every_row_has_the_true_state(project, client, inspector):
-    site = project("celery", [block for block in blocks("celery", "yaml") if block.startswith("# chronos")])
+    site = project("celery", blocks("celery", "yaml", "A table of tasks"))
     site.python("-m", "django", "startproject", "mysite", ".")
     site.append("mysite/settings.py", SETTINGS)
     (site.daemon.directory / "mysite/urls.py").write_text("urlpatterns = []")
