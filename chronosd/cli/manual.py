@@ -16,7 +16,7 @@ from chronosd.cli.output import note
 _LINK = re.compile(r"\[([^\]]+)\]\([\w-]+\.md(?:#[\w-]+)?\)")
 """A link from page to page: its text is the name that ``chronosd help`` takes."""
 
-READ_FIRST = ("concepts", "functions", "delivery", "retries", "install")
+READ_FIRST = ("tutorial", "concepts", "functions", "delivery", "retries", "install")
 """The pages for a new user, in reading order."""
 
 SECTIONS = {

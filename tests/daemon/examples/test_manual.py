@@ -41,7 +41,7 @@ async def welcome(task): return "welcome"
 async def build(task): return {"month": task.args["month"], "lines": 3}
 """
 FOR_KUBERNETES = {"spec", "triggers"}
-TESTED_ELSEWHERE = {"README", "celery", "django", "fastapi", "flask", "transactions", "workflows"}
+TESTED_ELSEWHERE = {"README", "celery", "django", "fastapi", "flask", "transactions", "tutorial", "workflows"}
 KINDS = {"email:welcome": "handlers:welcome", "report:build": "handlers:build"}
 
 

@@ -41,10 +41,10 @@ def test_help_lists_every_page_with_what_it_is_about(capsys: pytest.CaptureFixtu
     assert max(map(len, lines)) <= 80
 
 
-def test_the_readme_and_the_first_page_give_the_same_reading_order_as_help() -> None:
-    (in_readme,) = re.findall(r"^Read these five pages first.*?\n\n", DOCUMENTS["README"], re.M | re.S)
+def test_the_readme_and_the_concepts_give_the_same_reading_order_as_help() -> None:
+    (in_readme,) = re.findall(r"^Read these six pages first.*?\n\n", DOCUMENTS["README"], re.M | re.S)
     assert tuple(re.findall(r"\[([\w-]+)\]", in_readme)) == READ_FIRST
-    assert tuple(re.findall(r"\[([\w-]+)\]", PAGES["concepts"].partition("Read next:")[2])) == READ_FIRST[1:]
+    assert tuple(re.findall(r"\[([\w-]+)\]", PAGES["concepts"].partition("Read next:")[2])) == READ_FIRST[2:]
 
 
 @pytest.mark.parametrize(
