@@ -19,6 +19,7 @@ Most commands are in a module or package of the same name. The exceptions and su
     starter/                        the files that ``init`` copies
     options, arguments              the options and arguments that several commands share
     output                          tables, fields, JSON and progress
+    wrap                            breaks the sentences of ``doctor`` into lines
     frameworks                      plugs in Django
     collector                       postpones the first garbage collection, for a faster start
 """

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, replace
+from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,6 +17,7 @@ import click
 from chronosd.cli.failure import CONFIG, OK, RUNTIME, UNREACHABLE, explain
 from chronosd.cli.options import Server, json_option, server_options
 from chronosd.cli.output import print_json, shown
+from chronosd.cli.wrap import wrapped
 from chronosd.compat import doctor_with_old_keys
 from chronosd.config.command_line import command
 from chronosd.config.shell_text import as_command
@@ -147,11 +149,13 @@ def _no_daemon(namespace: str, config: Config) -> Finding:
 
 def _print_problem(problem: Problem) -> None:
     word = "error" if problem.is_error else "warning"
-    if not sys.stdout.isatty():
+    if not sys.stdout.isatty():  # one line per problem, for grep and logs
         click.echo(f"{word}: {shown(problem.what)}; {shown(problem.remedy)}")
         return
-    click.echo(f"{click.style(word, fg=_COLOURS[word], bold=True)}: {shown(problem.what)}")
-    click.echo(f"  {shown(problem.remedy)}")
+    width = get_terminal_size().columns
+    what = "\n".join(wrapped(problem.what, width, prefix=f"{word}: ", indent=" " * len(f"{word}: ")))
+    click.echo(click.style(word, fg=_COLOURS[word], bold=True) + what.removeprefix(word))
+    click.echo("\n".join(wrapped(problem.remedy, width, prefix="  ", indent="  ")))
     for line in problem.findings[0].stack.splitlines()[-_STACK_LINES:]:
         click.echo(f"  {shown(line)}")
 

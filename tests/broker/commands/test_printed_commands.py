@@ -1,6 +1,7 @@
 """Commands that are printed for pasting: a shell must find the same server, queue and task in them."""
 
 import json
+import os
 import re
 import subprocess
 import time
@@ -16,6 +17,7 @@ from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.main import main
 from chronosd.cli.options import find_server
 from tests.support.bench import Bench
+from tests.support.terminal import Terminal
 from tests.support.waiting import LONG_S
 
 COMMAND = re.compile(
@@ -168,3 +170,26 @@ def test_a_missing_client_unblock_alone_is_a_warning(bench_url, redis, namespace
         redis.execute_command("ACL", "DELUSER", namespace)
     assert "CLIENT|UNBLOCK" in finding.problem
     assert finding.is_error is is_error
+
+
+def test_doctor_wraps_only_on_a_terminal_and_never_a_command(bench, bench_url, namespace, tmp_path, capfd):
+    with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
+        client.enqueue("mail:send", delay="1h")
+    with Inspector(bench_url, namespace=namespace, timeout=LONG_S) as inspector:
+        inspector.pause("default")
+    words = ["doctor", "--redis", bench_url, "--namespace", namespace]
+    main([*words, "--json"])
+    findings = json.loads(capfd.readouterr().out)["findings"]
+    paused = next(finding for finding in findings if finding["code"] == "paused")
+    commands = [line for finding in findings for line in finding["commands"]]
+    sentence = "1 scheduled task is waiting"
+    main(words)
+    assert f"{sentence}; {paused['remedy']}\n" in capfd.readouterr().out
+
+    with Terminal(*words, env=os.environ, cwd=tmp_path, columns=30) as terminal:
+        terminal.wait()
+    *lines, _summary = terminal.text.splitlines()
+    assert sentence in " ".join(terminal.text.split())
+    assert paused["commands"][0] in terminal.text
+    sentences = [line for line in lines if not any(command in line for command in commands)]
+    assert max(map(len, sentences)) <= 30
