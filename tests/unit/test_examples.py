@@ -23,6 +23,7 @@ from handlers_example import (
     email,
     flaky,
     images,
+    invoices,
     ledger,
     orders,
     payments,
@@ -66,6 +67,22 @@ def test_a_video_is_published_after_its_review() -> None:
     assert_idempotent(videos.publish.bind("a.mp4"), steps=steps)
     with pytest.raises(ValueError, match="waits at 'measure'; pass its result"):
         assert_idempotent(videos.publish.bind("a.mp4"))
+
+
+def test_the_invoices_of_all_regions_are_sent() -> None:
+    with connect(RecordingClient(inline=True, raise_errors=True)):
+        task = invoices.send_all.using(retention="1h").enqueue(invoice_s=0)
+        assert task.result() == sum(invoices.CUSTOMERS.values())
+
+
+def test_booking_a_discount_logs_its_items_and_fails_in_a_helper(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    outcome = run(invoices.book.bind("ada", [100, -5]))
+    assert isinstance(outcome, Failed)
+    assert "IntegrityError" in outcome.error
+    assert "in add_item" in outcome.stack
+    assert caplog.messages[1:] == ["adding an item of 100 cents", "adding an item of -5 cents"]
+    assert run(invoices.book.bind("ada", [100])) == Succeeded()
 
 
 def test_a_mail_to_an_address_succeeds_without_a_mail_server(monkeypatch: pytest.MonkeyPatch) -> None:

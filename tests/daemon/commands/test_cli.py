@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ import redis as redis_py
 
 from chronosd.client.client import Client
 from chronosd.inspector.inspector import Inspector
+from chronosd.inspector.operations import list_tasks
 from chronosd.task import State
 from tests.support import fork_server
 from tests.support.daemon import ROOT, Daemon
@@ -424,8 +426,24 @@ def page_of(link: str) -> int:
         return int(answer.status)
 
 
+def check_ongoing_work(folder: Path, said: list[str]) -> None:
+    """The demo's schedules fire, a task fails, parents wait, and the printed command sends the signal."""
+    with Inspector(f"embedded://{folder / 'state'}", namespace="demo", timeout=LONG_S) as inspector:
+
+        def kinds(state: State) -> dict[str, str]:
+            return {task.kind: task.last_err for task in list_tasks(inspector, "default", state)}
+
+        wait_until(lambda: "CHECK constraint" in kinds(State.RETRY).get("invoice:book", ""))
+        wait_until(lambda: {"invoice:send-all", "video:publish"} <= kinds(State.RETRY).keys())
+        wait_until(lambda: "invoice:send" in kinds(State.ACTIVE))
+        printed = next(line for line in said if line.startswith("To send it: "))
+        words = shlex.split(printed.removeprefix("To send it: chronosd "))
+        assert Shell(folder, "", "").plain(*words).returncode == 0
+        wait_until(lambda: "video:publish" in kinds(State.COMPLETED))
+
+
 def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    """With --console it goes on until Ctrl-C, and its link opens the console."""
+    """With --console it keeps work going until Ctrl-C, and its link opens the console."""
     temporary = tmp_path / "t"
     temporary.mkdir()
     with subprocess.Popen(
@@ -441,8 +459,11 @@ def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Pa
             said.append(line)
             if "Ctrl-C to end" in line:
                 link = next(one.split()[-1] for one in said if "Log in to the console:" in one)
-                assert page_of(link) == 200
-                process.send_signal(signal.SIGINT)
+                try:
+                    assert page_of(link) == 200
+                    check_ongoing_work(next(temporary.glob("chronosd-demo-*")), said)
+                finally:
+                    process.send_signal(signal.SIGINT)
         assert process.wait(LONG_S) == 0, said
     assert "nothing was lost\n" in said
     assert any("killed with SIGKILL" in line for line in said)

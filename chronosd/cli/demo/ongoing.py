@@ -1,0 +1,62 @@
+"""The work that ``demo --console`` keeps going, so that the console's pages have something to show.
+
+It may run for any length of time. Each schedule is unique, so its tasks do not pile up in a paused queue. The
+janitor limits the finished tasks, and `wait` limits the files.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+from chronosd.client.client import Client
+
+HANDLERS = {
+    "invoice:send-all": "handlers_example.invoices:send_all",
+    "invoice:send": "handlers_example.invoices:send",
+    "invoice:book": {"import": "handlers_example.invoices:book", "retry": {"base": "8s", "cap": "8s"}},
+    "video:publish": "handlers_example.videos:publish",
+    "video:measure": "handlers_example.videos:measure",
+    "video:encode": "handlers_example.videos:encode",
+    "video:notify": "handlers_example.videos:notify",
+}
+
+DESCRIPTION = """\
+The daemon keeps running, with these tasks:
+  invoice:send-all  runs every 30s, and waits for three slow subtasks
+  invoice:book      runs every 30s, and fails because of a bug
+  email:send        runs every 2s
+  video:publish     waits for the signal "review\""""
+REVIEW = '{"approved": true, "editor": "ada"}'
+"""A value for that signal."""
+
+MAX_FILE_BYTES = 10_000_000
+_CHECK_S = 10.0
+
+
+def start(client: Client) -> str:
+    """Stores the schedules, and enqueues a parent that waits for a signal; returns that task's id."""
+    soon = datetime.now(UTC) + timedelta(seconds=1)
+    schedule = partial(client.schedule, unique="1m", retention="1h")
+    invoice = {"customer": "ada", "cents": [4900, 1200, -500]}
+    schedule("send-invoices", "invoice:send-all", {}, every="30s", start=soon)
+    schedule("book-invoice", "invoice:book", invoice, every="30s", start=soon, max_retry=2)
+    schedule("reminder", "email:send", {"to": "ada@example.com"}, every="2s", start=soon, queue="low")
+    schedule("report", "report:build", {"month": f"{soon:%Y-%m}"}, cron="0 3 * * *", queue="low")
+    return client.enqueue("video:publish", {"file": "talk-1080.mp4"}, retention="1h").id
+
+
+def wait(daemon: subprocess.Popen[bytes], files: Sequence[Path]) -> None:
+    """Waits until the daemon exits. Meanwhile, empties each of the files whenever it exceeds the limit."""
+    while daemon.poll() is None:
+        for file in files:
+            with suppress(FileNotFoundError):
+                if file.stat().st_size > MAX_FILE_BYTES:
+                    os.truncate(file, 0)  # its writers append, so they continue at the new end
+        with suppress(subprocess.TimeoutExpired):
+            daemon.wait(_CHECK_S)
