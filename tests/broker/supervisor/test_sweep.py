@@ -280,3 +280,37 @@ def test_where_a_stream_has_no_ids_left_no_task_loses_its_place(bench: Bench, ho
     bench.redis.zadd(bench.queue.retry, {"a": 1.0})
     bench.forward(State.RETRY)
     assert [one.task_id for one in bench.fetch()] == ["a"]
+
+
+@pytest.mark.parametrize("has_due_task", [False, True])
+@pytest.mark.parametrize(
+    ("keys", "is_indexed", "chores"),
+    [
+        ((), False, ()),
+        (("flow",), True, ()),
+        (("waiting",), True, ()),
+        (("overrides",), True, ()),
+        (("due",), False, ("due",)),
+        (("failed",), False, ("failed",)),
+        (("workflows",), False, ("workflows",)),
+        (
+            ("flow", "waiting", "overrides", "workflows", "failed", "due"),
+            True,
+            ("due", "failed", "workflows"),
+        ),
+    ],
+)
+def test_forwarding_reports_the_index_and_the_chores_whatever_the_type_of_their_keys(
+    bench: Bench, keys: tuple[str, ...], is_indexed: bool, chores: tuple[str, ...], has_due_task: bool
+) -> None:
+    if has_due_task:
+        due(bench, State.RETRY, a=1.0)
+    for name in keys:
+        bench.redis.set(getattr(bench.queue, name), "x")
+    assert bench.forward(State.RETRY) == sweep.Forwarded(int(has_due_task), 0, None, is_indexed, chores)
+
+
+@pytest.mark.parametrize(("score", "is_due"), [(1.0, True), (-1.0, True), (1e11, False), (-1e11, False)])
+def test_workflows_are_a_chore_only_while_a_check_is_due(bench: Bench, score: float, is_due: bool) -> None:
+    bench.redis.zadd(bench.queue.workflows, {"w": score})
+    assert bench.forward().chores == (("workflows",) if is_due else ())
