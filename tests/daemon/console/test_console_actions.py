@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 import pytest
 import redis as redis_py
 
-from chronosd import Client, Inspector
+from chronosd import Client, Inspector, State
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
+from chronosd.broker.message import Message, encode
 from tests.support.browser import Tab, log_in
 from tests.support.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
@@ -379,6 +380,25 @@ def test_a_schedule_whose_last_task_is_gone_shows_no_success(
     log_in(page, shop, "schedules")
     assert page.locator("td[data-l=last]").inner_text().startswith("Ended")
     assert page.locator("main .green").count() == 0
+
+
+def test_a_schedule_whose_last_task_sleeps_shows_no_failure(
+    tab: Tab, shop: Daemon, server: EmbeddedServer, inspector: Inspector
+) -> None:
+    (nightly,) = wait_until(inspector.schedules)
+    namespace, task_id = Namespace("actions"), f"{nightly.id}:1700000001"
+    queue = namespace.queue(nightly.queue)
+    msg = encode(Message(task_id, nightly.kind, nightly.queue, b"{}"), State.RETRY)  # without an error
+    with redis_py.Redis.from_url(server.url) as redis:
+        redis.hset(queue.task(task_id), mapping={"msg": msg, "state": State.RETRY.value})
+        redis.zadd(queue.retry, {task_id: 4_000_000_000})
+        redis.set(namespace.schedule(nightly.id, nightly.queue).fired, 1_700_000_001)
+    page = tab()
+    log_in(page, shop, "schedules")
+    try:
+        wait_until(lambda: page.reload() and "Sleeping" in page.locator("td[data-l=last]").inner_text())
+    finally:
+        inspector.delete_task(task_id, nightly.queue)
 
 
 def test_a_scheduled_task_runs_now(tab: Tab, shop: Daemon, client: Client, inspector: Inspector) -> None:
