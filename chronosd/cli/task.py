@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict
 from itertools import chain, islice
+from textwrap import indent
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -219,9 +220,9 @@ def _details_as_json(
 def print_task(
     found: TaskDetails, group: GroupStatus | None = None, reasons: Sequence[WaitReason] = ()
 ) -> None:
-    """Prints the fields, then the attempts that did not succeed, and last the newest stack: the place of the
-    error is where one looks first."""
-    from chronosd.inspector.describe import errors_in_words, facts_of
+    """Prints the fields, then the attempts that did not succeed and the log, and last the newest stack: the
+    place of the error is where one looks first."""
+    from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
 
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
     print_reasons(reasons)
@@ -254,6 +255,11 @@ def print_task(
         click.echo("\nUnsuccessful attempts, newest first")
         for one in reversed(found.attempts):
             click.echo(f"  {shown(_attempt(one))}\n      {shown(one.error)}")
+    _print_stack("Stack of an earlier, different error", found.earlier_stack)
+    if found.log is not None:
+        click.echo(f"\nLog of attempt {found.log.attempt}")
+        for _, line in log_rows(found.log):
+            click.echo(indent(line, "  "))
     _print_stack("Newest stack", found.stack)
     _print_stack("Stack while it blocked the event loop", found.blocked.get("stack"))
 

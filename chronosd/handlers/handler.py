@@ -25,6 +25,7 @@ from chronosd.handlers.signature import (
 )
 from chronosd.handlers.steps import outcome_of_error
 from chronosd.task import Task
+from chronosd.tracebacks import application_packages
 
 Middleware = Callable[[Task[Any], Callable[[Task[Any]], Any]], Any]
 
@@ -130,6 +131,7 @@ def make_handler(
     declaration = declaration_of(func, kind)
     _check_outermost(func if declaration is None else _exported(declaration))
     func = func if declaration is None else declaration.func
+    application_packages.add(str(getattr(func, "__module__", "")).partition(".")[0])
     asynchronous = is_async(func)
     wanted: Any
     if declaration is not None and declaration.arguments is not None:

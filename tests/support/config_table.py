@@ -175,6 +175,7 @@ KEYS: dict[str, Key] = {
     "kill_grace": duration("5s"),
     "stall_timeout": duration("5m", "0"),
     "max_crashes": whole("3", "0", "1001"),
+    "keep_logs": flag("null"),
     "recycle.max_tasks": Key("0", ("many", "null", "1.5", *TEXTLESS), ("-1",), ("1000000001",)),
     "recycle.max_memory": size("0", (), ("2000TiB",)),
     "janitor.interval": duration("1m", "0"),

@@ -17,7 +17,13 @@ import orjson
 from chronosd.broker.commands import Command, Steps, ask, call, number, text
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import LONGEST, Message, decode
-from chronosd.broker.tasks.attempts import TaskAttempt, read_attempts, read_evidence, read_stack
+from chronosd.broker.tasks.attempts import (
+    TaskAttempt,
+    read_attempts,
+    read_evidence,
+    read_stack,
+    read_success,
+)
 from chronosd.broker.tasks.options import OPTIONS, stored_timeout_s
 from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.signal_fields import received_values, result_of
@@ -30,6 +36,7 @@ from chronosd.broker.tasks.steps import (
     is_steps_field,
     stored_error,
 )
+from chronosd.broker.tasks.task_log import TaskLog, read_log
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import MessageError
 from chronosd.headers import decode as decode_headers
@@ -192,6 +199,12 @@ class TaskDetails:
     """By the name of each signal that it still needs, why the last value was rejected."""
     step_errors: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """By the name of a step, the stored errors of its calls, which later attempts raise again."""
+    earlier_stack: str = ""
+    """The stack of an earlier attempt that failed differently; empty if there is none."""
+    log: TaskLog | None = None
+    """The last log lines of its newest unsuccessful attempt that logged any."""
+    success: TaskAttempt | None = None
+    """When and where a completed task ran; None if chronos-go or a version before 0.5 ran it."""
 
     @property
     def has_steps(self) -> bool:
@@ -265,6 +278,7 @@ class TaskDetails:
             result, _ = _decoded(message.result)
         entry, consumer, idle_s, deliveries = owner or ("", "", None, 0)
         shown = {Field.MSG, Field.STATE, Field.ATTEMPTS, Field.STACK, Field.EVIDENCE, Field.STEPS}
+        shown |= {Field.EARLIER_STACK, Field.LOG, Field.SUCCESS}
         progress, cursor = fields.get(Field.PROGRESS), fields.get(Field.CURSOR)
         steps, signals = _with_prefix(fields, Field.STEP), received_values(fields)
         waits = {name: wait for name, value in steps.items() if (wait := Wait.of(value))}
@@ -289,6 +303,9 @@ class TaskDetails:
             attempts=read_attempts(fields),
             evidence=read_evidence(fields),
             stack=read_stack(fields),
+            earlier_stack=text(fields.get(Field.EARLIER_STACK)),
+            log=read_log(fields.get(Field.LOG)),
+            success=read_success(fields) if state is State.COMPLETED else None,
             blocked=json_object(fields.get(Field.BLOCKED)),
             steps={name: _decoded(result_of(value))[0] for name, value in steps.items() if name not in waits},
             subtasks={name: wait.child for name, wait in waits.items() if wait.child},

@@ -66,7 +66,7 @@ local function move(id, sha, msg)
   if ended then
     redis.call(
       'HDEL', key, 'run', 'crashes', 'evidence', 'blocked', 'returned', 'error', 'unknown_since', 'free_starts',
-      'cancel', 'expires_at', 'slot'
+      'cancel', 'expires_at', 'slot', 'success'
     )
   end
   -- the queue's index is deleted while no task waits

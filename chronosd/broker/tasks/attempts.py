@@ -1,7 +1,7 @@
-"""The attempts of a task that did not succeed, as its hash keeps them: the newest ten, and the newest stack.
+"""The attempts of a task that did not succeed, as its hash keeps them: the newest ten, and two stacks.
 
-The script that retries or archives the task appends the attempt (write.lua). A success adds nothing,
-except for handlers with ``notes_success``.
+The script that retries or archives the task appends the attempt (write.lua). The successful attempt of a task
+that is kept has a field of its own, and is appended only for handlers with ``notes_success``.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class TaskAttempt:
     worker: str
     outcome: str
     """``failed``, ``postponed`` (`RetryIn`), ``cancelled``, ``crashed`` (it has ended its worker),
-    ``interrupted`` (it was running when its worker died), or ``succeeded`` (only Django's tasks)."""
+    ``interrupted`` (it was running when its worker died), or ``succeeded``."""
     error: str
     """At most 500 characters."""
 
@@ -53,6 +53,16 @@ def attempt_fields(
     one = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _LONGEST_ERROR))
     fields = {Field.ATTEMPTS: orjson.dumps(one)}
     return {**fields, Field.STACK: stack} if stack else fields
+
+
+def success_note(attempt: int, at: float, took_s: float, worker: str) -> bytes:
+    """The successful attempt, as it is stored with a task that is kept."""
+    return orjson.dumps(TaskAttempt(attempt, round(at, 3), round(took_s, 6), worker, "succeeded", ""))
+
+
+def read_success(fields: Mapping[str, Any]) -> TaskAttempt | None:
+    """The successful attempt in a task's hash; None if there is none."""
+    return next(map(_attempt, _objects(f"[{text(fields.get(Field.SUCCESS))}]")), None)
 
 
 def read_attempts(fields: Mapping[str, Any]) -> tuple[TaskAttempt, ...]:

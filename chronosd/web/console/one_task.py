@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerError
-from chronosd.inspector.describe import errors_in_words, facts_of
+from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
 from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
@@ -52,6 +52,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "state": state.label if state is not None else "unknown",
         "error": error,
         "stack": _without_error(task.stack, error),
+        "log": log_rows(task.log) if task.log else [],
         "args": pretty(task.args) if message and not task.problem else "",
         "result": pretty(task.result) if message and message.result else "",
         "steps": [(name, pretty(value)) for name, value in task.steps.items() if name not in task.sleeps],

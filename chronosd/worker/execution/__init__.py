@@ -10,6 +10,7 @@
     expiry          ends a task that has expired before its start
     stepping        records which async handler holds the event loop
     stacks          shows where handlers are waiting
+    attempt_log     collects the last log lines of each attempt
 
 These modules give the application an ordinary Python process::
 

@@ -52,7 +52,7 @@ from chronosd.handlers.outcome import (
 from chronosd.handlers.steps import Steps
 from chronosd.ipc.board import MOST_THREADS, Board, Cell
 from chronosd.task import Task, running_task
-from chronosd.worker.execution import cancellation, flask_context, forks, termination
+from chronosd.worker.execution import attempt_log, cancellation, flask_context, forks, termination
 from chronosd.worker.execution.default_pool import DefaultPool
 from chronosd.worker.execution.error_reports import is_final, report_failure
 from chronosd.worker.execution.expiry import ExpiryLog, has_expired
@@ -135,6 +135,7 @@ class Executor:
         self.sync_client: Any = None
         self.max_payload = 0
         """That of the clients; it also raises the limit of results."""
+        self._keeps_logs = False
         self._is_verbose = log.enabled("debug")
         self.running: set[Run] = set()
         self.expiry_log = ExpiryLog()
@@ -142,6 +143,12 @@ class Executor:
         """Kinds whose unused results were checked once."""
         self.unverified_ns = 0
         """Leases that were verified before may be lost: they are verified again before anything starts."""
+
+    def keep_logs(self) -> None:
+        """Collects the log lines of the runs that start from now on."""
+        self._keeps_logs = True
+        attempt_log.watch_logging()
+        attempt_log.watch_structlog()
 
     def unverify(self) -> None:
         """Time has passed in which others may have taken over what has not started."""
@@ -167,6 +174,8 @@ class Executor:
             run.headers,
             run.task_key,
         )
+        if self._keeps_logs:
+            task._log_owner = run
         self.running.add(run)
         # Not a copy of the current context: a run that ends starts the next one.
         context = self.new_context()
@@ -397,6 +406,8 @@ class Executor:
             self.unverify()
         cells[_LOOP_BEAT] = now_ns
         self.expiry_log.write_if_due()
+        if self._keeps_logs:  # a guest has no import hook that would report a late import
+            attempt_log.watch_structlog()
         for run in self.running:  # also while Redis is away, and no cycle ends
             self.arm_timeout(run)
             if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:

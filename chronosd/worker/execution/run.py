@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -72,6 +73,11 @@ class Run:
     """The CPU time of its thread when that entered the handler, if it is known."""
     cpu_s: float = 0.0
     """The CPU time that the thread has used for the handler, once that has returned."""
+    log_lines: deque[tuple[float, str, str, str]] | None = None
+    """Time, level, logger and text of its last log lines; see `chronosd.worker.execution.attempt_log`."""
+    log_count: int = 0
+    saved_log_count: int = 0
+    """``log_count`` when its lines were last stored while it was running."""
 
     @property
     def key(self) -> tuple[int, bytes]:

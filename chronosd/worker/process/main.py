@@ -29,7 +29,7 @@ from chronosd.wording import printable
 from chronosd.worker.execution import error_reports, forks, termination
 from chronosd.worker.execution.execute import Executor, hide
 from chronosd.worker.execution.main_thread import MainThread
-from chronosd.worker.finish import finish, take_back
+from chronosd.worker.finish import finish, save_logs_of_overruns, take_back
 from chronosd.worker.process import exit_hooks
 from chronosd.worker.process.lifecycle import LAST_WORDS_S, Lifecycle, new_client, report_load_error
 from chronosd.worker.state import Worker
@@ -148,6 +148,7 @@ class _Process(Lifecycle):
 
     def _check_overruns(self) -> None:
         executor = self._worker.executor
+        save_logs_of_overruns(self._worker)
         error_reports.report_overruns(executor.running, self._config)
         task = executor.default_pool.overdue(self._config.kill_grace)
         if task is not None and not self._has_asked_for_successor:

@@ -4,13 +4,13 @@ import inspect
 
 import pytest
 
-from chronosd import Client, Inspector, State, headers
+from chronosd import Client, Inspector, State, headers, tracebacks
 from chronosd.broker import message
 from chronosd.broker.keys import LONGEST_NAME
-from chronosd.broker.tasks import workflow
+from chronosd.broker.tasks import task_log, workflow
 from chronosd.client import draft, workflow_drafts, workflows
 from chronosd.config import fields, load
-from chronosd.handlers import ledger, outcome, report, step_errors
+from chronosd.handlers import frames, ledger, outcome, report, step_errors
 from chronosd.values import payload, payload_checks
 from tests.support.documents import DOCUMENTS, blocks
 from tests.support.reference import DESCRIBED_ELSEWHERE, tables, updated
@@ -55,6 +55,9 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
         ("queue name", f"{LONGEST_NAME} bytes"),
         ("stored message", f"{message.LONGEST >> 20} MiB"),
         ("stored error", f"{outcome.MAX_ERROR:,} characters"),
+        ("stored stack", f"{frames.MAX_STACK >> 10} KiB, {tracebacks.MOST_CALLS} calls"),
+        ("stored log", f"{task_log.MOST_LINES} lines, {task_log.MOST_BYTES >> 10} KiB"),
+        ("line of a stored log", f"{task_log.LONGEST_LINE:,} characters"),
         ("result of a step", f"{ledger.MAX_STEP >> 10} KiB"),
         ("results of all children of a task", f"{ledger.MAX_CHILD_RESULTS >> 20} MiB"),
         ("all steps of a task", f"{ledger.MAX_STEPS >> 20} MiB"),

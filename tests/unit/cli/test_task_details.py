@@ -6,6 +6,8 @@ import pytest
 
 from chronosd.broker.admin.facts import TaskDetails
 from chronosd.broker.message import Message, encode
+from chronosd.broker.tasks.attempts import success_note
+from chronosd.broker.tasks.task_log import LogLine, encode_log
 from chronosd.cli.task import print_task
 from chronosd.task import State
 
@@ -66,3 +68,45 @@ def test_whatever_stands_there_can_be_shown(capsys: pytest.CaptureFixture[str], 
     assert "\x1b" not in printed(
         capsys, State.RETRY, attempts=attempts, blocked=b'{"stack":7}', stack=b"\xff"
     )
+
+
+def test_the_log_and_an_earlier_stack_are_shown_as_text(capsys: pytest.CaptureFixture[str]) -> None:
+    lines = [LogLine(61.5, "info", "shop", "one\x1b[2J"), LogLine(62, "error", "", "two\nKeyError")]
+    text = printed(capsys, State.RETRY, log=encode_log(2, lines, 5), earlier_stack=b"first", stack=b"last")
+    assert (
+        text.partition("\n\n")[2]
+        == """\
+Stack of an earlier, different error
+  first
+
+Log of attempt 2
+  [3 earlier lines omitted]
+  00:01:01.500Z info    shop: one\\x1b[2J
+  00:01:02.000Z error   two
+      KeyError
+
+Newest stack
+  last
+"""
+    )
+
+
+def test_a_completed_task_shows_when_and_where_it_ran(capsys: pytest.CaptureFixture[str]) -> None:
+    success = success_note(1, 90, 1.5, "w1")
+    text = " ".join(printed(capsys, State.COMPLETED, success=success).split())
+    assert "started 1970-01-01T00:01:28Z run time 1.5s ran on w1" in text
+    assert "ran on" not in printed(capsys, State.RETRY, success=success), "an older version has rerun it"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"{",
+        b"7",
+        b'{"lines":[7]}',
+        b'{"at":1e300,"took_s":-1e300,"worker":"\\u001b"}',
+        b'{"attempt":1,"omitted":-1,"lines":[{"at":"nan","level":"\\u001b","logger":7,"text":null}]}',
+    ],
+)
+def test_a_damaged_log_or_success_can_be_shown(capsys: pytest.CaptureFixture[str], value: bytes) -> None:
+    assert "\x1b" not in printed(capsys, State.COMPLETED, log=value, success=value)

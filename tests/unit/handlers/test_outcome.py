@@ -279,7 +279,8 @@ def test_the_stack_of_a_group_has_that_of_its_first_exception() -> None:
 def test_a_stack_is_bounded_and_ends_at_the_innermost_call() -> None:
     stack = stack_of(raised(lambda: deep(500)))
     assert stack.splitlines()[1].endswith(", in raised"), "in a task, the handler"
-    assert stack.splitlines()[3] == "  [483 calls omitted]"
+    assert stack.splitlines()[3].endswith(", in <lambda>"), "a recursion does not displace its caller"
+    assert stack.splitlines()[5] == "  [483 calls omitted]"
     assert stack.splitlines()[-3].endswith(", in deep")
     assert stack.splitlines()[-1] == "KeyError: 'inner'"
     assert stack_of(ValueError("never raised")) == ""

@@ -16,6 +16,16 @@ local function add_attempt(key, one)
   redis.call('HSET', key, 'attempts', list .. one .. ']')
 end
 
+-- Replaces the stack, and keeps one earlier stack that differs from it. The oldest is preferred: it often has the
+-- cause of the later errors.
+local function set_stack(key, stack)
+  local last, earlier = unpack(redis.call('HMGET', key, 'stack', 'earlier_stack'))
+  if last and last ~= stack and (not earlier or earlier == stack) then
+    redis.call('HSET', key, 'earlier_stack', last)
+  end
+  redis.call('HSET', key, 'stack', stack)
+end
+
 -- Writes n field/value pairs from ARGV, beginning at `first`; '' deletes the field.
 local function write(key, first, n)
   for f = first, first + 2 * n - 1, 2 do
@@ -23,6 +33,8 @@ local function write(key, first, n)
       add_attempt(key, ARGV[f + 1])
     elseif ARGV[f + 1] == '' then
       redis.call('HDEL', key, ARGV[f])
+    elseif ARGV[f] == 'stack' then
+      set_stack(key, ARGV[f + 1])
     else
       redis.call('HSET', key, ARGV[f], ARGV[f + 1])
     end

@@ -1,0 +1,118 @@
+#!/usr/bin/env python3
+"""Compares the rate of empty tasks, and of tasks that log one line, with that of another installation.
+
+    python -m tests.bench.task_logs OTHER/bin/python [--tasks N] [--rounds N]
+
+Each installation has a server, and a daemon with one worker at concurrency 64 that logs to a file. They take
+short turns, so that a change in the machine's speed affects both. The figures are medians.
+Exit code 1 if a kind runs at less than 0.95 of the other installation's rate.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from statistics import median
+
+import yaml
+
+from chronosd.cli.bench.handlers import VARIABLE
+from chronosd.cli.bench.lab import NAMESPACE, QUEUE, Lab
+from tests.bench.functions import measure
+
+HANDLERS = """
+import logging, os
+from pathlib import Path
+import structlog
+from chronosd import handler
+from chronosd.cli.bench.handlers import VARIABLE, Tally
+
+starts = Tally(Path(os.environ[VARIABLE])).starts
+standard, structured = logging.getLogger("shop"), structlog.get_logger()
+"""
+HANDLER = """
+@handler("{sort} {name}")
+{keyword} {sort}_{name}(i: int, language: str, urgent: bool) -> None:
+    {statement}
+    starts[i] += 1
+"""
+SORTS = {"async": "async def", "sync": "def"}
+STATEMENTS = {
+    "empty": "pass",
+    "logging": "standard.info('sending mail %d in %s', i, language)",
+    "structlog": "structured.info('sending mail', number=i, language=language)",
+}
+LEAST_RATIO = 0.95
+
+Side = tuple[Lab, "subprocess.Popen[bytes]"]
+
+
+@contextmanager
+def side(python: str) -> Iterator[Side]:
+    """A server, and a daemon that this interpreter runs."""
+    with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Lab(Path(name)) as lab:
+        handlers = (
+            HANDLER.format(sort=sort, keyword=keyword, name=name, statement=statement)
+            for sort, keyword in SORTS.items()
+            for name, statement in STATEMENTS.items()
+        )
+        (lab.folder / "compared.py").write_text(HANDLERS + "".join(handlers))
+        config = {"redis": lab.server.url, "namespace": NAMESPACE, "queues": [QUEUE]}
+        config |= {"workers": 1, "concurrency": 64, "handlers": ["compared"], "pythonpath": [name]}
+        (lab.folder / "chronos.yaml").write_text(yaml.safe_dump(config))
+        env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+        env |= {VARIABLE: str(lab.folder / "tally"), "RUNTIME_DIRECTORY": str(lab.folder / "run")}
+        (lab.folder / "daemon").mkdir()
+        words = [python, "-m", "chronosd", "run", "-c", "chronos.yaml"]
+        with (
+            (lab.folder / "daemon" / "daemon.log").open("ab") as log,
+            subprocess.Popen(words, cwd=name, env=env, stdout=log, stderr=log) as daemon,
+        ):
+            try:
+                lab.client.enqueue("sync empty", {"i": 0, "language": "en", "urgent": True})
+                lab.wait_empty(daemon)  # the worker is up
+                yield lab, daemon
+            finally:
+                daemon.terminate()
+
+
+def compare(sides: list[Side], kind: str, tasks: int, rounds: int) -> float:
+    """Prints the figures of a kind, and returns the ratio of the first side's rate to the second's."""
+    runs: list[list[tuple[float, float]]] = [[], []]
+    for turn in range(rounds):
+        for index in (0, 1) if turn % 2 else (1, 0):
+            lab, daemon = sides[index]
+            runs[index].append(measure(lab, daemon, kind, tasks))
+            lab.wait_empty(daemon)
+            os.truncate(lab.folder / "daemon" / "daemon.log", 0)
+    (rate, cost_us), (other_rate, other_us) = (map(median, zip(*found, strict=True)) for found in runs)
+    ratio = median(ours[0] / theirs[0] for ours, theirs in zip(*runs, strict=True))
+    print(
+        f"{kind:16} {ratio:.2f}: {rate:,.0f} against {other_rate:,.0f} tasks/s,"
+        f" {cost_us:.1f} against {other_us:.1f} us of worker CPU per task"
+    )
+    return ratio
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("python", help="the interpreter of the other installation")
+    parser.add_argument("--tasks", type=int, default=10_000)
+    parser.add_argument("--rounds", type=int, default=11)
+    given = parser.parse_args()
+    with ExitStack() as stack:
+        pythons = (sys.executable, os.path.abspath(given.python))
+        sides = [stack.enter_context(side(python)) for python in pythons]
+        kinds = [f"{sort} {name}" for name in STATEMENTS for sort in SORTS]
+        ratios = [compare(sides, kind, given.tasks, given.rounds) for kind in kinds]
+    return 0 if min(ratios) >= LEAST_RATIO else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
