@@ -131,7 +131,9 @@ def make_handler(
     declaration = declaration_of(func, kind)
     _check_outermost(func if declaration is None else _exported(declaration))
     func = func if declaration is None else declaration.func
-    application_packages.add(str(getattr(func, "__module__", "")).partition(".")[0])
+    # the function of a Django task is our wrapper
+    module = declaration.module if declaration and declaration.is_django else getattr(func, "__module__", "")
+    application_packages.add(str(module).partition(".")[0])
     asynchronous = is_async(func)
     wanted: Any
     if declaration is not None and declaration.arguments is not None:

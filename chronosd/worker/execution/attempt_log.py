@@ -30,6 +30,7 @@ from chronosd.worker.execution.run import Run
 _HELD = 2 * LONGEST_LINE  # a longer text is masked before it is cut, which could hide a password's URL
 _LONGEST_NAME = 100
 _PLAIN_RECORD = len(vars(logging.makeLogRecord({}))) + 1  # with `message`
+_MAKE_RECORDS = (logging.Logger, logging.LoggerAdapter)
 _SCALARS = (str, int, float, bool)
 _NOT_FIELDS = {"event", "level", "logger", "timestamp", "exc_info", "exception", "stack"}
 """Keys of structlog's events that a line has already, or that hold a whole traceback."""
@@ -67,8 +68,10 @@ def _with_exception(text: str, exc_info: Any) -> str:
 
 
 def _event_text(event: Mapping[str, Any]) -> str:
-    fields = (f"{name}={log.safe_repr(value)}" for name, value in event.items() if name not in _NOT_FIELDS)
-    text = " ".join([str(event.get("event", "")), *fields])
+    text = str(event.get("event", ""))
+    for name, value in event.items():
+        if name not in _NOT_FIELDS:
+            text += f" {name}={value!r}" if type(value) in _SCALARS else f" {name}={log.safe_repr(value)}"
     if event.get("exc_info"):
         return _with_exception(text, event["exc_info"])
     if isinstance(formatted := event.get("exception"), str):  # by the processor `format_exc_info`
@@ -160,11 +163,12 @@ class _ProcessEvent:
     def __get__(self, bound: Any, owner: type | None = None) -> Any:
         task = running_task.get()
         is_collected = bound is not None and task is not None and task._log_owner is not None
-        if is_collected and not isinstance(bound._logger, logging.Logger):  # else it becomes a record
-            processors = list(bound._processors)
+        if is_collected and not isinstance(bound._logger, _MAKE_RECORDS):
+            attributes, processors = bound.__dict__.copy(), [*bound._processors]
             processors.insert(-1, _add_event)
-            original, bound = bound, object.__new__(type(bound))  # other threads may share the original
-            vars(bound).update(vars(original), _processors=processors)
+            attributes["_processors"] = processors
+            bound = object.__new__(type(bound))  # a copy: other threads may share the logger
+            bound.__dict__ = attributes
         return self._method.__get__(bound, owner)
 
 
@@ -172,8 +176,9 @@ def _add_event(_logger: Any, level: str, event: Any) -> Any:
     task = running_task.get()
     if task is not None and task._log_owner is not None:
         try:
-            text = _event_text(event) if isinstance(event, Mapping) else str(event)
-            name = str(event.get("logger", "")) if isinstance(event, Mapping) else ""
+            is_rendered = isinstance(event, (str, bytes))
+            text = str(event) if is_rendered else _event_text(event)
+            name = "" if is_rendered else str(event.get("logger", ""))
             _add(task._log_owner, time.time(), "error" if level == "exception" else level, name, text)
         except Exception:  # no task should fail for a wrong log call
             pass

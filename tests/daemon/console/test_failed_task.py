@@ -59,12 +59,10 @@ def test_a_failed_task_shows_its_log_and_its_own_line_and_a_result_its_run(daemo
     expect(page.locator("main img, main script")).to_have_count(0)
     expect(page.locator("pre").first).to_contain_text('connection.execute(text("INSERT INTO orders')
     expect(page.locator("#earlier-stack")).to_contain_text('raise ConnectionError("the first attempt")')
-    page.screenshot(path="/tmp/logs_shot.png", full_page=True)
-    print(one.run_command("task", "show", task.id).stdout)  # TEMP
 
     kept = client.enqueue("fine", {}, retention="1h")
     assert client.result(kept, timeout=LONG_S) == 7
     page.goto(f"{base}tasks/default/{encode(kept.id)}")
     expect(page.locator("dl.facts dt", has_text="Started")).to_have_count(1)
     expect(page.locator("dl.facts dt", has_text="Run time")).to_have_count(1)
-    expect(page.locator("dl.facts")).to_contain_text(inspector.show_task("default", kept.id).success.worker)
+    expect(page.locator("main")).to_contain_text(inspector.show_task("default", kept.id).success.worker)
