@@ -25,7 +25,6 @@ from chronosd.handlers.signature import (
 )
 from chronosd.handlers.steps import outcome_of_error
 from chronosd.task import Task
-from chronosd.tracebacks import application_packages
 
 Middleware = Callable[[Task[Any], Callable[[Task[Any]], Any]], Any]
 
@@ -128,6 +127,8 @@ def make_handler(
     Raises:
         HandlerError: the function cannot be a handler. The message continues after its name.
     """
+    from chronosd.tracebacks import application_packages  # producers do without it
+
     declaration = declaration_of(func, kind)
     _check_outermost(func if declaration is None else _exported(declaration))
     func = func if declaration is None else declaration.func
