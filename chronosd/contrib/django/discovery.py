@@ -1,7 +1,8 @@
 """Finds a Django project's chronos.yaml, and the modules that may have tasks, without importing them.
 
 `task_modules` are those that plainly have tasks: a daemon does not start without them. `other_task_files`
-searches further, and what it finds must never keep a daemon from starting.
+searches further, and what it finds must never keep a daemon from starting. A file that may be a script is
+only reported, because importing it would run it.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ awake is polled, and is asked again twice a second.
 
 - A reply does not count if the queue has woken since the question.
 - A primary's queues are awake while it has no proved connection. The other primaries are not affected.
+- A flush of any database wakes all queues, because its notification names neither keys nor the database.
 - In case a notification is lost, all sleeping queues are asked again every `SWEEP_S`, and every connection is
   proved again.
 """
