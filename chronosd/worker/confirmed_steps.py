@@ -14,7 +14,8 @@ from chronosd.broker.tasks.steps import Stored, store_steps
 from chronosd.errors import BrokerError, Trouble
 from chronosd.worker.execution.execute import hide
 from chronosd.worker.finish import lose
-from chronosd.worker.state import Confirmations, Worker
+from chronosd.worker.state.connections import Confirmations
+from chronosd.worker.state.worker import Worker
 from chronosd.worker.steps import MOST_BYTES, Storing
 
 _PART = "confirmation of steps"
@@ -23,12 +24,15 @@ _PART = "confirmation of steps"
 def confirm_step(worker: Worker, storing: Storing) -> None:
     """Resumes a handler once its results are confirmed. Until then it waits, as it does in an outage."""
     queue, is_cluster = storing.steps.run.queue, worker.redis.target.is_cluster
-    line = worker.confirmations[queue if is_cluster else 0]
-    line.waiting.append(storing)
-    if line.task is None or line.task.done():
+    confirmations = worker.connections.confirmations(queue)
+
+    def start() -> asyncio.Task[None]:
         part = f"{_PART} in queue {worker.queues[queue].name}" if is_cluster else _PART
-        line.task = asyncio.get_running_loop().create_task(_confirm_all(worker, line, part))
-        hide(line.task)
+        task = asyncio.get_running_loop().create_task(_confirm_all(worker, confirmations, part))
+        hide(task)
+        return task
+
+    confirmations.add(storing, start)
 
 
 def stop_lost(worker: Worker, storing: Storing) -> None:
@@ -39,25 +43,25 @@ def stop_lost(worker: Worker, storing: Storing) -> None:
         lose(worker, run)
 
 
-async def _confirm_all(worker: Worker, line: Confirmations, part: str) -> None:
+async def _confirm_all(worker: Worker, confirmations: Confirmations, part: str) -> None:
     confirm = worker.confirm
     assert confirm is not None
-    while batch := _take(worker, line):
-        error = await _confirm(worker, line, batch, confirm)
+    while batch := _take(worker, confirmations):
+        error = await _confirm(worker, confirmations, batch, confirm)
         if error is None:
             worker.failures.worked(part)
             continue
         confirm = confirm.repeated()
         if error.trouble is Trouble.RECONNECT:
-            await line.redis.aclose()
+            await confirmations.redis.aclose()
         await asyncio.sleep(worker.failures.failed(part, error))
 
 
-def _take(worker: Worker, line: Confirmations) -> list[Storing]:
+def _take(worker: Worker, confirmations: Confirmations) -> list[Storing]:
     batch: list[Storing] = []
     size = 0
-    while line.waiting and size < MOST_BYTES and len(batch) < BATCH:
-        one = line.waiting.popleft()
+    while confirmations.waiting and size < MOST_BYTES and len(batch) < BATCH:
+        one = confirmations.take()
         if one.steps.run.dropped or one.steps.run not in worker.executor.running:
             one.end(is_lost=True)
         else:
@@ -67,7 +71,7 @@ def _take(worker: Worker, line: Confirmations) -> list[Storing]:
 
 
 async def _confirm(
-    worker: Worker, line: Confirmations, batch: list[Storing], confirm: Confirm
+    worker: Worker, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
 ) -> BrokerError | None:
     """One round trip. Returns an error if some results have to be sent again."""
     commands = []
@@ -80,14 +84,14 @@ async def _confirm(
             )
         )
     try:
-        replies = await line.redis.run_many(commands, confirm=confirm)
+        replies = await confirmations.redis.run_many(commands, confirm=confirm)
     except BrokerError as error:
-        line.waiting += batch
+        confirmations.retry(batch)
         return error
     failure = None
     for one, reply in zip(batch, replies, strict=True):
         if isinstance(reply, BrokerError):
-            line.waiting.append(one)
+            confirmations.retry([one])
             failure = reply
         elif reply.lost or reply.missing or one.steps.run.dropped:
             stop_lost(worker, one)

@@ -17,7 +17,7 @@ from chronosd.errors import BrokerError
 from chronosd.task import State
 from chronosd.worker.auto.governor import Governor
 from chronosd.worker.start import can_start, has_unverified, postpone_solo, requeue_buffered
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 HOARD_S = 0.020
 """A buffered task that has waited for longer is held."""
@@ -31,27 +31,28 @@ _LOOK_S = 1.0
 async def review_buffer(worker: Worker) -> None:
     """Requeues the buffered tasks that would start sooner in another worker."""
     now = time.monotonic()
-    waited_s = now - worker.buffer[0].claimed_ns / 1e9
+    waited_s = now - worker.buffer.runs[0].claimed_ns / 1e9
     if waited_s <= HOARD_S:
         return
     postpone_solo(worker)
     if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
         return
     worker.pace.falter(now, waited_s)
-    if worker.solo is not None:
+    if worker.isolation.run is not None:
         requeue_buffered(worker)
-    elif now >= worker.review_at and not can_start(worker):
-        worker.review_at = now + min(waited_s, _LONGEST_CHECK_S)
-        fetched_at = {run.queue: run.claimed_ns / 1e9 for run in reversed(worker.buffer)}
+    elif now >= worker.buffer.review_at and not can_start(worker):
+        worker.buffer.defer_review(now + min(waited_s, _LONGEST_CHECK_S))
+        fetched_at = {run.queue: run.claimed_ns / 1e9 for run in reversed(worker.buffer.runs)}
         for queue, at in fetched_at.items():
             if not await _is_better_kept(worker, queue, now - at):
                 requeue_buffered(worker, [queue])
-                worker.look_at = now + _LOOK_S
+                if worker.governor is not None:
+                    worker.governor.defer_look(now + _LOOK_S)
 
 
 async def _is_better_kept(worker: Worker, queue: int, age_s: float) -> bool:
     """Whether to keep the tasks of a queue, the first of which was fetched ``age_s`` ago."""
-    if worker.is_timed(queue) or (queue in worker.indexed and age_s > _INDEXED_S):
+    if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):
         return False
     try:
         stats = await worker.redis.drive(queue_stats(worker.queues[queue]))
@@ -63,13 +64,13 @@ async def _is_better_kept(worker: Worker, queue: int, age_s: float) -> bool:
 async def look_ahead(worker: Worker, governor: Governor) -> None:
     """Lets the next cycle fetch the tasks of closed queues that could start, with those before them."""
     now, since = time.monotonic(), governor.spent_since
-    if since is None or now < max(since + _FIRST_LOOK_S, worker.look_at) or not worker.is_fetching:
+    if since is None or now < max(since + _FIRST_LOOK_S, governor.look_at) or not worker.mode.is_fetching:
         return
-    worker.look_at = now + _LOOK_S
+    governor.defer_look(now + _LOOK_S)
     for queue in worker.closed_queues().difference(worker.failures.resting_queues()):
         if worker.room <= 0:
             return
-        can_keep = not worker.is_timed(queue) and queue not in worker.indexed
+        can_keep = not worker.controls.is_timed(queue) and queue not in worker.controls.indexed
         depth = worker.room if can_keep else 1
         try:
             steps = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
@@ -81,5 +82,5 @@ async def look_ahead(worker: Worker, governor: Governor) -> None:
         for count, task in enumerate(page.tasks, 1):
             handler = worker.handlers.get(task.kind)
             if handler is None or handler.is_async or governor.budget.admits(queue, task.kind):
-                governor.look_ahead[queue] = count
-                worker.look_at = now + HOARD_S
+                governor.begin_look_ahead(queue, count)
+                governor.defer_look(now + HOARD_S)

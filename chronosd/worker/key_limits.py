@@ -12,7 +12,7 @@ from chronosd.broker.commands import in_parts
 from chronosd.broker.tasks.index import has_key_limits
 from chronosd.errors import BrokerError
 from chronosd.worker.replies import round_trip
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 _QUEUES_PER_SCRIPT = 100
 
@@ -22,7 +22,7 @@ async def check_key_limits(worker: Worker) -> bool:
 
     Raises BrokerError.
     """
-    without = {*worker.failures.resting_queues(), *worker.paused}
+    without = {*worker.failures.resting_queues(), *worker.mode.paused}
     if not (due := worker.picker.due_checks(time.monotonic(), without)):
         return False
     parts = list(in_parts(due, 1 if worker.redis.target.is_cluster else _QUEUES_PER_SCRIPT))
@@ -31,6 +31,6 @@ async def check_key_limits(worker: Worker) -> bool:
     for part, reply in zip(parts, replies, strict=True):
         for place, queue in enumerate(part):
             # the fetch also finds out which queue an error is from
-            if isinstance(reply, BrokerError) or reply[place] != (queue in worker.key_limited):
+            if isinstance(reply, BrokerError) or reply[place] != (queue in worker.controls.key_limited):
                 worker.picker.stocked(queue)
     return True

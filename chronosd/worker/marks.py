@@ -19,16 +19,16 @@ from chronosd.broker.tasks import consume
 from chronosd.worker.cycle import Cycle
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import take_back
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 
 def add_marks(worker: Worker, cycle: Cycle) -> list[Run]:
-    """Adds the marks of the next runs in ``worker.starting`` to a cycle, and returns those runs."""
+    """Adds the marks of the next waiting runs to a cycle, and returns those runs."""
 
     def survives_crash(run: Run) -> bool:
-        return run.message.retried < run.message.max_retry and run.crashes + 1 < worker.max_crashes
+        return run.message.retried < run.message.max_retry and run.crashes + 1 < worker.config.max_crashes
 
-    runs = list(takewhile(survives_crash, worker.starting[:BATCH])) or worker.starting[:1]
+    runs = list(takewhile(survives_crash, worker.marks.waiting[:BATCH])) or worker.marks.waiting[:1]
     for queue, some in groupby(sorted(runs, key=_queue_of), _queue_of):
         mark = consume.mark_running(worker.queues[queue], [(run.entry, run.message.id) for run in some])
         cycle.commands.insert(len(cycle.batches), mark)
@@ -37,20 +37,20 @@ def add_marks(worker: Worker, cycle: Cycle) -> list[Run]:
 
 def enter_marked(worker: Worker, runs: Sequence[Run]) -> None:
     """Enters the handlers after the reply, even if it rejects a mark: a full server must be drained."""
-    if not worker.is_fetching or any(run.queue in worker.paused for run in runs):
+    if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)
         return
-    del worker.starting[: len(runs)]
+    worker.marks.take_waiting(len(runs))
     for run in runs:
-        worker.started.append(run)
+        worker.marks.add_started(run)
         worker.executor.start(run)
 
 
 def take_back_starting(worker: Worker) -> None:
     """Returns the runs that wait for their marks to the buffer."""
-    runs, worker.starting = worker.starting, []
-    for run in reversed(runs) if worker.is_fetching else runs:  # else each is requeued at once
-        worker.executor.running.discard(run)
+    runs = worker.marks.take_waiting()
+    for run in reversed(runs) if worker.mode.is_fetching else runs:  # else each is requeued at once
+        worker.executor.unreserve(run)
         take_back(worker, run)
 
 

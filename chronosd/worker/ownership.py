@@ -18,7 +18,7 @@ from chronosd.ipc.metrics import End
 from chronosd.worker.execution.run import Run, facts_of
 from chronosd.worker.finish import drop, lose
 from chronosd.worker.start import has_unverified, requeue_buffered
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 _log = log.get_logger("chronosd.worker")
 
@@ -48,7 +48,7 @@ async def verify_leases(worker: Worker) -> None:
     try:
         results = await worker.redis.run_many(
             [
-                consume.not_owned(worker.queues[i], worker.consumer, [run.entry for run in runs])
+                consume.not_owned(worker.queues[i], worker.board.consumer, [run.entry for run in runs])
                 for i, runs in by_queue.items()
             ]
         )
@@ -59,7 +59,7 @@ async def verify_leases(worker: Worker) -> None:
     for runs, result in zip(by_queue.values(), results, strict=True):
         if isinstance(result, BrokerError):
             if result.trouble is Trouble.RECREATE:
-                worker.repairs.add(Trouble.RECREATE)
+                worker.recovery.require(Trouble.RECREATE)
             requeue_buffered(worker)
             break
         for run in runs:
@@ -67,8 +67,7 @@ async def verify_leases(worker: Worker) -> None:
                 run.verified_ns = asked_ns
                 continue
             lost.append(run)
-            if run in worker.buffer:
-                worker.buffer.remove(run)  # neither started nor requeued while Redis is asked again
+            worker.buffer.discard(run)  # neither started nor requeued while Redis is asked again
     for run, is_known in zip(lost, await _are_known(worker, lost), strict=True):
         if run.dropped:
             continue
@@ -125,28 +124,28 @@ async def find_delivered(worker: Worker) -> None:
 
     No more at a time than can start at once. Raises BrokerUnavailable.
     """
-    queues = sorted(worker.lost_replies.difference(worker.failures.resting_queues()))
+    queues = sorted(worker.recovery.lost_replies.difference(worker.failures.resting_queues()))
     # what is only to be requeued needs no room
-    room = worker.room if worker.is_fetching and worker.starts_left else BATCH
+    room = worker.room if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
     if not queues or room <= 0:
         return
     most = worker.board.capacity + BATCH
     results = await worker.redis.run_many(
-        [consume.pending_for(worker.queues[i], worker.consumer, most) for i in queues]
+        [consume.pending_for(worker.queues[i], worker.board.consumer, most) for i in queues]
     )
     known = worker.known_entries()
     for index, result in zip(queues, results, strict=True):
         if isinstance(result, BrokerError):
             if result.trouble is Trouble.RECREATE:  # nothing is pending where there is no group
-                worker.lost_replies.discard(index)
-                worker.repairs.add(Trouble.RECREATE)
+                worker.recovery.note_found(index)
+                worker.recovery.require(Trouble.RECREATE)
             else:
                 worker.failures.failed(index, result)
             continue
         found = [key for entry in result if (key := (index, entry)) not in known]
-        worker.delivered += found[:room]
+        worker.inbox.add_delivered(found[:room])
         if len(found) <= room:
-            worker.lost_replies.discard(index)
+            worker.recovery.note_found(index)
         room -= min(room, len(found))
 
 

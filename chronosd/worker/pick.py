@@ -303,6 +303,10 @@ class Picker:
         """Those of the queues that are not known to sleep."""
         return [queue for queue in queues if now >= self._asleep_until or queue not in self._asleep]
 
+    def note_polling(self, is_polling: bool) -> None:
+        """Sets ``is_polling``."""
+        self.is_polling = is_polling
+
     def stocked(self, queue: int) -> None:
         """A queue is known to have work; for one with limits that is not enough."""
         if queue not in self._offered:
@@ -374,8 +378,18 @@ class Pace:
         self.is_full = False
         """The last fetch brought all that was asked of some queue: more is waiting there."""
 
-    def measure(self, now: float) -> None:
+    def note_end(self, held_ns: int) -> None:
+        """A run has ended, which has held its slot for so long."""
+        self.ended += 1
+        self.held_ns += held_ns
+
+    def note_fetch(self, *, is_full: bool) -> None:
+        """Sets ``is_full``."""
+        self.is_full = is_full
+
+    def measure(self, now: float, *, is_filling: bool = False) -> None:
         """A cycle is over."""
+        self.is_filling = is_filling
         seconds, self._measured_at = now - self._measured_at, now
         if self.ended:
             self._rate += _WEIGHT * (self.ended / seconds - self._rate)

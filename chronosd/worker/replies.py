@@ -22,7 +22,8 @@ from chronosd.worker.failures import SERVER
 from chronosd.worker.finish import cancel, count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
-from chronosd.worker.state import Batch, Worker
+from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import RunSteps, Storing
 
 _log = log.get_logger("chronosd.worker")
@@ -35,7 +36,7 @@ async def round_trip(worker: Worker, pending: Awaitable[list[Any]]) -> list[Any]
     except BrokerError:
         worker.executor.unverify()
         raise
-    worker.answered_at = time.monotonic()
+    worker.recovery.note_answer(time.monotonic())
     worker.board.cells[Cell.CYCLES] += 1
     if worker.failures.worked(SERVER):
         _log.info("redis recovered", server=worker.redis.target.label)
@@ -51,7 +52,8 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
     failed = {batch.queue for batch, reply in pairs if isinstance(reply, BrokerError)}
     for batch, reply in pairs:
         if isinstance(reply, BrokerError):
-            worker.refused(batch, reply)
+            worker.writes.refused(batch, reply)
+            worker.entries.refused(batch.queue, batch.entries)
             _failed(worker, batch.queue, reply)
             continue
         if batch.queue not in failed:
@@ -60,7 +62,7 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
             _steps_stored(worker, batch.steps, reply, cycle.composed_at)
         elif reply and not batch.resent:
             unwritten += [_unwritten(worker, batch.queue, entry) for entry in reply]
-            worker.recount(((batch.queue, entry) for entry in reply), End.LOST)
+            worker.entries.recount(((batch.queue, entry) for entry in reply), End.LOST)
         if isinstance(reply, EndReply) and reply.chores:
             worker.on_chores(worker.queues[batch.queue].name, reply.chores)
         if isinstance(reply, RetainReply) and (reply.archived or reply.callbacks):
@@ -69,9 +71,11 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
             _cancel(worker, batch, reply)
             if reply.expired:
                 count_expired(worker, batch.queue, reply)
-        worker.written(batch)
+        worker.entries.acknowledged(batch.queue, batch.entries)
     _take_fetched(worker, cycle.asks, replies[len(replies) - len(cycle.asks) :], failed)
-    if worker.answered_at - cycle.composed_at > GAP_S:  # others may have taken over what came so late
+    if (
+        worker.recovery.answered_at - cycle.composed_at > GAP_S
+    ):  # others may have taken over what came so late
         worker.executor.unverify()
     if unwritten:
         await log_unwritten(worker, unwritten)
@@ -95,16 +99,18 @@ def _steps_stored(worker: Worker, stored: Sequence[Storing], reply: NotStored, s
             else:
                 one.end(is_lost=False)
         elif one.waiting:
-            worker.step_writer.undecided.append(one)
+            worker.step_writer.add_undecided(one)
     if worker.step_writer.undecided:
         worker.step_writer.decide(worker.executor.running)
-    if worker.solo is not None and not worker.solo.crashes:
-        worker.solo = None  # it has got past where it crashed: others may run beside it
+    if (isolated := worker.isolation.run) is not None and not isolated.crashes:
+        worker.isolation.release(isolated)  # it has got past where it crashed: others may run beside it
 
 
 def _is_forgotten(worker: Worker, steps: RunSteps) -> bool:
     """Whether no other worker can have ended a missing task, as when its run is younger than a lease."""
-    steps.is_forgotten |= worker.answered_at - steps.run.claimed_ns / 1e9 < worker.lease_s
+    steps.is_forgotten |= (
+        worker.recovery.answered_at - steps.run.claimed_ns / 1e9 < worker.config.recover_min_idle
+    )
     return steps.is_forgotten
 
 
@@ -113,11 +119,11 @@ def _failed(worker: Worker, index: int, error: BrokerError) -> None:
     worker.picker.report(index, 1, 0)
     worker.balancer.report(index, 0, is_withheld=False)
     if error.trouble in (Trouble.RECONNECT, Trouble.RECREATE):
-        worker.repairs.add(error.trouble)
+        worker.recovery.require(error.trouble)
 
 
 def _unwritten(worker: Worker, index: int, entry: bytes) -> Unwritten:
-    run = worker.runs.get((index, entry))
+    run = worker.entries.runs.get((index, entry))
     if run is None:
         return Unwritten(index, None, None)
     ended = end_of(worker.board, worker.board.counter(run.slot))
@@ -130,9 +136,9 @@ def _archive(worker: Worker, batch: Batch, retained: RetainReply) -> None:
         _log.error("task archived", task_id=task_id, **_callback_facts(worker, batch, task_id), error=why)
     archived = dict(retained.archived)
     for entry in batch.entries:
-        run = worker.runs.get((batch.queue, entry))
+        run = worker.entries.runs.get((batch.queue, entry))
         if run is not None and run.message.id in archived:
-            worker.recount([(batch.queue, entry)], End.ARCHIVED)
+            worker.entries.recount([(batch.queue, entry)], End.ARCHIVED)
             why = f"cannot enqueue the next tasks of its workflow: {archived[run.message.id]}"
             _log.error("task archived", **facts_of(run), error=why)
 
@@ -140,7 +146,7 @@ def _archive(worker: Worker, batch: Batch, retained: RetainReply) -> None:
 def _callback_facts(worker: Worker, batch: Batch, task_id: str) -> dict[str, str]:
     """The kind and queue of a group's callback, which the messages of the group's members have."""
     for entry in batch.entries:
-        run = worker.runs.get((batch.queue, entry))
+        run = worker.entries.runs.get((batch.queue, entry))
         if run is not None and task_id == f"{run.message.workflow.get('group_id')}:cb":
             callback = run.message.workflow["group_callback"]
             return {"kind": callback["kind"], "queue": callback["queue"]}
@@ -150,7 +156,7 @@ def _callback_facts(worker: Worker, batch: Batch, task_id: str) -> dict[str, str
 def _cancel(worker: Worker, batch: Batch, renewed: RequeueReply) -> None:
     """Tasks that were to be retried, and were cancelled before this worker heard of it."""
     for entry in renewed.cancelled:
-        run = worker.runs.get((batch.queue, entry))
+        run = worker.entries.runs.get((batch.queue, entry))
         if run is not None:
             counter = worker.tally.counter(run.queue, run.message.kind, End.CANCELLED)
             worker.board.finish(run.slot, counter)
@@ -164,9 +170,9 @@ def _take_fetched(worker: Worker, asks: list[Ask], replies: list[Any], failed: s
             _failed(worker, ask.queue, reply)
             worker.executor.unverify()
             if isinstance(reply, BrokerUnavailable) and reply.maybe_enqueued:
-                worker.lost_replies.add(ask.queue)  # one node of a cluster did not answer
+                worker.recovery.note_lost_replies([ask.queue])  # one node of a cluster did not answer
             if reply.trouble is not Trouble.RECREATE:  # with the group all that was delivered is gone
-                worker.delivered += [(ask.queue, entry) for entry in ask.delivered]
+                worker.inbox.add_delivered((ask.queue, entry) for entry in ask.delivered)
             continue
         if ask.queue not in failed:
             worker.failures.worked(ask.queue)
@@ -176,17 +182,10 @@ def _take_fetched(worker: Worker, asks: list[Ask], replies: list[Any], failed: s
             worker.picker.report(ask.queue, ask.most, ask.most if is_stocked else brought)
             has_asked = True
             is_full |= brought >= ask.most
-        if reply.has_key_limits:
-            worker.key_limited.add(ask.queue)
-        else:
-            worker.key_limited.discard(ask.queue)
-        if reply.indexed_to:
-            worker.indexed.add(ask.queue)
-        else:
-            worker.indexed.discard(ask.queue)
+        worker.controls.note_fetch(ask.queue, reply)
         if reply.newest:
             worker.watcher.report(ask.queue, reply)
         receive(worker, ask.queue, reply)
     if has_asked:
-        worker.pace.is_full = is_full
+        worker.pace.note_fetch(is_full=is_full)
         worker.publish_load()

@@ -7,7 +7,7 @@ from typing import Any
 
 from chronosd.config.schema import Config
 from chronosd.ipc.board import Board
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 
 def make_worker(

@@ -154,6 +154,20 @@ class Executor:
         """Time has passed in which others may have taken over what has not started."""
         self.unverified_ns = time.monotonic_ns()
 
+    def equip(self, state: Any, sync_client: Any, async_client: Any, max_payload: int) -> None:
+        """Sets what handlers find in their tasks. Call it within the lifespan, which yields ``state``."""
+        self.state, self.sync_client, self.async_client = state, sync_client, async_client
+        self.max_payload = max_payload
+        self.new_context = context_factory()  # with the variables that the lifespan has set
+
+    def reserve(self, run: Run) -> None:
+        """Counts a run as running before `start`, like one whose thread has yet to enter the handler."""
+        self.running.add(run)
+
+    def unreserve(self, run: Run) -> None:
+        """The run will not be started."""
+        self.running.discard(run)
+
     def start(self, run: Run) -> None:
         """Validates the run's arguments and enters its handler."""
         message, handler = run.message, run.handler

@@ -81,7 +81,7 @@ class Run:
 
     @property
     def key(self) -> tuple[int, bytes]:
-        """See `chronosd.worker.state.Key`."""
+        """See `chronosd.worker.state.entries.EntryKey`."""
         return self.queue, self.entry
 
     @property

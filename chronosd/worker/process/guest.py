@@ -30,7 +30,7 @@ from chronosd.worker.execution.run import Cancelled, Run, facts_of
 from chronosd.worker.execution.threads import Threads
 from chronosd.worker.finish import finish, take_back
 from chronosd.worker.process.lifecycle import Lifecycle
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 _LOOK_S = 0.01
 
@@ -56,8 +56,7 @@ class GuestWorker(Lifecycle):
         client: Client,
         host: asyncio.AbstractEventLoop | None,
     ) -> None:
-        worker = Worker(spec.config, spec.board, registry.handlers, spec.redis_url)
-        worker.marks_first = True
+        worker = Worker(spec.config, spec.board, registry.handlers, spec.redis_url, marks_first=True)
         super().__init__(spec, registry, worker, client)
         self._link = link
         self._loop = host or asyncio.new_event_loop()
@@ -134,7 +133,7 @@ class GuestWorker(Lifecycle):
 
     async def _clean_up(self) -> None:
         worker, executor = self._worker, self._worker.executor
-        worker.is_fetching = False
+        worker.mode.quiet()
         worker.buffer.clear()  # the supervisor requeues what is on the board
         if self._outbox is not None:
             self._outbox.stop()
@@ -142,7 +141,8 @@ class GuestWorker(Lifecycle):
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_LOOK_S)
-        executor.running.difference_update(worker.starting)
+        for run in worker.marks.waiting:
+            executor.unreserve(run)
         for run in list(executor.running):  # only after a failure: no cycle writes their steps or outcomes
             executor.cancel(run, Cancelled.LOST)
         while executor.running or (self._outbox and self._outbox.is_alive):
@@ -187,7 +187,7 @@ class GuestWorker(Lifecycle):
     def _end_run(self, run: Run, outcome: Outcome | None) -> None:
         finish(self._worker, run, outcome)
         if outcome is None and not run.dropped:  # cut short: it must not wait for handlers that are stuck
-            self._worker.requeue(run.key, run.message.id, run.message)
+            self._worker.writes.requeue(run.key, run.message.id, run.message)
 
     def _read_link(self) -> None:
         if not self._has_ended.is_set():

@@ -32,7 +32,7 @@ from chronosd.worker.execution.main_thread import MainThread
 from chronosd.worker.finish import finish, save_logs_of_overruns, take_back
 from chronosd.worker.process import exit_hooks
 from chronosd.worker.process.lifecycle import LAST_WORDS_S, Lifecycle, new_client, report_load_error
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 FLUSH_S = 2.0
 """How long a drained worker waits until its last spans are sent. If their collector is down, exporters go on
@@ -142,7 +142,7 @@ class _Process(Lifecycle):
         os._exit(code)
 
     def _end_late_handlers(self) -> None:
-        _log.warning("shutdown_timeout exceeded", running=self._worker.active)
+        _log.warning("shutdown_timeout exceeded", running=self._worker.capacity.active)
         self._cells[Cell.STATE] = WorkerState.STOPPED
         self._abort(0)
 

@@ -13,7 +13,8 @@ from chronosd.worker.finish import cancel, lose
 from chronosd.worker.intake import admit, requeue_reading, stop_reading
 from chronosd.worker.ownership import lose_known
 from chronosd.worker.start import requeue_buffered
-from chronosd.worker.state import Key, Worker
+from chronosd.worker.state.entries import EntryKey
+from chronosd.worker.state.worker import Worker
 
 Entries = Iterable[tuple[str, str]]
 """Names of queues and ids of entries."""
@@ -21,32 +22,31 @@ Entries = Iterable[tuple[str, str]]
 
 def quiet(worker: Worker) -> None:
     """Stops fetching. What has not started is requeued, what runs goes on."""
-    worker.is_fetching = False
+    worker.mode.quiet()
     admit(worker)
     worker.wake.set()
-    worker.hurry.set()
+    worker.end_backoff.set()
 
 
 def resume(worker: Worker) -> None:
     """Fetches again, unless the worker drains."""
-    worker.is_fetching = not worker.is_draining
+    worker.mode.resume()
     worker.wake.set()
 
 
 def drain(worker: Worker) -> None:
     """Stops fetching for good. The loop ends once every task has ended and Redis has been told."""
-    worker.is_draining = True
+    worker.mode.drain()
     quiet(worker)
 
 
 def pause(worker: Worker, names: Collection[str]) -> None:
     """These queues are paused, and no others: what has not started of them is requeued, what runs goes on."""
-    before = worker.paused
-    worker.paused = frozenset(i for i, queue in enumerate(worker.queues) if queue.name in names)
-    for index in before - worker.paused:
+    paused = frozenset(i for i, queue in enumerate(worker.queues) if queue.name in names)
+    for index in worker.mode.pause_only(paused):
         worker.picker.stocked(index)
-    requeue_buffered(worker, worker.paused)
-    requeue_reading(worker, worker.paused)
+    requeue_buffered(worker, paused)
+    requeue_reading(worker, paused)
     worker.wake.set()
 
 
@@ -56,7 +56,7 @@ def offer(worker: Worker, counts: Mapping[str, int]) -> None:
         if queue.name in counts:
             worker.picker.offer(index, counts[queue.name])
             worker.picker.stocked(index)
-    if any(worker.queues[index].name in counts for index in worker.being_read):
+    if any(worker.queues[index].name in counts for index in worker.connections.being_read):
         end_reads(worker)
     worker.wake.set()
 
@@ -93,18 +93,20 @@ def cancel_entries(worker: Worker, entries: Entries) -> None:
         if run is not None:
             cancel(worker, run)
         else:
-            worker.requeue(key, stop_reading(worker, key))  # which finds that it is cancelled, and ends it
+            worker.writes.requeue(
+                key, stop_reading(worker, key)
+            )  # which finds that it is cancelled, and ends it
 
 
-def _find(worker: Worker, entries: Entries) -> Iterator[tuple[Key, Run | None]]:
+def _find(worker: Worker, entries: Entries) -> Iterator[tuple[EntryKey, Run | None]]:
     """Those of the entries that are still here: with their runs, or None while their bodies are read."""
     admit(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}
     for name, entry in entries:
         key = (index.get(name, -1), entry.encode())
-        run = worker.runs.get(key)
+        run = worker.entries.runs.get(key)
         if run is not None and not run.dropped:
             yield key, run
-        elif key in worker.reading:
+        elif key in worker.inbox.body_reads:
             yield key, None
     worker.wake.set()

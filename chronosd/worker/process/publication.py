@@ -8,7 +8,7 @@ from chronosd.broker.admin.kinds import RENEWED_S, Publication, redact_kinds
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.log import get_logger
-from chronosd.worker.state import Worker
+from chronosd.worker.state.worker import Worker
 
 _log = get_logger("chronosd.worker")
 
@@ -21,7 +21,7 @@ async def keep_published(worker: Worker) -> None:
     rank, is_stored, has_warned = "", False, False
     while True:
         try:
-            if is_stored and worker.is_fetching:  # a quiet daemon yields to those that run tasks
+            if is_stored and worker.mode.is_fetching:  # a quiet daemon yields to those that run tasks
                 renewed = await worker.redis.run(publication.renew(rank))
                 rank, is_stored = renewed or rank, bool(renewed)
             if not is_stored:

@@ -38,9 +38,16 @@ def test_nothing_is_started_while_leases_are_verified(bench: Bench, bench_url: s
     for task in bench.fetch():
         key, now_ns = (0, task.entry), time.monotonic_ns()
         run = Run(
-            worker.claim(key, now_ns), task.entry, 0, decode(task.msg or b""), handler, 0, now_ns, now_ns
+            worker.entries.claim(key, now_ns),
+            task.entry,
+            0,
+            decode(task.msg or b""),
+            handler,
+            0,
+            now_ns,
+            now_ns,
         )
-        worker.runs[key] = run
+        worker.entries.runs[key] = run
         worker.buffer.append(run)
     lost, _ = worker.buffer
     bench.redis.xclaim(bench.queue.stream, "chronos", "another", 0, [lost.entry])

@@ -150,7 +150,7 @@ def test_what_ended_without_a_run_is_counted_if_redis_has_it_and_else_goes_back(
     worker = make_worker(dead.board, [KIND], namespace=dead.bench.namespace.prefix)
     one, two = dead.bench.fetch("w", 2)
     for run in (one, two):
-        worker.end_unrun((0, run.entry), KIND, End.POSTPONED)
+        worker.entries.add_unrunnable((0, run.entry), KIND, End.POSTPONED)
     dead.bench.run(
         finish.retry(dead.bench.queue, [Retried(one.entry, one.task_id, dead.bench.stored("t0"), 5.0)])
     )

@@ -14,7 +14,7 @@ import pytest
 
 from chronosd import Client, DuplicateTask, Inspector, State, TaskFailed
 from chronosd.broker.keys import Namespace
-from chronosd.worker.state import CYCLE_TIMEOUT_S
+from chronosd.worker.state.connections import CYCLE_TIMEOUT_S
 from tests.support.cluster import Cluster
 from tests.support.daemon import Daemon
 from tests.support.five_steps import HANDLERS, KINDS, PARTS, five_steps

@@ -15,7 +15,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.ipc.board import Cell, SlotState
 from chronosd.task import State
 from chronosd.worker.blocking import MANY
-from chronosd.worker.state import CYCLE_TIMEOUT_S
+from chronosd.worker.state.connections import CYCLE_TIMEOUT_S
 from tests.conftest import connect
 from tests.support.monitor import Monitor
 from tests.support.processes import paused

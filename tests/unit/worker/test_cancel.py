@@ -44,10 +44,10 @@ class Rig:
         """Takes a task in, as a fetch does, and starts what can be."""
         number, self._made = self._made, self._made + 1
         entry, now_ns = b"1-%d" % number, time.monotonic_ns()
-        slot = self.worker.claim((0, entry), now_ns)
+        slot = self.worker.entries.claim((0, entry), now_ns)
         message = Message(f"t{number}", "k", "q", b"{}", max_retry=5, **fields)
         run = Run(slot, entry, 0, message, make_handler("k", func, timeout=60), 0, now_ns, now_ns)
-        self.worker.runs[0, entry] = run
+        self.worker.entries.runs[0, entry] = run
         self.worker.buffer.append(run)
         start(self.worker)
         return run
@@ -55,12 +55,12 @@ class Rig:
     @property
     def dead(self) -> dict[str, str]:
         """Dead letters that wait to be sent: their last errors."""
-        moves: list[Archived] = self.worker.completions[0].moves.get(Archived, [])
+        moves: list[Archived] = self.worker.writes.completions[0].moves.get(Archived, [])
         return {move.task_id: move.message.last_err for move in moves if move.message is not None}
 
     @property
     def done(self) -> list[Completed]:
-        return [Completed(*one) for one in self.worker.completions[0].completed]
+        return [Completed(*one) for one in self.worker.writes.completions[0].completed]
 
     async def until(self, condition: Callable[[], Any]) -> None:
         async with asyncio.timeout(20):
@@ -93,7 +93,7 @@ def test_what_is_buffered_ends_without_being_begun_and_the_next_one_starts(board
         await rig.until(lambda: first.started_ns)
         cancel(rig.worker, second)
         assert rig.dead == {"t1": "cancelled"}
-        assert (rig.worker.active, list(rig.worker.buffer)) == (1, [third])
+        assert (rig.worker.capacity.active, list(rig.worker.buffer)) == (1, [third])
         cancel(rig.worker, first)
         await rig.until(lambda: third.started_ns)
         assert rig.dead == {"t0": "cancelled", "t1": "cancelled"}
@@ -114,7 +114,7 @@ def test_what_is_about_to_begin_does_not(board: Board) -> None:
         assert not run.started_ns, "its coroutine has not had its first step"
         cancel(rig.worker, run)
         await rig.until(lambda: rig.dead)
-        assert (run.started_ns, rig.worker.active) == (0, 0)
+        assert (run.started_ns, rig.worker.capacity.active) == (0, 0)
 
     on_a_loop(board, test)
 
@@ -134,9 +134,9 @@ def test_a_thread_that_has_not_begun_does_not_and_one_that_has_goes_on(board: Bo
         await rig.until(lambda: good.started_ns and bad.started_ns)
         for run in (good, bad):
             cancel(rig.worker, run)
-        assert rig.worker.active == 2, "nobody can interrupt a thread"
+        assert rig.worker.capacity.active == 2, "nobody can interrupt a thread"
         release.set()
-        await rig.until(lambda: rig.worker.active == 0)
+        await rig.until(lambda: rig.worker.capacity.active == 0)
         assert [move.task_id for move in rig.done] == ["t0"], "it has succeeded"
         assert rig.dead == {"t1": "cancelled"}, "whatever it wanted, it does not run again"
 
@@ -148,7 +148,7 @@ def test_one_that_wants_no_dead_letter_leaves_none(board: Board) -> None:
         run = rig.add(waits, no_archive=True)
         await rig.until(lambda: run.started_ns)
         cancel(rig.worker, run)
-        await rig.until(lambda: Discarded in rig.worker.completions[0].moves)
+        await rig.until(lambda: Discarded in rig.worker.writes.completions[0].moves)
         assert not rig.dead
 
     on_a_loop(board, test)
@@ -202,10 +202,10 @@ def test_what_comes_back_to_have_its_lease_verified_waits_for_that(board: Board)
         board.cells[Cell.LOOP_BEAT] = time.monotonic_ns() - 2 * 10**9
         run = rig.add(returns)
         run.claimed_ns -= int(2 * HOARD_S * 1e9)
-        while worker.active:
+        while worker.capacity.active:
             await wait_for_work(worker)
         assert list(worker.buffer) == [run]
-        assert len(worker.completions[0]) == 0, "nothing was requeued"
+        assert len(worker.writes.completions[0]) == 0, "nothing was requeued"
         board.cells[Cell.LOOP_BEAT] = run.verified_ns = time.monotonic_ns()
         start(worker)
         await rig.until(lambda: rig.done)

@@ -13,7 +13,8 @@ import pytest
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import compose
-from chronosd.worker.state import YIELD_S, Batch
+from chronosd.worker.state.controls import YIELD_S
+from chronosd.worker.state.writes import Batch
 from tests.support.state import make_worker
 
 FREE, CAPPED, RATED = 0, 1, 2
@@ -33,11 +34,11 @@ class Rig:
         return {ask.queue: ask.most for ask in compose(self.worker).asks}
 
     def holds(self, capped: int) -> None:
-        self.worker.runs = {(CAPPED, b"%d-0" % i): cast(Any, None) for i in range(capped)}
+        self.worker.entries.runs = {(CAPPED, b"%d-0" % i): cast(Any, None) for i in range(capped)}
 
     def ends(self, count: int, queue: int = CAPPED) -> None:
         """The next cycle tells of the ends of so many."""
-        self.worker.unsent = [Batch(queue, cast(Any, None), [b"%d-0" % i for i in range(count)])]
+        self.worker.writes.unsent = [Batch(queue, cast(Any, None), [b"%d-0" % i for i in range(count)])]
 
     def reads_ahead(self, count: int) -> None:
         self.worker.pace = cast(Any, SimpleNamespace(ahead=count))
@@ -91,12 +92,12 @@ def test_nothing_is_read_ahead_while_a_queue_with_limits_is_to_be_asked(rig: Rig
     assert rig.asks() == {FREE: 36}, "a third of what may be here"
     rig.picker.offer(RATED, 3)
     assert sum(rig.asks().values()) == 8
-    rig.worker.paused = frozenset({RATED})
+    rig.worker.mode.paused = frozenset({RATED})
     assert rig.asks() == {FREE: 36}
 
 
 def test_beside_a_blocking_read_only_queues_are_asked_that_it_leaves_out(rig: Rig) -> None:
-    rig.worker.reads = {0: [FREE]}
+    rig.worker.connections.blocking_reads = {0: [FREE]}
     assert rig.asks() == {}
     rig.picker.offer(RATED, 3)
     assert rig.asks() == {RATED: 3}
@@ -104,26 +105,26 @@ def test_beside_a_blocking_read_only_queues_are_asked_that_it_leaves_out(rig: Ri
 
 def test_a_paused_queue_is_not_asked_whatever_was_offered_of_it(rig: Rig) -> None:
     rig.picker.offer(RATED, 3)
-    rig.worker.paused = frozenset({FREE, RATED})
+    rig.worker.mode.paused = frozenset({FREE, RATED})
     assert rig.asks() == {}
-    rig.worker.paused = frozenset({FREE})
+    rig.worker.mode.paused = frozenset({FREE})
     assert rig.asks() == {RATED: 3}
 
 
 def test_the_slots_of_ended_tasks_are_released_even_if_nothing_is_fetched(rig: Rig) -> None:
-    rig.worker.key_limited = {FREE}
-    rig.worker.runs = {
+    rig.worker.controls.key_limited = {FREE}
+    rig.worker.entries.runs = {
         (FREE, b"%d-0" % i): SimpleNamespace(key_slot=slot) for i, slot in enumerate([b"a", b""])
     }
-    rig.worker.is_fetching = False
+    rig.worker.mode.is_fetching = False
     rig.ends(3, FREE)
     assert compose(rig.worker).asks == [(FREE, 0, [], [b"a"])]
 
 
 def test_what_is_to_be_taken_in_has_its_place_and_what_is_here_already_takes_none(rig: Rig) -> None:
     """With one slot a queue that was known to have work was not asked for a whole second."""
-    rig.worker.runs = {(FREE, b"1-0"): cast(Any, None)}
+    rig.worker.entries.runs = {(FREE, b"1-0"): cast(Any, None)}
     rig.picker.stocked(FREE)
-    rig.worker.delivered = [(FREE, b"%d-0" % i) for i in range(1, 9)]
+    rig.worker.inbox.delivered = [(FREE, b"%d-0" % i) for i in range(1, 9)]
     (ask,) = (ask for ask in compose(rig.worker).asks if ask.queue == FREE)
     assert (ask.delivered, ask.most) == ([b"%d-0" % i for i in range(2, 9)], 1)

@@ -25,7 +25,7 @@ from chronosd.ipc.tally import cells_needed
 from chronosd.supervisor.maintenance.counters import Totals, unconfirmed_on
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import finish, lose
-from chronosd.worker.state import Batch
+from chronosd.worker.state.writes import Batch
 from tests.support.dying import dies_in
 from tests.support.state import make_worker
 
@@ -49,10 +49,10 @@ class Rig:
     def run(self) -> Run:
         """A task that is here and runs."""
         entry, now_ns = self.entry(), time.monotonic_ns()
-        slot = self.state.claim((0, entry), now_ns)
+        slot = self.state.entries.claim((0, entry), now_ns)
         message = Message(entry.decode(), KIND, "q", b"{}", max_retry=5)
         run = Run(slot, entry, 0, message, make_handler(KIND, _handler, timeout=60), 0, now_ns, now_ns)
-        self.state.runs[0, entry] = run
+        self.state.entries.runs[0, entry] = run
         self.board.start(slot, now_ns, 0)
         run.started_ns = now_ns
         return run
@@ -70,11 +70,11 @@ class Rig:
     def unrun(self, how: End = End.ARCHIVED) -> bytes:
         """The same of an entry that was none."""
         entry = self.entry()
-        self.state.end_unrun((0, entry), OTHER, how)
+        self.state.entries.add_unrunnable((0, entry), OTHER, how)
         return entry
 
     def told(self, *entries: bytes) -> None:
-        self.state.written(batch(*entries))
+        self.state.entries.acknowledged(0, entries)
 
     def counted(self) -> dict[str, int]:
         """By outcome what the supervisor makes of its board, when all that had ended has been carried out."""
@@ -159,7 +159,7 @@ def test_what_ends_without_a_run_is_on_the_board_until_its_end_is_told(make: Mak
     rig.told(entry)
     assert rig.board.read() == []
     assert rig.counted() == {how.label: 1}
-    assert len(rig.state.free_slots) == SLOTS
+    assert rig.state.entries.free_count == SLOTS
     rig.told(entry)
     assert rig.counted() == {how.label: 1}
 
@@ -169,7 +169,7 @@ def test_what_finds_no_free_slot_ends_all_the_same_and_counts_when_it_is_told(ma
     entries = [rig.unrun() for _ in range(SLOTS + 2)]
     assert all(rig.state.holds((0, entry)) for entry in entries)
     assert rig.counted() == {"archived": SLOTS}
-    rig.state.recount([(0, entries[-1])], End.LOST)
+    rig.state.entries.recount([(0, entries[-1])], End.LOST)
     rig.told(*entries)
     assert rig.counted() == {"archived": SLOTS + 1, "lost": 1}
     assert rig.board.read() == []
@@ -182,14 +182,15 @@ def test_what_is_refused_and_was_never_a_run_leaves_its_slot_to_others(make: Mak
     run, *entries = rig.ended(), rig.unrun(), rig.unrun()
     refused = batch(run, *entries)
     for _ in range(2):
-        rig.state.refused(refused, BrokerRefused("WRONGTYPE"))
+        rig.state.writes.refused(refused, BrokerRefused("WRONGTYPE"))
+        rig.state.entries.refused(0, refused.entries)
         assert [slot.entry for slot in rig.board.read()] == [run.decode()]
         assert rig.counted() == {"succeeded": 1}
     assert refused.resent
-    assert rig.state.unsent == [refused, refused]
-    rig.state.written(refused)
+    assert rig.state.writes.unsent == [refused, refused]
+    rig.state.entries.acknowledged(0, refused.entries)
     assert rig.counted() == {"succeeded": 1, "archived": 2}
-    assert len(rig.state.free_slots) == SLOTS
+    assert rig.state.entries.free_count == SLOTS
 
 
 @pytest.mark.parametrize("stores", range(11))
@@ -201,7 +202,7 @@ def test_what_is_found_to_be_lost_counts_once_as_what_the_worker_came_to_know(
     keys = [(0, lost), (0, unrun), (0, rig.run().entry), (0, b"9-9")]
 
     def settle() -> None:
-        rig.state.recount(keys, End.LOST)
+        rig.state.entries.recount(keys, End.LOST)
         rig.told(lost, unrun, kept)
 
     assert dies_in(rig.board, stores, settle)
@@ -217,7 +218,7 @@ def test_a_lease_lost_after_the_end_of_its_run_counts_as_that_and_nothing_else(
     rig = make()
     rig.state.executor = SimpleNamespace(running=set())  # type: ignore[assignment]
     entry = rig.ended()
-    is_dead = dies_in(rig.board, stores, lambda: lose(rig.state, rig.state.runs[0, entry]))
+    is_dead = dies_in(rig.board, stores, lambda: lose(rig.state, rig.state.entries.runs[0, entry]))
     assert rig.counted() == ({"succeeded": 1} if stores < 2 else {"lost": 1})
     assert is_dead is (stores < 5)
     if not is_dead:

@@ -21,7 +21,8 @@ from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import Cycle, compose
 from chronosd.worker.execution.run import Run
 from chronosd.worker.replies import apply
-from chronosd.worker.state import Batch, Worker
+from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import MOST_RESULTS, RunSteps
 from tests.support.state import make_worker
 

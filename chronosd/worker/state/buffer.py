@@ -1,0 +1,79 @@
+"""The runs that wait in the worker to be started."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from chronosd.worker.execution.run import Run
+
+
+class Buffer:
+    """Runs in the order in which they start. The hot path reads ``runs`` directly, which saves a call."""
+
+    def __init__(self) -> None:
+        self.runs: deque[Run] = deque()
+        self.is_starting = False
+        """`chronosd.worker.start.start` is at work. A run that ends at once calls it again."""
+        self.wakes_when_empty = False
+        """The end of a run wakes the loop only once the buffer is empty, so that the next cycle is full."""
+        self.review_at = 0.0
+        """When `chronosd.worker.held` may next ask Redis whether to keep the runs; monotonic seconds."""
+
+    def __len__(self) -> int:
+        return len(self.runs)
+
+    def __iter__(self) -> Iterator[Run]:
+        return iter(self.runs)
+
+    def __contains__(self, run: Run) -> bool:
+        return run in self.runs
+
+    def append(self, run: Run) -> None:
+        """Adds a run that starts after all others."""
+        self.runs.append(run)
+
+    def put_back(self, run: Run) -> None:
+        """Adds a run that starts before all others."""
+        self.runs.appendleft(run)
+
+    def remove_at(self, position: int) -> None:
+        """Removes the run at a position of ``runs``."""
+        del self.runs[position]
+
+    def discard(self, run: Run) -> bool:
+        """Removes a run; False if it is not here."""
+        if is_here := run in self.runs:
+            self.runs.remove(run)
+        return is_here
+
+    def take(self, is_wanted: Callable[[Run], bool]) -> list[Run]:
+        """Removes and returns the wanted runs. Both they and the others keep their order."""
+        taken: list[Run] = []
+        kept: list[Run] = []
+        for run in self.runs:
+            (taken if is_wanted(run) else kept).append(run)
+        if taken:
+            self.runs.clear()  # in place: `start` may hold a reference
+            self.runs.extend(kept)
+        return taken
+
+    def clear(self) -> None:
+        """Removes all runs."""
+        self.runs.clear()
+
+    def begin_starting(self) -> None:
+        """Sets ``is_starting``."""
+        self.is_starting = True
+
+    def end_starting(self) -> None:
+        """Clears ``is_starting``."""
+        self.is_starting = False
+
+    def wake_only_when_empty(self, is_on: bool) -> None:
+        """Sets ``wakes_when_empty``."""
+        self.wakes_when_empty = is_on
+
+    def defer_review(self, until: float) -> None:
+        """Sets ``review_at``."""
+        self.review_at = until

@@ -1,0 +1,125 @@
+"""The stream entries that a worker holds, and their slots on the board.
+
+The supervisor renews the lease of every entry on the board, and settles it if the worker dies. An entry
+therefore takes a slot before it can run, and keeps it until Redis has acknowledged the entry.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from chronosd.ipc.board import Board
+from chronosd.ipc.metrics import End
+from chronosd.ipc.tally import Tally
+from chronosd.worker.execution.run import Run
+
+EntryKey = tuple[int, bytes]
+"""The index of an entry's queue, and the entry's id."""
+
+
+@dataclass(slots=True)
+class UnrunnableEntry:
+    """An entry that ends without a run, for example because its message cannot be decoded."""
+
+    slot: int
+    """-1 if it has none."""
+    counter: int
+    """The cell of the tally that counts its outcome once Redis has acknowledged it."""
+
+
+class Entries:
+    """Assigns and frees the slots of a board. Freeing a slot counts the entry's outcome."""
+
+    def __init__(self, board: Board, tally: Tally) -> None:
+        self._board = board
+        self._tally = tally
+        self._free_slots = list(range(board.capacity - 1, -1, -1))
+        self.runs: dict[EntryKey, Run] = {}
+        """Every run, whether it is buffered, running or awaits its acknowledgement."""
+        self.unrunnable: dict[EntryKey, UnrunnableEntry] = {}
+
+    @property
+    def free_count(self) -> int:
+        """How many slots are free."""
+        return len(self._free_slots)
+
+    def claim(self, key: EntryKey, now_ns: int) -> int:
+        """Puts an entry on the board and returns its slot; -1 if none is free, and the entry must not run."""
+        if not self._free_slots:
+            return -1
+        slot = self._free_slots.pop()
+        self._board.claim(slot, key[1], key[0], now_ns)
+        return slot
+
+    def free(self, slot: int) -> None:
+        """Takes an entry off the board."""
+        self._board.free(slot)
+        self._free_slots.append(slot)
+
+    def add(self, key: EntryKey, run: Run) -> None:
+        """Holds a run whose slot has been claimed."""
+        self.runs[key] = run
+
+    def forget(self, run: Run) -> None:
+        """Takes a run off the board whose outcome this worker will not write."""
+        self.runs.pop(run.key, None)
+        if run.slot >= 0:
+            self.free(run.slot)
+            run.slot = -1
+
+    def add_unrunnable(self, key: EntryKey, kind: str, end: End) -> None:
+        """Holds an entry that ends without a run.
+
+        It takes a slot like a run, so that the supervisor can count it if the worker dies. If no slot is
+        free, such a death leaves it uncounted.
+        """
+        counter = self._tally.counter(key[0], kind, end)
+        slot = self.claim(key, time.monotonic_ns())
+        if slot >= 0:
+            self._board.finish(slot, counter)
+        self.unrunnable[key] = UnrunnableEntry(slot, counter)
+
+    def recount(self, keys: Iterable[EntryKey], end: End) -> None:
+        """Changes the outcome as which these entries will be counted."""
+        for key in keys:
+            unrunnable = self.unrunnable.get(key)
+            if unrunnable is not None:
+                unrunnable.counter = self._tally.instead(unrunnable.counter, end)
+            holder = unrunnable or self.runs.get(key)
+            if holder is not None and holder.slot >= 0:
+                counter = self._board.counter(holder.slot)
+                if counter:  # else it is requeued, which is not counted
+                    self._board.finish(holder.slot, self._tally.instead(counter, end))
+
+    def acknowledged(self, queue: int, entries: Iterable[bytes]) -> None:
+        """Redis has ended these entries: counts their outcomes and frees their slots."""
+        pop, free, free_slots = self.runs.pop, self._board.free, self._free_slots
+        for entry in entries:
+            run = pop((queue, entry), None)
+            if run is not None:
+                free(run.slot)
+                free_slots.append(run.slot)
+                run.slot = -1
+            elif self.unrunnable:
+                unrunnable = self.unrunnable.pop((queue, entry), None)
+                if unrunnable is None:
+                    continue
+                if unrunnable.slot >= 0:
+                    self.free(unrunnable.slot)
+                else:
+                    self._tally.count(unrunnable.counter)
+
+    def refused(self, queue: int, entries: Iterable[bytes]) -> None:
+        """Redis has refused to end these entries: those without a run give up their slots.
+
+        Otherwise a queue that is full of undecodable messages, and whose dead letters Redis refuses, would
+        fill the board and keep all other tasks from running.
+        """
+        for entry in entries if self.unrunnable else ():
+            unrunnable = self.unrunnable.get((queue, entry))
+            if unrunnable is not None and unrunnable.slot >= 0:
+                self._board.finish(unrunnable.slot)  # without a counter: freed, and not counted
+                self.free(unrunnable.slot)
+                unrunnable.slot = -1

@@ -1,0 +1,204 @@
+"""`Worker`, which the functions of :mod:`chronosd.worker` share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from chronosd import log
+from chronosd.broker.commands import Confirm
+from chronosd.broker.keys import Namespace
+from chronosd.broker.tasks.dead_letter import DeadLetters
+from chronosd.config.schema import Config
+from chronosd.handlers.load import Handler
+from chronosd.ipc.board import Board
+from chronosd.ipc.tally import Tally
+from chronosd.worker.auto.governor import Governor
+from chronosd.worker.balance import Balancer
+from chronosd.worker.declared import declared_options
+from chronosd.worker.execution.execute import Executor
+from chronosd.worker.execution.run import Run
+from chronosd.worker.failures import Failures
+from chronosd.worker.pick import Pace, Picker
+from chronosd.worker.state.buffer import Buffer
+from chronosd.worker.state.capacity import Capacity
+from chronosd.worker.state.connections import Connections
+from chronosd.worker.state.controls import QueueControls
+from chronosd.worker.state.entries import Entries, EntryKey
+from chronosd.worker.state.inbox import Inbox
+from chronosd.worker.state.isolation import Isolation
+from chronosd.worker.state.marks import PendingMarks
+from chronosd.worker.state.mode import Mode
+from chronosd.worker.state.recovery import Recovery
+from chronosd.worker.state.writes import PendingWrites
+from chronosd.worker.steps import StepWriter
+from chronosd.worker.watch import Watcher
+
+
+class Worker:
+    """The parts of a worker's state. Queues are known by their index, as on the board.
+
+    Args:
+        marks_first: marks every run in Redis before its handler is entered; see :mod:`chronosd.worker.marks`.
+
+    Raises ConfigError if the password of Redis cannot be read.
+    """
+
+    executor: Executor
+    """Runs the handlers; see `attach`."""
+
+    def __init__(
+        self,
+        config: Config,
+        board: Board,
+        handlers: Mapping[str, Handler],
+        redis_url: str,
+        *,
+        marks_first: bool = False,
+    ) -> None:
+        now = time.monotonic()
+        self.config = config
+        self.board = board
+        self.tally = Tally(board, handlers)
+        self.handlers = handlers
+        self.queues = [Namespace(config.namespace).queue(name) for name in board.queues]
+        self.success_level = log.success_level(config.log.successes)
+        self.confirm = Confirm.of(config.redis.confirm)
+
+        self.connections = Connections(config, redis_url, board.consumer, len(self.queues))
+        self.redis = self.connections.cycles
+        self.failures = Failures(board.queues)
+        self.recovery = Recovery()
+
+        self.mode = Mode()
+        self.wake = asyncio.Event()
+        """Set with every change that the loop may be waiting for."""
+        self.end_backoff = asyncio.Event()
+        """Ends the loop's pause after an error early."""
+        self.on_spent: Callable[[], object] = lambda: None
+        self.on_chores: Callable[[str, Sequence[str]], object] = lambda *_: None
+
+        self.inbox = Inbox(len(self.queues))
+        self.entries = Entries(board, self.tally)
+        self.buffer = Buffer()
+        self.capacity = Capacity(config.concurrency, config.recycle.max_tasks)
+        self.isolation = Isolation(config.max_crashes)
+        self.marks = PendingMarks(always_first=marks_first)
+        self.step_writer = StepWriter(self.queues, self.wake, is_confirmed=self.confirm is not None)
+        dead_letters = DeadLetters.of(config, declared_options(config))
+        self.writes = PendingWrites(self.queues, dead_letters, self.step_writer)
+
+        self.controls = QueueControls(config, board.queues, now)
+        self.picker = Picker.of(config, board.queues, set(range(len(self.queues))) - self.controls.unlimited)
+        self.balancer = Balancer()
+        self.pace = Pace(now)
+        self.watcher = Watcher(self.redis, self.queues, self.picker, board, self.wake.set)
+        self.governor: Governor | None = None
+
+    # -- set-up, by `chronosd.worker.process` -------------------------------------------------------
+
+    def attach(self, executor: Executor) -> None:
+        """Binds the worker to the running event loop."""
+        self.executor = executor
+        self.step_writer.attach(asyncio.get_running_loop())
+
+    def govern(self, governor: Governor) -> None:
+        """Limits fetches and starts to the CPU time: for ``concurrency: auto`` with sync handlers."""
+        self.governor = governor
+
+    def wrap_handlers(self, wrap: Callable[[Mapping[str, Handler]], Mapping[str, Handler]]) -> None:
+        """Replaces the handlers by others for the same kinds."""
+        self.handlers = wrap(self.handlers)
+
+    def report_to(
+        self, *, on_spent: Callable[[], object], on_chores: Callable[[str, Sequence[str]], object]
+    ) -> None:
+        """Sets the callbacks that inform the supervisor.
+
+        Args:
+            on_spent: called just before the last run of ``max_tasks`` starts, and then with every cycle.
+            on_chores: called with a queue and the `chronosd.broker.tasks.finish.EndReply.chores` of a reply.
+        """
+        self.on_spent, self.on_chores = on_spent, on_chores
+
+    # -- questions and changes that concern several parts -------------------------------------------
+
+    def has_to_send(self, in_backoff: Collection[int] = ()) -> bool:
+        """Whether the next cycle has a command to send, apart from fetching new tasks."""
+        return (
+            self.writes.is_due(in_backoff)
+            or any(queue not in in_backoff for queue, _ in self.inbox.delivered)
+            or bool(self.marks.waiting)
+        )
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a drain is complete."""
+        return self.mode.is_draining and not (
+            self.capacity.active
+            or self.has_to_send()
+            or self.inbox.arrived
+            or self.inbox.body_reads
+            or self.recovery.lost_replies
+            or self.connections.blocking_reads
+        )
+
+    @property
+    def unstarted(self) -> int:
+        """How many tasks are here, or on their way, and have not started."""
+        return len(self.buffer.runs) + self.inbox.count
+
+    @property
+    def room(self) -> int:
+        """How many more tasks could start at once."""
+        return self.capacity.free - self.unstarted
+
+    @property
+    def is_cpu_limited(self) -> bool:
+        """Whether there is no CPU time for another task that computes."""
+        return self.governor is not None and self.governor.budget.is_spent
+
+    def cpu_rooms(self, governor: Governor) -> dict[int, int]:
+        """For each queue that has work, how many more of its tasks there is CPU time for."""
+        stocked, unstarted = self.picker.stocked_queues(), self.unstarted
+        if not governor.budget.is_spent:
+            return {queue: governor.room(queue, unstarted) for queue in stocked}
+        held, coming = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
+        return {queue: governor.room(queue, coming + held[queue]) for queue in stocked}
+
+    def closed_queues(self) -> set[int]:
+        """The queues whose tasks are left in Redis for lack of CPU time."""
+        if self.governor is None or not self.is_cpu_limited:
+            return set()
+        return {queue for queue, room in self.cpu_rooms(self.governor).items() if not room} - self.mode.paused
+
+    @property
+    def unfetched(self) -> frozenset[int]:
+        """The queues that are paused or closed, or come after a closed one by ``strict_priority``."""
+        closed, paused = self.closed_queues(), self.mode.paused
+        return paused.union(closed, self.picker.ranked_below(closed)) if closed else paused
+
+    def holds(self, key: EntryKey) -> bool:
+        """Whether an entry has passed the inbox, or its message is being read."""
+        return key in self.entries.runs or key in self.entries.unrunnable or key in self.inbox.body_reads
+
+    def known_entries(self) -> set[EntryKey]:
+        """Every entry that is here, at whatever stage."""
+        held = self.entries
+        return {*self.inbox.entry_keys(), *held.runs, *held.unrunnable, *self.writes.entry_keys()}
+
+    def publish_load(self) -> None:
+        """Tells the other workers of the pool how many tasks are here, and whether more could start."""
+        is_available = (
+            self.room > 0
+            and self.isolation.run is None
+            and not (self.mode.is_draining or self.is_cpu_limited)
+        )
+        self.balancer.publish(self.capacity.active + self.unstarted, is_available)
+
+    def forget(self, run: Run) -> None:
+        """Gives up a run whose outcome this worker will not write."""
+        self.isolation.release(run)
+        self.entries.forget(run)

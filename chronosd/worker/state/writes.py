@@ -1,0 +1,100 @@
+"""What a worker has yet to write to Redis: the transitions of ended tasks, and the steps of running ones."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from chronosd.broker.commands import Command
+from chronosd.broker.keys import QueueKeys
+from chronosd.broker.message import Message
+from chronosd.broker.tasks.completions import Completions
+from chronosd.broker.tasks.dead_letter import DeadLetters
+from chronosd.broker.tasks.finish import Move, Requeued
+from chronosd.errors import BrokerError, BrokerUnavailable
+from chronosd.worker.state.entries import EntryKey
+from chronosd.worker.steps import StepWriter, Storing
+
+
+@dataclass(slots=True)
+class Batch:
+    """A command that ends entries or stores steps. It is resent until Redis has executed it."""
+
+    queue: int
+    command: Command[Any]
+    entries: Sequence[bytes] = ()
+    """The entries that it acknowledges."""
+    steps: Sequence[Storing] = ()
+    resent: bool = False
+    """Redis may have executed it before, so a missing entry does not mean a lost lease."""
+
+    def failed(self, error: BrokerError) -> None:
+        """Redis has refused it, perhaps half-way, or did not answer."""
+        self.resent |= not isinstance(error, BrokerUnavailable) or error.maybe_enqueued
+
+
+class PendingWrites:
+    """Collects writes until a cycle takes them as batches, and takes back the batches that have failed."""
+
+    def __init__(
+        self, queues: Sequence[QueueKeys], dead_letters: DeadLetters | None, step_writer: StepWriter
+    ) -> None:
+        self._step_writer = step_writer
+        self.completions = [Completions(queue, dead_letters) for queue in queues]
+        """By queue, the transitions of the tasks that have ended since the last cycle."""
+        self.unsent: list[Batch] = []
+        """Batches that have to be resent."""
+
+    def add(self, queue: int, move: Move) -> None:
+        """Has the next cycle write a transition."""
+        self.completions[queue].add(move)
+
+    def complete(self, queue: int, entry: bytes, task_id: str, lock: str) -> None:
+        """`add` for the most common transition, `Completed`, without building that object."""
+        self.completions[queue].completed.append((entry, task_id, lock))
+
+    def requeue(self, key: EntryKey, task_id: str, message: Message | None = None) -> None:
+        """Has the next cycle return a task to its queue, without using up a retry."""
+        self.completions[key[0]].add(Requeued(key[1], task_id, message=message))
+
+    def is_due(self, in_backoff: Collection[int] = ()) -> bool:
+        """Whether `take` would return a batch."""
+        return (
+            any(batch.queue not in in_backoff for batch in self.unsent)
+            or any(len(ended) and queue not in in_backoff for queue, ended in enumerate(self.completions))
+            or self._step_writer.has_to_send(in_backoff)
+        )
+
+    def entry_keys(self) -> Iterator[EntryKey]:
+        """Every entry whose transition is here."""
+        yield from ((batch.queue, entry) for batch in self.unsent for entry in batch.entries)
+        for queue, completions in enumerate(self.completions):
+            yield from ((queue, entry) for entry in completions.entries())
+
+    def take(self, in_backoff: Collection[int]) -> list[Batch]:
+        """The batches of the next cycle. The writes of queues in backoff stay here."""
+        batches, self.unsent = self.unsent, []
+        if in_backoff:
+            self.unsent = [batch for batch in batches if batch.queue in in_backoff]
+            batches = [batch for batch in batches if batch.queue not in in_backoff]
+        if self._step_writer.changed:  # first: a task's transition may be its retry, which reads the steps
+            batches += [
+                Batch(queue, command, steps=steps)
+                for queue, command, steps in self._step_writer.take(in_backoff)
+            ]
+        for queue, completions in enumerate(self.completions):
+            if len(completions) and queue not in in_backoff:
+                batches += [Batch(queue, *made) for made in completions.take()]
+        return batches
+
+    def refused(self, batch: Batch, error: BrokerError) -> None:
+        """Redis has answered a batch with an error."""
+        batch.failed(error)
+        self.unsent.append(batch)
+
+    def unanswered(self, batches: list[Batch], error: BrokerError) -> None:
+        """No reply came for these batches. They are resent before the others."""
+        for batch in batches:
+            batch.failed(error)
+        self.unsent = batches + self.unsent
