@@ -6,7 +6,8 @@
     tally           the counters and histograms of a worker, on its board
     loads           how many tasks each worker of a pool has, so that they share a burst
     costs           the CPU time that each kind needs, for ``concurrency: auto``
-    link            small messages between the supervisor and a worker
+    link            the connection between the supervisor and a worker
+    messages        the orders and reports that it carries
     main_thread     how the supervisor signals a worker whose sync handlers have the main thread
     page            the state of the daemon: the supervisor writes it, the web process serves it
     metrics         names, types and labels of all metrics

@@ -117,7 +117,7 @@ def serve(spec: WorkerSpec, options: dict[str, str]) -> int:
                 if "brief" in options:
                     return 7
             if message["t"] == "drain" and "deaf" not in options:
-                spec.link.send({"t": "drained"})
+                spec.link.send({"t": "drained", "clean": False})
                 return 0
 
 

@@ -103,7 +103,7 @@ class Heartbeat:
             on_board = {lease for lease, state in leases_of([worker]) if state in UNFINISHED}
             for is_fresh in (False, True):
                 entries = [
-                    [lease[1], lease[2]]
+                    (lease[1], lease[2])
                     for lease, fresh in lost.items()
                     if fresh is is_fresh and lease in on_board
                 ]

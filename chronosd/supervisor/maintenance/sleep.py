@@ -31,6 +31,7 @@ from chronosd.broker.keys import Namespace, QueueKeys, queue_of_key
 from chronosd.broker.tasks.next_work import NextWork, next_work
 from chronosd.config.schema import Config
 from chronosd.errors import BrokerError
+from chronosd.ipc.messages import WorkerOrder
 from chronosd.log import get_logger
 from chronosd.supervisor.backoff import Backoff
 from chronosd.supervisor.selector import Selector, align_to_tick
@@ -104,7 +105,7 @@ class Sleep:
         *,
         on_wake: Callable[[], None],
         on_index: Callable[[str], None],
-        tell_workers: Callable[[dict[str, Any]], None],
+        tell_workers: Callable[[WorkerOrder], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._namespace = namespace

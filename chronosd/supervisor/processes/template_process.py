@@ -21,7 +21,7 @@ from chronosd.broker.connection.addresses import Address, remember
 from chronosd.config.pools import Pool, worker_config
 from chronosd.config.schema import Config
 from chronosd.ipc.board import Board
-from chronosd.ipc.link import Link, WorkerSpec
+from chronosd.ipc.link import Link, WorkerEnd, WorkerSpec
 from chronosd.log import get_logger
 from chronosd.supervisor import signals
 from chronosd.supervisor.processes import fork
@@ -35,7 +35,7 @@ _REQUEST_BYTES = 1 << 16
 class Application(Protocol):
     """The worker's code, as a template uses it."""
 
-    def load(self, config: Config, redis_url: str, link: Link) -> int:
+    def load(self, config: Config, redis_url: str, link: WorkerEnd) -> int:
         """Imports the application. Returns 0, or an exit code after it has sent ``failed``."""
 
     def run_worker(self, spec: WorkerSpec) -> int:
@@ -83,7 +83,7 @@ class TemplateProcess:
 
     def run(self) -> int:
         """Serves requests until the supervisor closes its end; returns the exit code."""
-        link = Link(self.requests)
+        link: WorkerEnd = Link(self.requests)
         # Some platforms send SIGTERM to every process. The exit hooks have to run after the last worker.
         signals.ignore(signal.SIGTERM)
         if code := self.application.load(self.config, self.redis_url, link):
@@ -121,7 +121,8 @@ class TemplateProcess:
             return 1
         for (host, port), addresses in request.addresses.items():
             remember(host, port, addresses)
-        board, link = Board.open(request.board_path), Link(socket.socket(fileno=link_fd))
+        board = Board.open(request.board_path)
+        link: WorkerEnd = Link(socket.socket(fileno=link_fd))
         spec = WorkerSpec(
             request.place, request.generation, config, board, link, self.redis_url, self.stack_fd
         )

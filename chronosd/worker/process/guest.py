@@ -24,6 +24,7 @@ from chronosd.handlers.load import Registry
 from chronosd.handlers.outcome import Outcome, describe
 from chronosd.ipc.board import Cell
 from chronosd.ipc.link import MemoryLink, WorkerSpec
+from chronosd.ipc.messages import WorkerOrder, WorkerReport
 from chronosd.worker.execution import error_reports
 from chronosd.worker.execution.execute import Executor, hidden_tasks, hide
 from chronosd.worker.execution.run import Cancelled, Run, facts_of
@@ -50,7 +51,7 @@ class GuestWorker(Lifecycle):
     def __init__(
         self,
         spec: WorkerSpec,
-        link: MemoryLink,
+        link: MemoryLink[WorkerReport, WorkerOrder],
         *,
         registry: Registry,
         client: Client,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
+from chronosd.ipc.messages import NamedEntries
 from chronosd.worker.blocking import end_reads
 from chronosd.worker.execution.execute import hide
 from chronosd.worker.execution.run import Run
@@ -15,9 +16,6 @@ from chronosd.worker.ownership import lose_known
 from chronosd.worker.start import requeue_buffered
 from chronosd.worker.state.entries import EntryKey
 from chronosd.worker.state.worker import Worker
-
-Entries = Iterable[tuple[str, str]]
-"""Names of queues and ids of entries."""
 
 
 def quiet(worker: Worker) -> None:
@@ -69,7 +67,7 @@ def note_awake(worker: Worker, names: Collection[str] | None, number: int) -> No
         worker.wake.set()
 
 
-def lose_entries(worker: Worker, entries: Entries, *, was_fresh: bool) -> None:
+def lose_entries(worker: Worker, entries: NamedEntries, *, was_fresh: bool) -> None:
     """The supervisor found that leases are lost: async handlers are cancelled, outcomes are not written.
 
     ``was_fresh``: no other worker can have taken over the tasks, so Redis is asked about those that run.
@@ -87,7 +85,7 @@ def lose_entries(worker: Worker, entries: Entries, *, was_fresh: bool) -> None:
         hide(asyncio.get_running_loop().create_task(lose_known(worker, running)))
 
 
-def cancel_entries(worker: Worker, entries: Entries) -> None:
+def cancel_entries(worker: Worker, entries: NamedEntries) -> None:
     """These tasks were cancelled. Those that have ended meanwhile have ended."""
     for key, run in _find(worker, entries):
         if run is not None:
@@ -98,7 +96,7 @@ def cancel_entries(worker: Worker, entries: Entries) -> None:
             )  # which finds that it is cancelled, and ends it
 
 
-def _find(worker: Worker, entries: Entries) -> Iterator[tuple[EntryKey, Run | None]]:
+def _find(worker: Worker, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
     """Those of the entries that are still here: with their runs, or None while their bodies are read."""
     admit(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}

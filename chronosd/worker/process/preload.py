@@ -25,7 +25,7 @@ from chronosd.errors import ConfigError, HandlerImportError
 from chronosd.handlers import inherited
 from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.load import Registry
-from chronosd.ipc.link import Link, WorkerSpec
+from chronosd.ipc.link import WorkerEnd, WorkerSpec
 from chronosd.worker.execution import forks
 from chronosd.worker.process import exit_hooks, main
 from chronosd.worker.process.lifecycle import report_load_error
@@ -46,7 +46,7 @@ class PreloadedApplication:
     _listeners: list[QueueListener]
     _hooks: exit_hooks.SharedHooks
 
-    def load(self, config: Config, redis_url: str, link: Link) -> int:
+    def load(self, config: Config, redis_url: str, link: WorkerEnd) -> int:
         """Imports the application. Returns 0, or an exit code after it has sent ``failed``."""
         log.configure(config.log.level, config.log.format, role="template")
         if not config.preload:

@@ -11,12 +11,13 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 from threading import Event, Thread
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from chronosd import framework, log
 from chronosd.client.client import Client
 from chronosd.client.relay import Connect, Relay
 from chronosd.handlers.outcome import describe
+from chronosd.ipc.messages import OutboxReport
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
@@ -53,7 +54,7 @@ class OutboxThread:
         client: Client,
         databases: Mapping[str, Connect],
         every_s: float,
-        report: Callable[[dict[str, Any]], object],
+        report: Callable[[OutboxReport], object],
     ) -> None:
         loop = asyncio.get_running_loop()
         self._relays = {name: Relay(client, connect, loop=loop) for name, connect in databases.items()}
@@ -95,8 +96,10 @@ class OutboxThread:
 
     def _run(self) -> None:
         # else status and doctor would say nothing while a database hangs from the start
-        nothing = {"t": "outbox", "at": time.time(), "oldest_at": None, "refused": 0, "refusal": ""}
-        self._report({**nothing, "error": "the database has not responded yet"})
+        error = "the database has not responded yet"
+        self._report(
+            OutboxReport(t="outbox", at=time.time(), oldest_at=None, refused=0, refusal="", error=error)
+        )
         self._report(self._pass())
         while not self._stopped.wait(self._every_s):
             self._report(self._pass())
@@ -104,7 +107,7 @@ class OutboxThread:
             relay.close()
         self._client.close()
 
-    def _pass(self) -> dict[str, Any]:
+    def _pass(self) -> OutboxReport:
         for name, relay in self._relays.items():
             try:
                 done = relay.run_once(self._is_cut_short)

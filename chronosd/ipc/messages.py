@@ -1,0 +1,197 @@
+"""The messages on a link (see :mod:`chronosd.ipc.link`): a supervisor's orders and a worker's reports.
+
+Each is a JSON object whose key ``t`` names its type, so a type checker knows the other keys at both ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
+
+NamedEntries: TypeAlias = Sequence[tuple[str, str]]
+"""Stream entries, each as the name of its queue and its id. They arrive as lists."""
+
+
+# -- supervisor to worker -----------------------------------------------------------------------------------
+
+
+class Go(TypedDict):
+    """Begin to fetch."""
+
+    t: Literal["go"]
+
+
+class Quiet(TypedDict):
+    """Stop fetching, and requeue the tasks that have not started."""
+
+    t: Literal["quiet"]
+
+
+class Resume(TypedDict):
+    """Fetch again after `Quiet`."""
+
+    t: Literal["resume"]
+
+
+class Drain(TypedDict):
+    """Stop fetching, and exit once the running tasks have ended."""
+
+    t: Literal["drain"]
+    timeout: float | None
+    """Seconds until running tasks are cancelled; None for no limit."""
+
+
+class SetConcurrency(TypedDict):
+    """Run at most so many tasks from now on."""
+
+    t: Literal["concurrency"]
+    tasks: int
+
+
+class SetPaused(TypedDict):
+    """These queues are paused, and all others are not."""
+
+    t: Literal["paused"]
+    queues: Sequence[str]
+
+
+class SetAwake(TypedDict):
+    """These queues may have work, and all others sleep."""
+
+    t: Literal["awake"]
+    queues: Sequence[str] | None
+    """None if all are awake."""
+    number: int
+    """Counts these orders, so that a worker notices a missed one."""
+
+
+class Offer(TypedDict):
+    """Fetch from these queues, which have limits or an index."""
+
+    t: Literal["offer"]
+    queues: Mapping[str, int]
+    """By queue, how many tasks may start."""
+
+
+class LeasesLost(TypedDict):
+    """These entries are no longer pending for the worker."""
+
+    t: Literal["lost"]
+    entries: NamedEntries
+    fresh: NotRequired[bool]
+    """Their leases had not expired, so no other worker can have recovered them."""
+
+
+class Cancel(TypedDict):
+    """The tasks of these entries were cancelled."""
+
+    t: Literal["cancel"]
+    entries: NamedEntries
+
+
+class WriteStacks(TypedDict):
+    """Write the stacks of the coroutines of these entries, or of all if none is named, to the stack file."""
+
+    t: Literal["stacks"]
+    entries: NamedEntries
+
+
+WorkerOrder: TypeAlias = (
+    Go
+    | Quiet
+    | Resume
+    | Drain
+    | SetConcurrency
+    | SetPaused
+    | SetAwake
+    | Offer
+    | LeasesLost
+    | Cancel
+    | WriteStacks
+)
+
+
+# -- worker or preload template to supervisor ---------------------------------------------------------------
+
+
+class Ready(TypedDict):
+    """The application is loaded. A template sends only the type."""
+
+    t: Literal["ready"]
+    kinds: NotRequired[Sequence[str]]
+    """The kinds that the listed modules declare."""
+    declared: NotRequired[Mapping[str, Any]]
+    """See `chronosd.broker.tasks.options.Declared`."""
+
+
+class LoadFailed(TypedDict):
+    """The application could not be loaded, and the process exits."""
+
+    t: Literal["failed"]
+    code: NotRequired[int]
+    """The exit code for the daemon."""
+    error: str
+
+
+class ChoresDue(TypedDict):
+    """A transition has made maintenance work due in a queue. A poll finds it if the message is lost."""
+
+    t: Literal["chores"]
+    queue: str
+    names: Sequence[str]
+
+
+class OutboxReport(TypedDict):
+    """The result of the relay's last pass."""
+
+    t: Literal["outbox"]
+    at: float
+    """When the pass ended, in Unix seconds."""
+    oldest_at: float | None
+    """When the oldest waiting row was written."""
+    refused: int
+    """How many rows cannot be enqueued."""
+    refusal: str
+    """Why the first of those cannot."""
+    error: str
+    """Why the pass failed; empty if it did not."""
+
+
+class Spent(TypedDict):
+    """The last task of ``recycle.max_tasks`` has started."""
+
+    t: Literal["spent"]
+    running: int
+    """How many tasks still run."""
+
+
+class RecycleRequest(TypedDict):
+    """The worker asks to be replaced."""
+
+    t: Literal["recycle"]
+    why: str
+
+
+class Drained(TypedDict):
+    """The drain is over."""
+
+    t: Literal["drained"]
+    clean: bool
+    """No command to Redis is in progress."""
+
+
+class Exiting(TypedDict):
+    """The worker runs the application's exit hooks."""
+
+    t: Literal["exiting"]
+
+
+class Aborted(TypedDict):
+    """The worker exits without those hooks, because the application's code has not ended."""
+
+    t: Literal["aborted"]
+
+
+WorkerReport: TypeAlias = (
+    Ready | LoadFailed | ChoresDue | OutboxReport | Spent | RecycleRequest | Drained | Exiting | Aborted
+)
