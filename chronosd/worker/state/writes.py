@@ -44,7 +44,7 @@ class PendingWrites:
         self.completions = [Completions(queue, dead_letters) for queue in queues]
         """By queue, the transitions of the tasks that have ended since the last cycle."""
         self.unsent: list[Batch] = []
-        """Batches that have to be resent."""
+        """Batches for the next cycle, most of them to be resent."""
 
     def add(self, queue: int, move: Move) -> None:
         """Has the next cycle write a transition."""
@@ -57,6 +57,10 @@ class PendingWrites:
     def requeue(self, key: EntryKey, task_id: str, message: Message | None = None) -> None:
         """Has the next cycle return a task to its queue, without using up a retry."""
         self.completions[key[0]].add(Requeued(key[1], task_id, message=message))
+
+    def add_batch(self, batch: Batch) -> None:
+        """Has the next cycle send a command that is neither a transition nor a step."""
+        self.unsent.append(batch)
 
     def is_due(self, in_backoff: Collection[int] = ()) -> bool:
         """Whether `take` would return a batch."""
