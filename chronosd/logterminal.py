@@ -49,7 +49,7 @@ _BLOCKS = ("problems", "stack", "exception")
 _DIM, _RED, _GREEN, _YELLOW = 2, 31, 32, 33
 _COLORS = {"warning": _YELLOW, "error": _RED, "critical": _RED}
 _NOT_THE_APPLICATION = (os.path.dirname(__file__) + os.sep, "<frozen", importlib.__file__)
-_MOST_FRAMES = 20
+_MAX_FRAMES = 20
 
 
 def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
@@ -252,5 +252,5 @@ def application_traceback(error: BaseException) -> str:
     """The traceback of a failed import, indented, without the frames of chronosd and the import system."""
     trace = TracebackException.from_exception(error)
     own = [frame for frame in trace.stack if not frame.filename.startswith(_NOT_THE_APPLICATION)]
-    trace.stack[:] = own[-_MOST_FRAMES:]
+    trace.stack[:] = own[-_MAX_FRAMES:]
     return indent("".join(trace.format()).rstrip(), "  ")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from chronosd.wording import counted
 
-MOST_CALLS = 20
+MAX_CALLS = 20
 
 application_packages: set[str] = set()
 """The top-level packages that have handlers. They are the application's even if pip has installed them."""
@@ -47,11 +47,11 @@ def fit_traceback(text: str, most_bytes: int) -> str:
     ]
     runs = groupby(range(len(parts)), lambda index: bool(parts[index].calls))
     stacks = [list(indexes) for has_calls, indexes in runs if has_calls]
-    if len(text.encode()) <= most_bytes and sum(bool(part.path) for part in parts) <= MOST_CALLS:
+    if len(text.encode()) <= most_bytes and sum(bool(part.path) for part in parts) <= MAX_CALLS:
         return text
     kept = {index for index, part in enumerate(parts) if not part.calls}
     room = most_bytes - sum(len(parts[index].text.encode()) + 1 for index in kept) - _GAP_BYTES * len(stacks)
-    most_parts = len(kept) + MOST_CALLS
+    most_parts = len(kept) + MAX_CALLS
     for index in _by_importance(parts, stacks):
         size = len(parts[index].text.encode()) + 1 + _GAP_BYTES
         if size <= room and len(kept) < most_parts:

@@ -1,8 +1,8 @@
 """Commands: requests to Redis as values, which a runner sends.
 
-:func:`call` builds a `Command` that runs a Lua script, and :func:`plain` builds any other command. A
-procedure of several round trips is a generator of commands (`Steps`). `Confirm` makes a round trip wait for
-replicas or the disk.
+:func:`call` builds a `Command` that runs a Lua script, and :func:`redis_command` builds any other command. A
+procedure of several round trips is a generator of commands (`Operation`). `Confirm` makes a round trip wait
+for replicas or the disk.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar
 
 import hiredis
 
-from chronosd.errors import BrokerError, BrokerUnavailable, ConfigError, Trouble
+from chronosd.errors import BrokerError, BrokerUnavailable, ConfigError, ErrorClass
 from chronosd.snapshot import lua_sources
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ BATCH = 500
 BATCH_BYTES = 4 << 20
 """The most message bytes that one request or reply may carry; a longer message goes alone."""
 
-MOST_ARGUMENTS = 3900
+MAX_ARGUMENTS = 3900
 """The most arguments of a script in a request. ElastiCache Serverless allows 3,999 words, including keys."""
 
 NOT_CONFIRMED = "the write was not confirmed"
@@ -140,13 +140,13 @@ def call(
 
 
 def fitted(args: Sequence[Any]) -> Sequence[Any]:
-    """The arguments of a script, with those beyond `MOST_ARGUMENTS` packed into the last one.
+    """The arguments of a script, with those beyond `MAX_ARGUMENTS` packed into the last one.
 
     Every script unpacks them first. Several requests would not do: a group must be stored atomically.
     """
-    if len(args) < MOST_ARGUMENTS:
+    if len(args) < MAX_ARGUMENTS:
         return args
-    return [*args[: MOST_ARGUMENTS - 1], pack(args[MOST_ARGUMENTS - 1 :])]
+    return [*args[: MAX_ARGUMENTS - 1], pack(args[MAX_ARGUMENTS - 1 :])]
 
 
 def pack(words: Iterable[Any]) -> bytes:
@@ -159,12 +159,12 @@ def pack(words: Iterable[Any]) -> bytes:
     return request
 
 
-def plain(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: bool = True) -> Command[T]:
+def redis_command(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: bool = True) -> Command[T]:
     """A command that runs no script."""
     return Command(words, parse, None, repeatable)
 
 
-Steps = Generator[list[Command[Any]], list[Any], T]
+Operation = Generator[list[Command[Any]], list[Any], T]
 """A procedure of several round trips: yields commands, is sent their results, returns a ``T``."""
 
 
@@ -176,7 +176,7 @@ def checked(results: Sequence[T | BrokerError]) -> list[T]:
     return list(results)  # type: ignore[arg-type] # no error is left
 
 
-def ask_each(commands: Sequence[Command[T]]) -> Steps[list[T | BrokerError]]:
+def send_each(commands: Sequence[Command[T]]) -> Operation[list[T | BrokerError]]:
     """A part of a procedure: for each command its result or its error, 500 commands in a round trip."""
     results: list[T | BrokerError] = []
     for part in in_parts(commands):
@@ -184,14 +184,14 @@ def ask_each(commands: Sequence[Command[T]]) -> Steps[list[T | BrokerError]]:
     return results
 
 
-def ask_all(commands: Sequence[Command[T]]) -> Steps[list[T]]:
-    """Like :func:`ask_each`, but raises the first BrokerError."""
-    return checked((yield from ask_each(commands)))
+def send_all(commands: Sequence[Command[T]]) -> Operation[list[T]]:
+    """Like :func:`send_each`, but raises the first BrokerError."""
+    return checked((yield from send_each(commands)))
 
 
-def ask(command: Command[T]) -> Steps[T]:
+def send(command: Command[T]) -> Operation[T]:
     """The result of one command. Raises BrokerError."""
-    (result,) = yield from ask_all([command])
+    (result,) = yield from send_all([command])
     return result
 
 
@@ -210,7 +210,7 @@ Attempts = Generator[Attempt, list[Any], T]
 """A procedure that yields attempts. It is sent the results of each, or has its BrokerError thrown in."""
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
-"""`Steps` or `Attempts`; runners drive both."""
+"""`Operation` or `Attempts`; runners drive both."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +253,7 @@ class Confirm:
         # With both, WAITAOF alone would learn of a replica's flush only from its report once a second.
         waits = [("WAIT",)] * bool(self.replicas) + [("WAITAOF", 1)] * self.disk
         each_ms = max(int(timeout_s * self.share * 1000 / len(waits)), 1)  # 0 is for ever
-        return [*commands, *(plain(*words, self.replicas, each_ms) for words in waits)]
+        return [*commands, *(redis_command(*words, self.replicas, each_ms) for words in waits)]
 
     def results(self, commands: Sequence[Command[Any]], results: list[Any]) -> list[Any]:
         """The results of the commands, given those of :meth:`appended`; unconfirmed ones become errors."""
@@ -262,7 +262,7 @@ class Confirm:
         results, reply = results[: len(commands)], results[-1]
         if not (problem := self._problem(reply)):
             return results
-        trouble = reply.trouble if isinstance(reply, BrokerError) else Trouble.RETRY
+        trouble = reply.trouble if isinstance(reply, BrokerError) else ErrorClass.RETRY
         return [
             BrokerUnavailable(f"{NOT_CONFIRMED}: {problem}", maybe_enqueued=True, trouble=trouble)
             if command.script and not isinstance(result, BrokerError)

@@ -14,7 +14,7 @@ from chronosd.broker.keys import QueueKeys
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class TaskAddress:
     """The queue and id of a following task."""
 
     queue: QueueKeys
@@ -40,7 +40,7 @@ class Place:
 class NextTask:
     """A task that is enqueued unless its id is in use."""
 
-    place: Place
+    place: TaskAddress
     msg: bytes
     """The encoded message."""
 
@@ -51,12 +51,12 @@ class NextTask:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class GroupSpec:
     """A group, and the callback that is enqueued when all its members have succeeded."""
 
     id: str
     size: int
-    callback: Place
+    callback: TaskAddress
     kind: str
     """The callback's."""
     head: bytes
@@ -85,7 +85,7 @@ class Group:
 class MemberDone:
     """Reports that a member of a group has succeeded; the last one enqueues the group's callback."""
 
-    group: Group
+    group: GroupSpec
     slot: str
     index: int
     result: bytes
@@ -109,8 +109,8 @@ class GroupBegins:
     a request that takes longer than a worker waits for its reply.
     """
 
-    group: Group
-    members: Sequence[tuple[Place, bytes]]
+    group: GroupSpec
+    members: Sequence[tuple[TaskAddress, bytes]]
     """In order, each with its message up to the workflow fields; its id is its slot."""
     before_index: bytes
     """The workflow fields up to the value of ``group_index``."""
@@ -153,7 +153,7 @@ class GroupWaits:
 class GroupEnds:
     """Ends a group whose member was deleted: archives its callback, with the results so far."""
 
-    group: Group
+    group: GroupSpec
     slot: str
     then: Sequence[NextTask] = ()
     """Enqueued if the group was open."""

@@ -22,13 +22,13 @@ from chronosd.values.payload import go_escapes
 DEFAULT_MAX_RETRY: Final = 25
 """How often a failed task is retried by default; the same as chronos-go."""
 
-LONGEST: Final = 64 << 20
+MAX_MESSAGE_BYTES: Final = 64 << 20
 """Bytes of the longest message that is read. To read a longer one takes the server and a worker seconds."""
 
-LONGEST_PAYLOAD: Final = 47 << 20
+MAX_PAYLOAD: Final = 47 << 20
 """The longest payload that fits into such a message as base64."""
 
-MOST_VALUES: Final = 2_000_000
+MAX_VALUES: Final = 2_000_000
 """More than any message needs. Tens of millions of small values take a minute to read."""
 
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
@@ -93,7 +93,7 @@ def decode(raw: bytes | int) -> Message:
         fields = orjson.loads(raw)  # type: ignore[arg-type] # refuses a number, as it does what is not JSON
     except ValueError as exc:
         if isinstance(raw, int):
-            limits = f"the limits are {LONGEST} bytes and {MOST_VALUES} values"
+            limits = f"the limits are {MAX_MESSAGE_BYTES} bytes and {MAX_VALUES} values"
             raise MessageError(f"too large to read ({raw} bytes): {limits}") from None
         raise MessageError(f"not JSON: {exc}") from None
     if type(fields) is not dict:

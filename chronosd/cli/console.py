@@ -210,6 +210,6 @@ def _ask_password() -> str:
         password: str = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     else:
         password = sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n")
-    if not 8 <= len(password) <= users.LONGEST_PASSWORD:
-        raise click.UsageError(f"the password must have 8 to {users.LONGEST_PASSWORD} characters")
+    if not 8 <= len(password) <= users.MAX_PASSWORD:
+        raise click.UsageError(f"the password must have 8 to {users.MAX_PASSWORD} characters")
     return password

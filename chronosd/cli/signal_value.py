@@ -20,7 +20,7 @@ from chronosd.errors import InvalidTask
 _IDLE_S: Final = 2
 """How long a pipe may be silent. ssh and ``subprocess`` leave one open that nobody writes to."""
 
-_MOST_BYTES: Final = 1024 * 1024
+_MAX_BYTES: Final = 1024 * 1024
 _PEEKED_BYTES: Final = 4096
 _SPLICE_F_NONBLOCK: Final = 2  # `os` lacks it in some builds
 
@@ -39,14 +39,14 @@ def signal_value(argument: str | None) -> Any:
         return _decoded(piped, "the value on stdin") if piped.strip() else True
     if argument != "-":
         return _decoded(argument, "the value")
-    given = sys.stdin.buffer.read(_MOST_BYTES)
+    given = sys.stdin.buffer.read(_MAX_BYTES)
     if not given.strip():
         raise InvalidTask("expected a JSON value on stdin, but it is empty")
     return _decoded(given, "the value on stdin")
 
 
 def _decoded(given: str | bytes, what: str) -> Any:
-    if len(given) >= _MOST_BYTES:
+    if len(given) >= _MAX_BYTES:
         raise InvalidTask(f"{what} is too large; store the data elsewhere and send its key")
     try:
         return json.loads(given)
@@ -102,7 +102,7 @@ def _is_own(stdin: os.stat_result) -> bool:
 
 def _read_until_idle(fd: int) -> bytes:
     data = b""
-    while len(data) < _MOST_BYTES and _is_readable(fd) and (part := os.read(fd, _MOST_BYTES)):
+    while len(data) < _MAX_BYTES and _is_readable(fd) and (part := os.read(fd, _MAX_BYTES)):
         data += part
     return data
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from chronosd.inspector.inspector import Inspector, ListedTask, Page, TaskDetails
     from chronosd.inspector.selection import Counts
 
-_MOST_LISTED = 100
+_MAX_LISTED = 100
 _LISTED = ("queue", "id", "kind", "at", "last_err", "error", "retried", "crashes")
 _PURGEABLE = tuple(state.label for state in State if state is not State.ACTIVE)
 
@@ -150,7 +150,7 @@ def run_all(
         progress.add(len(page.moved))
         by_queue.update(task.queue for task in page.moved)
         if dry_run:
-            listed.extend(page.moved[: _MOST_LISTED - len(listed)])
+            listed.extend(page.moved[: _MAX_LISTED - len(listed)])
         for task, holder in page.refused:
             note(f"task {shown(task.id)} not run: task {shown(holder.task_id)} holds its unique lock")
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from chronosd.inspector.reasons import Cause
 
 _DAY_S = 86_400.0
-_MOST_LISTED = 20
+_MAX_LISTED = 20
 
 
 @click.command("errors", short_help="Group archived tasks by their error.")
@@ -71,9 +71,9 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
         return
     if queue is not None:
         causes = [Cause(one.pattern, (one,)) for one in reasons]
-    for cause in causes[:_MOST_LISTED]:
+    for cause in causes[:_MAX_LISTED]:
         _print(cause, now, is_partial=unread > 0)
-    if more := causes[_MOST_LISTED:]:
+    if more := causes[_MAX_LISTED:]:
         tasks = counted(sum(one.count for one in more), "task")
         click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
     left_out = f"; the counts omit {counted(unread, 'older task')}" if unread else ""

@@ -22,7 +22,7 @@ from chronosd.errors import BrokerUnavailable
 
 T = TypeVar("T")
 
-_MOST_CALLS = 2000  # that share a round trip
+_MAX_CALLS = 2000  # that share a round trip
 
 _AHEAD = 4  # batches of an enqueue_many call under way at once
 
@@ -39,8 +39,8 @@ class _Call:
 
 def _most_calls(unsent: Sequence[_Call]) -> int:
     """How many calls share the next round trip. Those whose order matters must fit into one batch."""
-    flows = [call.draft.new.flow for call in unsent[:_MOST_CALLS]] if len(unsent) > BATCH else ()
-    return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MOST_CALLS
+    flows = [call.draft.new.flow for call in unsent[:_MAX_CALLS]] if len(unsent) > BATCH else ()
+    return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MAX_CALLS
 
 
 class Batcher:

@@ -36,7 +36,7 @@ from chronosd.task import Task
 _SLEEP_S: Final = 24 * 3600.0
 """A parent looks at its child after this time, in case no daemon could wake it."""
 
-_LEAST_RETENTION_S: Final = 3600
+_MIN_RETENTION_S: Final = 3600
 
 
 class Children:
@@ -186,7 +186,7 @@ def _keeping_result(part: Any) -> Any:
     """A copy whose last tasks have a retention, so that any worker stores their results."""
     if isinstance(part, WorkflowTask):
         own_s = part.message.retention
-        retention = max(own_s, _LEAST_RETENTION_S) if own_s else CHILD_RETENTION_S
+        retention = max(own_s, _MIN_RETENTION_S) if own_s else CHILD_RETENTION_S
         return replace(part, message=replace(part.message, retention=retention))
     part = copy(part)
     if isinstance(part, Chain):

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from chronosd.broker.commands import BATCH, BATCH_BYTES, Attempts, Command, Confirm
 from chronosd.broker.keys import Namespace, QueueKeys
-from chronosd.broker.tasks.enqueue import Holder, Merged, Reply, enqueue, register_queues
+from chronosd.broker.tasks.enqueue import EnqueueReply, Holder, Merged, enqueue, register_queues
 from chronosd.broker.tasks.once import RESEND_S, insist
 from chronosd.broker.tasks.outbox import enqueue_from_outbox
 from chronosd.client.draft import Draft, Drafter, TaskInfo, conflict, duplicate
@@ -51,7 +51,7 @@ class Batch:
         else:
             self.command = enqueue(first.queue, new)
 
-    def answer(self, result: Sequence[Reply] | BrokerError) -> None:
+    def answer(self, result: Sequence[EnqueueReply] | BrokerError) -> None:
         """Gives each draft its reply."""
         if isinstance(result, BrokerError):
             for draft in self.drafts:

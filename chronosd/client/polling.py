@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, TypeVar
 
-from chronosd.broker.commands import Attempt, Attempts, Command, Steps, checked
+from chronosd.broker.commands import Attempt, Attempts, Command, Operation, checked
 from chronosd.broker.tasks.once import insist
 from chronosd.errors import BrokerError, BrokerUnavailable
 
@@ -22,7 +22,7 @@ _SHARE, _CROWDED_SHARE = 0.05, 0.5
 """A pause as a share of the time waited: within the budget, and at most beyond it."""
 
 _COMMANDS_PER_S = 1_000
-_MOST_DEBT_S = 0.25
+_MAX_DEBT_S = 0.25
 """The budget is restored this soon after a crowd of callers has left."""
 
 ONE_POLL_S = 2.0
@@ -37,7 +37,7 @@ class Budget:
 
     def spend(self, commands: int, now: float) -> float:
         """Counts commands that were sent, and returns the seconds until the budget allows more."""
-        debt_s = min(max(self._repaid_at - now, 0.0) + commands / _COMMANDS_PER_S, _MOST_DEBT_S)
+        debt_s = min(max(self._repaid_at - now, 0.0) + commands / _COMMANDS_PER_S, _MAX_DEBT_S)
         self._repaid_at = now + debt_s
         return debt_s
 
@@ -99,7 +99,7 @@ class Poller:
             return (yield from self._read_each(commands))  # the reads of a workflow must keep their order
         return results
 
-    def run(self, steps: Steps[T]) -> Attempts[T]:
+    def run(self, steps: Operation[T]) -> Attempts[T]:
         """`read` for a procedure."""
         try:
             commands = next(steps)

@@ -21,11 +21,11 @@ from chronosd.client import outbox_drivers
 from chronosd.client.client import Client
 from chronosd.client.delivery import batched
 from chronosd.client.draft import Draft
-from chronosd.client.outbox import Row, UnknownOption, draft_of_row, refusal, with_new_receipt
+from chronosd.client.outbox import OutboxRow, UnknownOption, draft_of_row, refusal, with_new_receipt
 from chronosd.client.outbox_drivers import Calls, Database, run
 from chronosd.client.outbox_table import TABLE
 from chronosd.client.reporting import report_rejected
-from chronosd.errors import BrokerError, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerUnavailable, ErrorClass
 
 AFTER_S: Final = 10.0
 """How long the application has to send a task itself."""
@@ -36,7 +36,7 @@ AHEAD_S: Final = 3600.0
 NO_TABLE_S: Final = 60.0
 """How often to look whether a database without the table has got it."""
 
-_LONGEST_ERROR: Final = 1000
+_MAX_ERROR: Final = 1000
 
 _UNKNOWN_OPTION: Final = "(unknown option '"
 """A part of the error with which earlier versions refused a row that a later one had written."""
@@ -221,7 +221,7 @@ class Relay:
         why others were not sent for now."""
         drafts: list[tuple[int, Draft]] = []
         errors: list[tuple[str, str, int]] = []
-        by_seq = {seq: Row(*values) for seq, *values in rows}
+        by_seq = {seq: OutboxRow(*values) for seq, *values in rows}
         postponed = ""
         for seq, row in by_seq.items():
             try:
@@ -239,7 +239,7 @@ class Relay:
             reply = draft.reply
             if isinstance(reply, BrokerError):
                 # of a cluster one node may be away, and the tasks of the others go on
-                if not is_cluster and reply.trouble in (Trouble.RETRY, Trouble.RECONNECT):
+                if not is_cluster and reply.trouble in (ErrorClass.RETRY, ErrorClass.RECONNECT):
                     raise reply  # no answer, or no login: it would be the same for all further rows
                 postponed = postponed or f"queue {draft.queue.name}: {reply}"
             elif reply == "conflict":
@@ -287,4 +287,4 @@ def _count(database: Database) -> Calls[Relayed]:
 def _text(error: object) -> str:
     """An error as every database stores it: some refuse null characters, or those that their set lacks."""
     plain = str(error).encode("ascii", "backslashreplace").decode()
-    return plain.replace("\0", "\\x00")[:_LONGEST_ERROR]
+    return plain.replace("\0", "\\x00")[:_MAX_ERROR]

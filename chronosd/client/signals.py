@@ -20,7 +20,7 @@ from chronosd.task import Task
 
 _log = logging.getLogger("chronosd.worker")
 
-_LONGEST_REJECTION: Final = 500
+_MAX_REJECTION: Final = 500
 
 Read = Callable[[bytes], Any]
 """Validates the JSON of a value. Raises InvalidPayload."""
@@ -108,5 +108,5 @@ def _rejection(read: Read, raw: bytes) -> str:
     try:
         read(raw)
     except InvalidPayload as error:
-        return safe_str(error, _LONGEST_REJECTION)
+        return safe_str(error, _MAX_REJECTION)
     return ""

@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
 from chronosd.client.core import Core
-from chronosd.client.outbox import OutboxTask, Row
+from chronosd.client.outbox import OutboxRow, OutboxTask
 from chronosd.client.outbox_table import TABLE
 
 _log = logging.getLogger("chronosd.client")
@@ -31,7 +31,7 @@ _log = logging.getLogger("chronosd.client")
 _KEY: Final = "chronosd.outbox"
 """In a connection's ``info``: its `_Uncommitted`. In a session's: the sends that wait for its end."""
 
-_table = table(TABLE, column("seq"), *map(column, Row._fields))
+_table = table(TABLE, column("seq"), *map(column, OutboxRow._fields))
 _wrapped: WeakSet[Dialect] = WeakSet()
 
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from chronosd.broker import server
 from chronosd.broker.admin.inspect import queue_having
-from chronosd.broker.commands import Attempts, Procedure, Steps, ask, checked, plain
+from chronosd.broker.commands import Attempts, Operation, Procedure, checked, redis_command, send
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.once import RESEND_S, insist
 from chronosd.broker.tasks.signal_fields import SignalValue
@@ -17,7 +17,7 @@ from chronosd.broker.workflows.reader import find_record, read_record, read_resu
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.waiting import (
-    MOST_SIGNAL_BYTES,
+    MAX_SIGNAL_BYTES,
     drop_signal,
     read_end,
     read_next_signal,
@@ -80,24 +80,26 @@ class Waits:
     def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
         """See `chronosd.broker.workflows.waiting.read_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(ask(read_signal(queue, task.id, name, is_last=is_last)))
+        return self._patiently(send(read_signal(queue, task.id, name, is_last=is_last)))
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
         """See `chronosd.broker.workflows.waiting.read_next_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(ask(read_next_signal(queue, task.id, name, position)))
+        return self._patiently(send(read_next_signal(queue, task.id, name, position)))
 
     def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
         """See `chronosd.broker.workflows.waiting.drop_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(ask(drop_signal(queue, task.id, name, value, position)))
+        return self._patiently(send(drop_signal(queue, task.id, name, value, position)))
 
     def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
         """Deletes the waits of a decided race's options."""
-        return self._patiently(ask(plain("HDEL", self._namespace.queue(task.queue).task(task.id), *fields)))
+        return self._patiently(
+            send(redis_command("HDEL", self._namespace.queue(task.queue).task(task.id), *fields))
+        )
 
     def server_time(self) -> Procedure[float]:
-        return self._patiently(ask(server.time()))
+        return self._patiently(send(server.time()))
 
     def read_end(self, record: Record) -> Procedure[float | None]:
         return self._patiently(read_end(self._namespace, record))
@@ -107,7 +109,7 @@ class Waits:
 
     def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
         """See `chronosd.broker.workflows.waiting.read_single_result`."""
-        return self._patiently(ask(read_single_result(self._namespace.queue(task.queue), root)))
+        return self._patiently(send(read_single_result(self._namespace.queue(task.queue), root)))
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return self._patiently(read_record(self._namespace, record, is_brief=True))
@@ -117,9 +119,9 @@ class Waits:
 
     def holds_ordered_key(self, task: Task[Any]) -> Procedure[bool]:
         key = self._namespace.queue(task.queue).task(task.id)
-        return self._patiently(ask(plain("HEXISTS", key, Field.SLOT, parse=bool)))
+        return self._patiently(send(redis_command("HEXISTS", key, Field.SLOT, parse=bool)))
 
-    def _patiently(self, reads: Steps[T]) -> Attempts[T]:
+    def _patiently(self, reads: Operation[T]) -> Attempts[T]:
         return Poller(time.monotonic() + self._settings.timeout_s).run(reads)
 
 
@@ -131,7 +133,7 @@ def _rejection(reply: str, start: str, task_id: str) -> Exception:
         return TaskNotFound(f"{start}: there is no task {task_id!r}; it may have finished{later}")
     if reply == "full":
         return PayloadTooLarge(
-            f"{start}: the signals of task {task_id!r} would exceed {MOST_SIGNAL_BYTES >> 20} MiB"
+            f"{start}: the signals of task {task_id!r} would exceed {MAX_SIGNAL_BYTES >> 20} MiB"
         )
     if reply == "timed out":
         return SignalTooLate(

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from chronosd.broker.commands import Command
-from chronosd.broker.message import LONGEST, Message, encode
+from chronosd.broker.message import MAX_MESSAGE_BYTES, Message, encode
 from chronosd.broker.tasks.enqueue import NewMember, NewTask, new_group, register_queues
 from chronosd.broker.tasks.options import Flow
 from chronosd.broker.tasks.plan import plan_line
@@ -31,7 +31,7 @@ from chronosd.headers import Headers
 from chronosd.headers import of_call as headers_of_call
 from chronosd.trace import of_workflow as trace_of_workflow
 
-MOST_BYTES: Final = 16 << 20
+MAX_BYTES: Final = 16 << 20
 """The longest a chain may be, with all arguments: each task carries the tasks that follow it."""
 
 
@@ -68,8 +68,8 @@ def draft_chain(
     draft.successors = _successors(chain, chain_id, [message.id])
     if drafter.namespace.is_cluster:
         draft.next_queues = queues_of(chain)
-    if (size := len(draft.new.msg) + len(plan.encode())) > MOST_BYTES:
-        raise PayloadTooLarge(f"the chain is {size} bytes long; at most {MOST_BYTES} are allowed")
+    if (size := len(draft.new.msg) + len(plan.encode())) > MAX_BYTES:
+        raise PayloadTooLarge(f"the chain is {size} bytes long; at most {MAX_BYTES} are allowed")
     return draft
 
 
@@ -181,10 +181,10 @@ class GroupPlan:
 def _draft(drafter: Drafter, message: Message, task: WorkflowTask, headers: str, defaults: str) -> Draft:
     state = task.state
     msg = encode(message, state)
-    if len(msg) > LONGEST:
+    if len(msg) > MAX_MESSAGE_BYTES:
         raise PayloadTooLarge(
             f"{message.kind}: the task is {len(msg)} bytes long including its successors;"
-            f" at most {LONGEST} are allowed"
+            f" at most {MAX_MESSAGE_BYTES} are allowed"
         )
     trace = trace_of_workflow()
     new = NewTask(message.id, msg, task.delay_ms, task.at_ms, trace=trace, headers=headers, defaults=defaults)

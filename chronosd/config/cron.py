@@ -52,7 +52,7 @@ TIMEZONE_NEEDS_START = (
     "cannot be combined with every unless start is set, because an interval has no time zone"
 )
 _EXPECTED_START = "must be a date and time such as 2027-01-01 19:00"
-_LONGEST_SPEC = 1000
+_MAX_SPEC = 1000
 _EPOCH = datetime(1970, 1, 1)
 _DAY_S = 86_400
 _MAX_INTERVAL_S = 3650 * _DAY_S
@@ -228,8 +228,8 @@ def parse(spec: str, timezone: str | None = None) -> Rule:
     Raises:
         ValueError: the spec is wrong. The message is one sentence, without the spec.
     """
-    if len(spec) > _LONGEST_SPEC:  # any program may have written the one in Redis
-        raise ValueError(f"{EXPECTED}, and at most {_LONGEST_SPEC} characters long")
+    if len(spec) > _MAX_SPEC:  # any program may have written the one in Redis
+        raise ValueError(f"{EXPECTED}, and at most {_MAX_SPEC} characters long")
     words = spec.split()
     if words and words[0].startswith(("TZ=", "CRON_TZ=")):
         if timezone is not None:

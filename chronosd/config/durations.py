@@ -16,7 +16,7 @@ import durationpy
 DURATION_EXPECTED = "must be a duration such as 250ms, 90s, 1h30m or 7d, or a number of seconds"
 SIZE_EXPECTED = "must be a size such as 64KiB, 512MiB or 2GB, or a number of bytes"
 
-_LONGEST = 64
+_MAX_LENGTH = 64
 """Longest text that is read: the patterns below take quadratic time for thousands of digits."""
 
 _TIME_UNITS = {
@@ -88,7 +88,7 @@ def parse_duration(value: str | float | timedelta) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        text = value.strip() if len(value) <= _LONGEST else ""
+        text = value.strip() if len(value) <= _MAX_LENGTH else ""
         if _NUMBER.fullmatch(text):
             return _finite(float(text), value)
         if _TERMS.fullmatch(text):
@@ -127,7 +127,7 @@ def parse_size(value: str | int) -> int:
         ValueError: not a size, or negative. The message is one sentence.
     """
     if isinstance(value, str):
-        text = value.strip() if len(value) <= _LONGEST else ""
+        text = value.strip() if len(value) <= _MAX_LENGTH else ""
         if re.fullmatch(r"\d{1,30}", text, re.ASCII):
             return int(text)
         if match := _TERM.fullmatch(text):

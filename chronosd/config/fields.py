@@ -175,27 +175,25 @@ def _concurrency(value: Any, validate: Callable[[Any], int]) -> int | str:
     return validate(value)
 
 
-_MOST_TASKS = 10_000
+_MAX_TASKS = 10_000
 if TYPE_CHECKING:
     Concurrency = int | Literal["auto"]
 else:  # a union would report each mistake twice
     Concurrency = Annotated[
         Whole,
-        Field(ge=1, le=_MOST_TASKS),
+        Field(ge=1, le=_MAX_TASKS),
         WrapValidator(_concurrency),
         PlainSerializer(lambda value: value),
         WithJsonSchema(
-            {"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": _MOST_TASKS}]}
+            {"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": _MAX_TASKS}]}
         ),
     ]
 
-MOST_WORKERS = 1024
+MAX_WORKERS = 1024
 Workers = Annotated[
     int,
     Strict(),
-    Field(ge=1, le=MOST_WORKERS),
+    Field(ge=1, le=MAX_WORKERS),
     BeforeValidator(_workers),
-    WithJsonSchema(
-        {"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": MOST_WORKERS}]}
-    ),
+    WithJsonSchema({"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": MAX_WORKERS}]}),
 ]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from chronosd.task import LONGEST_QUEUE
+from chronosd.task import MAX_QUEUE
 
 if TYPE_CHECKING:  # commands that read no file must not wait for pydantic
     from chronosd.config.schema import Config, QueueConfig
@@ -23,7 +23,7 @@ def with_levels(queues: dict[str, QueueConfig]) -> dict[str, QueueConfig]:
     found: dict[str, QueueConfig] = {}
     for name, queue in queues.items():
         is_level = name.endswith((".high", ".low"))
-        is_long = len(f"{name}.high".encode()) > LONGEST_QUEUE
+        is_long = len(f"{name}.high".encode()) > MAX_QUEUE
         for end in ("",) if is_level or is_long else LEVELS:
             found[f"{name}{end}"] = queues.get(f"{name}{end}", queue)
     return found

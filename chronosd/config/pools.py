@@ -15,7 +15,7 @@ from chronosd.config.names import DEFAULT_POOL
 from chronosd.config.schema import Config, PoolConfig, RecycleConfig
 from chronosd.errors import ConfigError
 
-_LONGEST_SELECTION = 75
+_MAX_SELECTION = 75
 """Characters of the names given with ``--pool``: they become part of a socket's name."""
 
 
@@ -75,9 +75,9 @@ def select_pools(config: Config, names: Collection[str]) -> Config:
     pools = pools_of(config)
     if unknown := [name for name in names if name not in pools]:
         raise ConfigError([f"{config.where('pools')}: --pool: {no_such_pool(one, pools)}" for one in unknown])
-    if len("+".join(set(names))) > _LONGEST_SELECTION:
+    if len("+".join(set(names))) > _MAX_SELECTION:
         raise ConfigError(
-            [f"--pool: the combined length of the pool names must be at most {_LONGEST_SELECTION} characters"]
+            [f"--pool: the combined length of the pool names must be at most {_MAX_SELECTION} characters"]
         )
     return config.serving({queue for name in names for queue in pools[name].queues}, selected_pools=names)
 

@@ -11,7 +11,7 @@ from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
 _EXPECTED = "must be the name of a time zone such as Europe/Berlin"
-_LONGEST = 100
+_MAX_LENGTH = 100
 """ZoneInfo would recurse too deeply for a long name."""
 
 
@@ -21,7 +21,7 @@ def find_zone(name: str) -> ZoneInfo:
     Raises:
         ValueError: there is none. The message is one sentence, without the name.
     """
-    if len(name) > _LONGEST:
+    if len(name) > _MAX_LENGTH:
         raise ValueError(_EXPECTED)
     try:
         return ZoneInfo(name)

@@ -24,10 +24,10 @@ from chronosd.errors import ConfigError
 
 ROLES = ("read", "operate")
 """``read`` sees everything, arguments and errors included; ``operate`` also acts."""
-LONGEST_PASSWORD = 1000
+MAX_PASSWORD = 1000
 _NO_PASSWORD = "-"
-_LONGEST_FILE = 1 << 20
-_SHORTEST_KEY = 32
+_MAX_FILE = 1 << 20
+_MIN_KEY = 32
 _BLOCKS, _COST, _SALT_BYTES, _HASH_BYTES = 8, 2**14, 16, 32
 """16 MiB of memory for each check: 128 * blocks * cost."""
 
@@ -65,7 +65,7 @@ def is_password(user: User | None, password: str) -> bool:
     """Whether this is the user's password. Takes the same time if there is no such user."""
     has_password = user is not None and user.has_password
     _, salt, wanted = (user.secret if user is not None and has_password else _UNKNOWN).split("$")
-    found = _scrypt(password[:LONGEST_PASSWORD], base64.b64decode(salt))
+    found = _scrypt(password[:MAX_PASSWORD], base64.b64decode(salt))
     return hmac.compare_digest(found, base64.b64decode(wanted)) and has_password
 
 
@@ -113,7 +113,7 @@ def _read_private(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            data = file.read(_LONGEST_FILE)
+            data = file.read(_MAX_FILE)
     except OSError as error:
         raise ConfigError([f"cannot read {path}: {error.strerror}{hidden_hint(path)}"]) from None
     # systemd protects credentials itself, with an access list that shows as permissions of the group
@@ -126,10 +126,10 @@ def _read_private(path: Path) -> bytes:
 def read_session_key(path: str) -> bytes:
     """The key in ``http.session_key_file``. Raises ConfigError."""
     data = _read_private(Path(path))
-    if len(data) < _SHORTEST_KEY:
+    if len(data) < _MIN_KEY:
         raise ConfigError(
             [
-                f"{path} must contain at least {_SHORTEST_KEY} bytes;"
+                f"{path} must contain at least {_MIN_KEY} bytes;"
                 f" generate a key with: openssl rand -hex 32 > {shell_line([path])}"
             ]
         )

@@ -13,7 +13,7 @@ from datetime import timedelta
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, cast
 
-from chronosd.broker.message import LONGEST_PAYLOAD
+from chronosd.broker.message import MAX_PAYLOAD
 from chronosd.broker.tasks.options import KEY_OPTIONS, EnqueueOptions
 from chronosd.client.draft import TaskInfo
 from chronosd.client.options import TaskId, override
@@ -267,7 +267,7 @@ class Function(Generic[P, R, V]):
         try:
             values = parameters.bind(args, kwargs)
             try:  # reports mistakes even without a client
-                payload = arguments.encode(values, LONGEST_PAYLOAD if any_client else _USUAL_LIMIT)
+                payload = arguments.encode(values, MAX_PAYLOAD if any_client else _USUAL_LIMIT)
             except PayloadTooLarge:
                 if any_client:
                     raise

@@ -23,8 +23,8 @@ _PRIMITIVES = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition
 _JOINS = {"_wait": "fs", "wait_for": "fut", "_cancel_and_wait": "fut"}
 """Functions of asyncio that wait for futures, and the variable that holds those."""
 
-_MOST_FRAMES = 200
-_MOST_MEMBERS = 100
+_MAX_FRAMES = 200
+_MAX_MEMBERS = 100
 
 
 def branches_of(task: Task[Any]) -> list[Branch]:
@@ -96,10 +96,10 @@ class Snapshot:
         """
         leading = self.leading_to_waits() | {root}
         known = {id(one) for branch in leading for frame in _frames(branch) for one in _variables(frame)}
-        resting = [
+        in_backoff = [
             one for one in self._joined if self._is_at_rest(one) and {id(one), id(_primitive(one))} & known
         ]
-        owned, seen = [*dict.fromkeys([root, *leading, *resting])], {*leading, *resting}
+        owned, seen = [*dict.fromkeys([root, *leading, *in_backoff])], {*leading, *in_backoff}
         for branch in owned:  # it grows meanwhile
             for one in self._joined.get(branch, ()):
                 if isinstance(one, asyncio.Task) and one in self.awaited and one not in seen:
@@ -203,7 +203,7 @@ def _primitive(branch: Branch) -> object | None:
 def _variables(frame: FrameType) -> Iterator[object]:
     """The variables of a frame that are not None, and the members of those that are collections."""
     for value in frame.f_locals.values():
-        members = gc.get_referents(value)[:_MOST_MEMBERS] if type(value) in (list, tuple, set, dict) else ()
+        members = gc.get_referents(value)[:_MAX_MEMBERS] if type(value) in (list, tuple, set, dict) else ()
         yield from (one for one in (value, *members) if one is not None)
 
 
@@ -213,7 +213,7 @@ def _referred(frame: FrameType) -> Iterator[object]:
         yield value
         if not isinstance(value, type):
             for held in gc.get_referents(value)[
-                :_MOST_MEMBERS
+                :_MAX_MEMBERS
             ]:  # unlike getattr, this runs no code of the object
                 yield from held.values() if type(held) is dict else (held,)
     yield from map(frame.f_globals.get, frame.f_code.co_names)
@@ -231,7 +231,7 @@ def _frames(branch: Branch) -> Iterator[FrameType]:
 def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
     """The same, each with its coroutine or generator."""
     one: Any = branch.get_coro()
-    for _ in range(_MOST_FRAMES):
+    for _ in range(_MAX_FRAMES):
         if one is None:
             return
         frame = getattr(one, "cr_frame", None) or getattr(one, "gi_frame", None)

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from chronosd import framework
-from chronosd.broker.message import LONGEST_PAYLOAD
+from chronosd.broker.message import MAX_PAYLOAD
 from chronosd.broker.tasks.options import OPTIONS
 from chronosd.config.django_zone import zone_warning
 from chronosd.config.durations import format_size
@@ -112,8 +112,8 @@ def _describe(handler: Handler) -> dict[str, Any]:
 
 def _warnings(config: Config, registry: Registry) -> Iterator[str]:
     yield from registry.warnings
-    if config.max_payload > LONGEST_PAYLOAD:
-        problem = f"capped at {format_size(LONGEST_PAYLOAD)}, the upper limit for a task's arguments"
+    if config.max_payload > MAX_PAYLOAD:
+        problem = f"capped at {format_size(MAX_PAYLOAD)}, the upper limit for a task's arguments"
         yield f"{config.where('max_payload')}: max_payload: {problem}"
     for path, text in (*_unknown_names(config, registry), *lapsed_settings(config, registry)):
         yield f"{config.where(path)}: {path}: {text}"

@@ -17,10 +17,10 @@ from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
 from uuid import UUID
 
-_MOST_VALUES = 1000
-_MOST_DEPTH = 10
-_LONGEST_TEXT = 8192
-_LONGEST_TEXT_OF_REMNANT = 200
+_MAX_VALUES = 1000
+_MAX_DEPTH = 10
+_MAX_TEXT = 8192
+_MAX_TEXT_OF_REMNANT = 200
 
 _SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     int: (hex, lambda text: int(text, 16)),
@@ -81,7 +81,7 @@ def encode_error(error: BaseException) -> dict[str, Any]:
 
 class _Encoder:
     def __init__(self) -> None:
-        self._left = _MOST_VALUES
+        self._left = _MAX_VALUES
         self._open: set[int] = set()
 
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
@@ -89,7 +89,7 @@ class _Encoder:
         members = {name: value for name, value in _members(error) if value is not None}
         form: dict[str, Any] = {
             "classes": [_name_of(one) for one in type(error).__mro__ if issubclass(one, BaseException)],
-            "text": str(error)[:_LONGEST_TEXT].encode(errors="backslashreplace").decode(),
+            "text": str(error)[:_MAX_TEXT].encode(errors="backslashreplace").decode(),
             "attributes": {name: self.value(one, depth) for name, one in (members | vars(error)).items()},
         }
         if isinstance(error, BaseExceptionGroup):
@@ -97,7 +97,7 @@ class _Encoder:
         else:
             form["args"] = [self.value(one, depth) for one in error.args]
         cause = error.__cause__
-        if cause is not None and id(cause) not in self._open and depth < _MOST_DEPTH:
+        if cause is not None and id(cause) not in self._open and depth < _MAX_DEPTH:
             form["cause"] = self.error(cause, depth + 1)
         self._open.discard(id(error))
         return form
@@ -106,13 +106,13 @@ class _Encoder:
         """A JSON scalar, or a list of a tag and its values."""
         kind = type(value)
         self._left -= 1
-        if _is_plain(value, _LONGEST_TEXT):
+        if _is_plain(value, _MAX_TEXT):
             return value
-        if kind in _SCALARS and not (kind is bytes and len(value) > _LONGEST_TEXT):
+        if kind in _SCALARS and not (kind is bytes and len(value) > _MAX_TEXT):
             return [kind.__name__, _SCALARS[kind][0](value)]
         if isinstance(value, Enum):
             return ["enum", _name_of(kind), self.value(value.value, depth + 1)]
-        if depth < _MOST_DEPTH and id(value) not in self._open:
+        if depth < _MAX_DEPTH and id(value) not in self._open:
             if isinstance(value, BaseException):
                 return ["error", self.error(value, depth + 1)]
             if kind is dict and len(value) < self._left:
@@ -122,7 +122,7 @@ class _Encoder:
         attributes = {
             name: one
             for name, one in (dict(_members(value)) | dict(getattr(value, "__dict__", ()))).items()
-            if not name.startswith("_") and _is_plain(one, _LONGEST_TEXT_OF_REMNANT)
+            if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT)
         }
         others = " ".join(name for name in dir(value) if not name.startswith("_") and name not in attributes)
         return ["remnant", kind.__qualname__, _is_true(value), attributes, others]
@@ -236,7 +236,7 @@ class _Decoder:
 
 def _prints_as(error: BaseException, text: str) -> bool:
     try:
-        return str(error)[:_LONGEST_TEXT] == text
+        return str(error)[:_MAX_TEXT] == text
     except Exception:
         return False
 

@@ -15,8 +15,8 @@ from chronosd.wording import printable
 MAX_STACK = 4096
 """Longest stack that is kept with a task, in bytes."""
 
-_LONGEST_FILE = 4 << 20
-_LONGEST_LINE = 200
+_MAX_FILE = 4 << 20
+_MAX_LINE = 200
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -29,7 +29,7 @@ def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
     Args:
         source_folder: the kept source of the process that made the call, if that is another process.
     """
-    source = _read_line(path, line, source_folder)[:_LONGEST_LINE]
+    source = _read_line(path, line, source_folder)[:_MAX_LINE]
     return clean(f'  File "{path}", line {line}, in {function}' + (f"\n    {source}" if source else ""))
 
 
@@ -46,7 +46,7 @@ def _read_line(path: str, line: int, source_folder: str) -> str:
         if (kept := source_of(path, source_folder)) is None:
             found = os.stat(path)
             # any code can name /dev/zero or a pipe as its file
-            if not S_ISREG(found.st_mode) or found.st_size > _LONGEST_FILE:
+            if not S_ISREG(found.st_mode) or found.st_size > _MAX_FILE:
                 return ""
         with open(path, "rb") if kept is None else io.BytesIO(kept) as file:
             text = next(islice(file, max(line - 1, 0), None), b"")

@@ -29,10 +29,10 @@ _log = logging.getLogger("chronosd.worker")
 
 MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_ERRORS_BYTES: Final = 512 * 1024
-MOST_ERRORS: Final = 1000
+MAX_ERRORS: Final = 1000
 """Limits for one error, and for all of a task. They do not count towards the limit for results."""
 
-_MOST_LINKS: Final = 5000
+_MAX_LINKS: Final = 5000
 """Causes and members of groups that are searched for the errors of steps."""
 
 
@@ -144,13 +144,13 @@ class StepErrors:
         self._note(_Raised(field, error, "child", _current_branch()))
 
     def _note(self, raised: _Raised) -> None:
-        if len(self._raised) < 2 * MOST_ERRORS:
+        if len(self._raised) < 2 * MAX_ERRORS:
             self._raised.append(raised)
             self._unhandled.append(raised)
 
     def _admitted(self, call: Call, raw: bytes) -> bytes | None:
         size = self._size + len(raw) - len(self._stored.get(call.field, b""))
-        if size <= MAX_ERRORS_BYTES and len(self._stored) < MOST_ERRORS:
+        if size <= MAX_ERRORS_BYTES and len(self._stored) < MAX_ERRORS:
             self._stored[call.field], self._size = raw, size
             return raw
         if not self._is_full:
@@ -231,7 +231,7 @@ def _warn_of_repetition(call: Call, error: str, reason: str) -> None:
 def _linked(error: BaseException | None, stop_at: Collection[int]) -> Iterator[BaseException]:
     """An exception, what it was raised from or with, and members of groups; not past ``stop_at`` ids."""
     waiting, seen = [error], set[int]()
-    while waiting and len(seen) < _MOST_LINKS:
+    while waiting and len(seen) < _MAX_LINKS:
         one = waiting.pop()
         if one is None or id(one) in seen:
             continue

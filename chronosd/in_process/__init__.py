@@ -6,7 +6,7 @@ It is the daemon's engine, with threads in place of processes::
     settings    turns its keywords into a configuration, and names the keys that only a daemon obeys
     engine      one run, for `Worker` and for ``chronosd run --in-process``
 
-``engine`` joins :mod:`chronosd.supervisor.guest` and :mod:`chronosd.worker.process.guest`, as ``cli/run``
+``engine`` joins ``supervisor/in_process`` and ``worker/process/in_process``, as ``cli/run``
 joins the daemon's supervisor and worker. The supervisor always has a thread of its own, so a handler that
 blocks the event loop keeps its lease.
 """

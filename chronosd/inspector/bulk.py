@@ -15,7 +15,7 @@ from chronosd.broker.admin import actions, inspect
 from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.actions import ToDelete, after_deletion, delete_tasks, run_in_batches, to_run
 from chronosd.broker.admin.facts import ListedTask, describe_briefly, described
-from chronosd.broker.commands import Command, Steps, ask, ask_all
+from chronosd.broker.commands import Command, Operation, send, send_all
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.enqueue import Holder
@@ -123,7 +123,7 @@ def checked_id(given: TaskId) -> str:
     return task_id
 
 
-def run_task(queue: QueueKeys, task_id: str, *, from_start: bool) -> Steps[bool]:
+def run_task(queue: QueueKeys, task_id: str, *, from_start: bool) -> Operation[bool]:
     """Makes a task pending: see `Inspector.run_task` for the result and the errors."""
     word = yield from actions.run_task(queue, task_id, from_start=from_start)
     if isinstance(word, Holder):
@@ -136,7 +136,7 @@ def run_task(queue: QueueKeys, task_id: str, *, from_start: bool) -> Steps[bool]
     return word == "moved"
 
 
-def run_selected(queue: QueueKeys, ids: Sequence[str]) -> Steps[dict[str, str]]:
+def run_selected(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, str]]:
     """Makes tasks pending: see `Inspector.run_tasks` for the result. Raises BrokerError."""
     return {
         task_id: "duplicate" if isinstance(word, Holder) else "active" if word == "changed" else word
@@ -144,7 +144,7 @@ def run_selected(queue: QueueKeys, ids: Sequence[str]) -> Steps[dict[str, str]]:
     }
 
 
-def delete_task(queue: QueueKeys, task_id: str, *, force: bool, then: Afterwards) -> Steps[None]:
+def delete_task(queue: QueueKeys, task_id: str, *, force: bool, then: Afterwards) -> Operation[None]:
     """Deletes a task: see `Inspector.delete_task` for the errors."""
     word = yield from actions.delete_task(queue, task_id, force=force, then=then)
     if word == "absent":
@@ -161,10 +161,10 @@ def count(
     most_ids: float,
     within_s: float,
     workflows: bool = False,
-) -> Steps[Count]:
+) -> Operation[Count]:
     """Counts the matching tasks in the given states; see `Inspector.count_tasks`. Raises BrokerError."""
     until = time.monotonic() + within_s
-    found = Count((yield from ask(end_of_stream(queue))), {})
+    found = Count((yield from send(end_of_stream(queue))), {})
     stats = yield from inspect.queue_stats(queue)
     digests: set[bytes] = set()
     has_all_ids = True
@@ -192,7 +192,7 @@ def count(
     return found
 
 
-def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: float | None) -> Steps[None]:
+def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: float | None) -> Operation[None]:
     """Adds to ``found.in_workflows``; running out of time does not make the count of tasks inexact."""
     sample = Count(found.snapshot, {}, is_all_read=until is not None)
     if until is not None:
@@ -205,7 +205,7 @@ def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: flo
 
 def _count_matches(
     queue: QueueKeys, state: State, matching: Matching, found: Count, until: float
-) -> Steps[set[bytes] | None]:
+) -> Operation[set[bytes] | None]:
     """Notes the matching tasks of a state in ``found``. Returns their digests; None if the time ran out."""
     ids: set[bytes] = set()
     after = ""
@@ -321,7 +321,7 @@ def finish(
     return done
 
 
-class _Row(NamedTuple):
+class _Candidate(NamedTuple):
     task: ListedTask
     raw: Raw | None
     score: float | None
@@ -329,7 +329,7 @@ class _Row(NamedTuple):
 
 def _read(
     queue: QueueKeys, state: State, after: str, start: Snapshot, matching: Matching, *, brief: bool = False
-) -> Steps[tuple[list[_Row], bool, str]]:
+) -> Operation[tuple[list[_Candidate], bool, str]]:
     """A page of the tasks in one state, whether it is the last, and `RowPage.end`. Not all need match.
 
     Tasks that became pending after ``start`` are left out, so that the pages end. With ``brief``, long
@@ -342,19 +342,19 @@ def _read(
         ),
         end_of_stream(queue),
     ]
-    found, now = yield from ask_all(commands)
-    rows: list[_Row] = []
+    found, now = yield from send_all(commands)
+    rows: list[_Candidate] = []
     for task, msg, size in found.rows:
         if state is State.PENDING and start.ends_before(task):
             return rows, True, ""
         if brief:
             listed = yield from describe_briefly(queue, _without_future(task, now.at), msg, size)
-            rows.append(_Row(listed, None, task.at))
+            rows.append(_Candidate(listed, None, task.at))
             continue
         if rows and msg is None and size:
             return rows, False, ""  # too long for the reply: the next page begins with it
         raw = yield from read_if_long(queue, task.id, msg, size)
-        rows.append(_Row(described(_without_future(task, now.at), raw), raw, task.at))
+        rows.append(_Candidate(described(_without_future(task, now.at), raw), raw, task.at))
     is_beyond = bool(found.end) and entry_numbers(found.end) > start.last_entry
     return rows, found.is_last or is_beyond, found.end
 
@@ -366,7 +366,7 @@ def _without_future(task: ListedTask, now: float) -> ListedTask:
     return replace(task, at=None) if task.state is State.ARCHIVED and (task.at or 0.0) > now else task
 
 
-def _next(after: str, rows: Sequence[_Row], gone: Iterable[_Row]) -> str:
+def _next(after: str, rows: Sequence[_Candidate], gone: Iterable[_Candidate]) -> str:
     """Where the page after these rows begins, of which some are ``gone`` from their set.
 
     In a sorted set that is a score and an offset among equal scores. An offset alone would skip tasks when
@@ -390,14 +390,14 @@ def _run_page(
     is_chosen: Callable[[ListedTask], bool],
     *,
     dry_run: bool,
-) -> Steps[Page]:
+) -> Operation[Page]:
     """Runs up to ``limit`` chosen tasks of one page.
 
     Tasks archived after ``start`` are left alone: one that fails at once would be run for ever.
     """
     rows, is_last, _ = yield from _read(queue, state, after, start, Matching())
     page = Page()
-    chosen: list[_Row] = []
+    chosen: list[_Candidate] = []
     for row in rows:
         if state is State.ARCHIVED and row.score is not None and row.score > start.at:
             is_last = True
@@ -410,7 +410,7 @@ def _run_page(
             chosen.append(row)
     # chronos-go and earlier releases give one score to tasks that they archive together
     chosen.sort(key=lambda row: (row.score or 0.0, row.task.enqueued_at or 0.0))
-    gone: list[_Row] = []
+    gone: list[_Candidate] = []
     if dry_run:
         page.moved = [row.task for row in chosen]
     else:
@@ -428,14 +428,16 @@ def _run_page(
 
 def _purge_page(
     queue: QueueKeys, state: State, after: str, start: Snapshot, matching: Matching, then: Afterwards
-) -> Steps[Page]:
+) -> Operation[Page]:
     """Deletes the matching tasks of a page, except those that were enqueued after ``start``."""
     rows, is_last, end = yield from _read(queue, state, after, start, matching)
     page = Page(seen=len(rows))
     chosen = [row for row in rows if row.task in start and matching(row.task)]
     follow = yield from after_deletion(queue, {row.task.id: (row.raw, state) for row in chosen}, then)
     to_delete = [ToDelete(row.task.id, row.task.entry, state, follow[row.task.id]) for row in chosen]
-    words = (yield from ask(delete_tasks(queue, to_delete, key=str(matching.key or "")))) if to_delete else []
+    words = (
+        (yield from send(delete_tasks(queue, to_delete, key=str(matching.key or "")))) if to_delete else []
+    )
     page.moved = [row.task for row, word in zip(chosen, words, strict=True) if word == "deleted"]
     gone = [row for row, word in zip(chosen, words, strict=True) if word not in ("active", "changed")]
     page.next = "" if is_last else end or _next(after, rows, gone)

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from chronosd.broker.admin.daemons import Daemon, host_in_names, read_past_and_present, read_states
 from chronosd.broker.admin.orders import READ_EVERY_S, Order, write_order
-from chronosd.broker.commands import Steps, ask_all
+from chronosd.broker.commands import Operation, send_all
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import Namespace
 from chronosd.config.command_line import command
@@ -22,11 +22,11 @@ ORDER_TIMEOUT_S = 10.0
 
 _CONFIRM_S = 1.0
 """The last part of the timeout, in which a daemon may still confirm an order, but no longer obey it."""
-_SHORTEST_TIMEOUT_S = 2 * READ_EVERY_S
+_MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
 
 
-def with_vanished(namespace: Namespace) -> Steps[tuple[Daemon, ...]]:
+def with_vanished(namespace: Namespace) -> Operation[tuple[Daemon, ...]]:
     """The running daemons, and those that vanished within the last hour and were not replaced."""
     daemons = yield from read_past_and_present(namespace)
     started = [daemon for daemon in daemons if daemon.hostname]
@@ -83,12 +83,12 @@ def give_order(
             f"name: expected a Daemon, or the name of a daemon or host, got {type(name).__name__}"
         )
     timeout_s = parse_duration(timeout)
-    if timeout_s < _SHORTEST_TIMEOUT_S:
-        raise ValueError(f"timeout: expected at least {span(_SHORTEST_TIMEOUT_S)}, got {span(timeout_s)}")
+    if timeout_s < _MIN_TIMEOUT_S:
+        raise ValueError(f"timeout: expected at least {span(_MIN_TIMEOUT_S)}, got {span(timeout_s)}")
     waiting = _recipients(runner.drive(read_past_and_present(namespace)), name)
     order = Order(secrets.token_hex(8), verb, printable(user), source)
     runner.drive(
-        ask_all([write_order(namespace, daemon, order, timeout_s - _CONFIRM_S) for daemon in waiting])
+        send_all([write_order(namespace, daemon, order, timeout_s - _CONFIRM_S) for daemon in waiting])
     )
     deadline = time.monotonic() + timeout_s
     confirmed: dict[str, Daemon] = {}

@@ -27,7 +27,7 @@ from typing import TypeVar
 
 from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import read_page
-from chronosd.broker.commands import Steps, ask, ask_all, plain
+from chronosd.broker.commands import Operation, redis_command, send, send_all
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.cancel import CANCELLED
 from chronosd.broker.tasks.finish import EXPIRED, failure_before_expiry
@@ -44,12 +44,12 @@ Words = Sequence[str | None]
 _ANY_KIND = "\n"
 """Takes the place of the kind in the name of a pattern that applies to every kind."""
 
-_MOST_VARYING = 0.4
+_MAX_VARYING = 0.4
 """The share of the words in which errors of one reason may differ, apart from identifiers."""
 
-_MOST_WORDS = 40
-_MOST_CHARACTERS = 1000
-_MOST_COMPARED = 50
+_MAX_WORDS = 40
+_MAX_CHARACTERS = 1000
+_MAX_COMPARED = 50
 _AGREEING = 0.75
 """Stricter than within one kind: unrelated handlers raise similar errors."""
 
@@ -69,13 +69,13 @@ NEWEST = 20_000
 """How many of the newest dead letters are read."""
 PAGE = 100
 
-_MOST_REASONS = 50
+_MAX_REASONS = 50
 """Of one kind in one queue. Further ones are counted together."""
 
-_MOST_DIFFERENT = 20
+_MAX_DIFFERENT = 20
 """Different words that are counted at one place of an error. Further ones are counted together."""
 SAMPLES = 5
-_LONGEST_ARGS = 200
+_MAX_ARGS = 200
 
 _NAME = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{1,10})?")
 
@@ -95,7 +95,7 @@ class ErrorPattern:
     def of(cls, error: str) -> ErrorPattern:
         """The pattern of the first line of one error."""
         line = (error.strip() or "no error recorded").partition("\n")[0]
-        words = line[:_MOST_CHARACTERS].split()[:_MOST_WORDS]
+        words = line[:_MAX_CHARACTERS].split()[:_MAX_WORDS]
         return cls(tuple(words), _statuses(" ".join(words)))
 
     @property
@@ -112,7 +112,7 @@ class ErrorPattern:
     @property
     def is_specific(self) -> bool:
         """Whether enough words are left for its name to select all of its errors: see `has_name`."""
-        return len(self.varying) <= _MOST_VARYING * len(self.words)
+        return len(self.varying) <= _MAX_VARYING * len(self.words)
 
     def name(self, kind: str = _ANY_KIND) -> str:
         """Selects the tasks of a kind that have such an error: a digest, and the positions of the gaps."""
@@ -125,7 +125,7 @@ class ErrorPattern:
         """Whether the name selects this error of a task of this kind."""
         gaps = int(name.partition("-")[2] or "0", 16)
         words = tuple(None if gaps >> place & 1 else word for place, word in enumerate(self.words))
-        if len(_text_in_gaps(self.words, words)) > _MOST_VARYING * len(words):
+        if len(_text_in_gaps(self.words, words)) > _MAX_VARYING * len(words):
             return False  # "KeyError: …" stands for numbers, and must not select "KeyError: 'price'"
         masked = replace(self, words=words)
         return name in (masked.name(kind), masked.name())
@@ -165,7 +165,7 @@ def by_cause(items: Iterable[tuple[ErrorPattern, T]]) -> list[tuple[ErrorPattern
     leaders: dict[tuple[object, ...], dict[Words, int]] = {}
     for pattern, item in items:
         words, known = tuple(_without_identifiers(pattern.words)), leaders.setdefault(pattern.shape, {})
-        similar = (place for one, place in islice(known.items(), _MOST_COMPARED) if _agree(one, words))
+        similar = (place for one, place in islice(known.items(), _MAX_COMPARED) if _agree(one, words))
         for place in [known[words]] if words in known else similar:
             covering, members = groups[place]
             if (joined := covering.joined(pattern)).is_specific:
@@ -266,11 +266,11 @@ class Reason:
         """Counts a dead letter, and keeps it as a sample if it is the newest so far."""
         for place, counts in self.differences.items():
             word = words[place] or ""
-            counts[word if word in counts or len(counts) < _MOST_DIFFERENT else ""] += 1
+            counts[word if word in counts or len(counts) < _MAX_DIFFERENT else ""] += 1
         at = task.at or 0.0
         insort(self.times, at)
         if at == self.times[-1]:
-            self.samples.append(Sample(task.id, shortened(task.args_text, _LONGEST_ARGS), at, task.queue))
+            self.samples.append(Sample(task.id, shortened(task.args_text, _MAX_ARGS), at, task.queue))
 
     def widen(self, shared: list[str | None]) -> None:
         """Sets the words that all errors still have in common."""
@@ -362,12 +362,12 @@ class Reasons:
         for reason in alike:
             shared = [a if a == b else None for a, b in zip(reason.words, words, strict=True)]
             varying = reason.varying | _text_in_gaps(reason.words, shared) | _text_in_gaps(words, shared)
-            if len(varying) <= _MOST_VARYING * len(words):
+            if len(varying) <= _MAX_VARYING * len(words):
                 reason.varying = varying
                 if shared != reason.words:
                     reason.widen(shared)
                 return reason
-        if self._counts[kind] >= _MOST_REASONS and pattern not in NO_FAILURES:
+        if self._counts[kind] >= _MAX_REASONS and pattern not in NO_FAILURES:
             alike, words, fixed = self._found[kind, 0], [], []
             if alike:
                 return alike[0]
@@ -375,14 +375,14 @@ class Reasons:
         alike.append(Reason(self.queue, kind, words, fixed, statuses=pattern.statuses if words else ()))
         return alike[-1]
 
-    def read_page(self, queue: QueueKeys) -> Steps[bool]:
+    def read_page(self, queue: QueueKeys) -> Operation[bool]:
         """Reads the next dead letters; returns whether there may be more. Raises BrokerError."""
         at, known = self._last or (self._since or float("-inf"), 0)
-        self.total, before, until = yield from ask_all(
+        self.total, before, until = yield from send_all(
             [
-                plain("ZCARD", queue.archived, parse=int),
-                plain("ZCOUNT", queue.archived, "-inf", f"({at!r}", parse=int),
-                plain("ZCOUNT", queue.archived, "-inf", f"{at!r}", parse=int),
+                redis_command("ZCARD", queue.archived, parse=int),
+                redis_command("ZCOUNT", queue.archived, "-inf", f"({at!r}", parse=int),
+                redis_command("ZCOUNT", queue.archived, "-inf", f"{at!r}", parse=int),
             ]
         )
         start = min(before + known, until)  # those of that instant may have been run again meanwhile
@@ -391,7 +391,7 @@ class Reasons:
             self.unread = start - before
         if start >= self.total:
             return False
-        rows = (yield from ask(read_page(queue, State.ARCHIVED, str(start), PAGE, brief=True))).rows
+        rows = (yield from send(read_page(queue, State.ARCHIVED, str(start), PAGE, brief=True))).rows
         for task, msg, size in rows:
             self.add((yield from describe_briefly(queue, task, msg, size)))
         return len(rows) == PAGE

@@ -20,7 +20,17 @@ from typing import Any
 
 from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import KeyAndKind, RowPage, describe_in_full, queue_stats, read_page
-from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_each, call, number, plain, text
+from chronosd.broker.commands import (
+    BATCH,
+    Command,
+    Operation,
+    call,
+    number,
+    redis_command,
+    send,
+    send_each,
+    text,
+)
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.tasks.options import Key, checked_key
 from chronosd.errors import BrokerError, BrokerUnavailable
@@ -29,7 +39,7 @@ from chronosd.task import FINAL_SETS, SET_STATES, State
 
 _DIGEST_BYTES = 6
 
-_MOST = 200
+_MAX_FOUND = 200
 """The most tasks that one call returns."""
 
 _PAGE = 50
@@ -98,26 +108,26 @@ def end_of_stream(queue: QueueKeys) -> Command[Snapshot]:
     )
 
 
-def read_digests(queue: QueueKeys, state: State) -> Steps[set[bytes]]:
+def read_digests(queue: QueueKeys, state: State) -> Operation[set[bytes]]:
     """The digests of the ids in the sorted set of a state. Raises BrokerError."""
     found: set[bytes] = set()
     cursor = "0"
     while True:
-        reply: Any = yield from ask(plain("ZSCAN", queue.set_of(state), cursor, "COUNT", BATCH))
+        reply: Any = yield from send(redis_command("ZSCAN", queue.set_of(state), cursor, "COUNT", BATCH))
         cursor = text(reply[0])
         found.update(digest(text(task_id)) for task_id in reply[1][::2])
         if cursor == "0":
             return found
 
 
-def read_versions(queue: QueueKeys, ids: Sequence[str]) -> Steps[list[str]]:
+def read_versions(queue: QueueKeys, ids: Sequence[str]) -> Operation[list[str]]:
     """For each task a text that changes when it succeeds or a new task takes its id; empty if there is no
     such task. Raises BrokerUnavailable."""
     commands: list[Command[Any]] = [
-        plain("HMGET", queue.task(one), Field.STATE, Field.ENQUEUED_AT) for one in ids
+        redis_command("HMGET", queue.task(one), Field.STATE, Field.ENQUEUED_AT) for one in ids
     ]
     versions = []
-    for reply in (yield from ask_each(commands)):
+    for reply in (yield from send_each(commands)):
         if isinstance(reply, BrokerUnavailable):
             raise reply
         state, enqueued_at = (None, None) if isinstance(reply, BrokerError) else reply
@@ -218,7 +228,7 @@ def search_tasks(
     limit: int = 50,
     within_s: float,
     brief: bool = False,
-) -> Steps[FoundTasks]:
+) -> Operation[FoundTasks]:
     """Looks for tasks until it has ``limit`` of them (at most 200), or the time is over.
 
     Pending, archived and completed tasks come newest first. Scheduled and retried ones begin with the one
@@ -227,7 +237,7 @@ def search_tasks(
 
     Raises ValueError for an ``after`` of another form, BrokerError.
     """
-    limit = max(1, min(limit, _MOST))
+    limit = max(1, min(limit, _MAX_FOUND))
     until = time.monotonic() + within_s
     total: int = getattr((yield from queue_stats(queue)), state.label)
     place, seen = _parse(after, state)
@@ -257,7 +267,7 @@ def search_tasks(
             return FoundTasks(tuple(found), f"{place}_{seen}", seen, total)
 
 
-def _matches(queue: QueueKeys, task: ListedTask, matching: Matching) -> Steps[bool]:
+def _matches(queue: QueueKeys, task: ListedTask, matching: Matching) -> Operation[bool]:
     if not task.args_start:
         return matching(task)
     if matching(replace(task, args="")):
@@ -269,17 +279,17 @@ def _matches(queue: QueueKeys, task: ListedTask, matching: Matching) -> Steps[bo
 
 def _read(
     queue: QueueKeys, state: State, place: str, size: int, only: KeyAndKind, *, brief: bool
-) -> Steps[RowPage]:
+) -> Operation[RowPage]:
     """The next tasks. ``place`` is how many older ones there are (archived, completed), how many to pass over
     (scheduled, retry), or the last stream entry (pending, active)."""
     if state in FINAL_SETS:
         start = max(int(place) - size, 0)
         if start == int(place):
             return RowPage([], is_last=True)
-        rows = (yield from ask(read_page(queue, state, str(start), int(place) - start, brief=brief))).rows
+        rows = (yield from send(read_page(queue, state, str(start), int(place) - start, brief=brief))).rows
         return RowPage(rows[::-1], len(rows) < size)
     page = read_page(queue, state, place, size, newest_first=state is State.PENDING, brief=brief, only=only)
-    return (yield from ask(page))
+    return (yield from send(page))
 
 
 def _behind(state: State, place: str, task: ListedTask) -> str:

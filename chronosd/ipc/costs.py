@@ -15,7 +15,7 @@ from pathlib import Path
 from chronosd.ipc.board import Board
 
 _CELLS = 8192
-_MOST_US = 2**32 - 1
+_MAX_US = 2**32 - 1
 
 
 class Costs:
@@ -36,12 +36,12 @@ class Costs:
         """The stored cost in seconds."""
         checksum = _checksum(kind)
         cell = self._cells[checksum % _CELLS]
-        return (cell & _MOST_US) / 1e6 if cell >> 32 == checksum else default_s
+        return (cell & _MAX_US) / 1e6 if cell >> 32 == checksum else default_s
 
     def set(self, kind: str, cost_s: float) -> None:
         """Stores a cost for the workers that have yet to see the kind."""
         checksum = _checksum(kind)
-        self._cells[checksum % _CELLS] = checksum << 32 | min(max(int(cost_s * 1e6), 0), _MOST_US)
+        self._cells[checksum % _CELLS] = checksum << 32 | min(max(int(cost_s * 1e6), 0), _MAX_US)
 
 
 def _checksum(kind: str) -> int:

@@ -19,7 +19,7 @@ OTHER = "other"
 """The label of kinds that are not counted by name."""
 
 
-class End(IntEnum):
+class CountedOutcome(IntEnum):
     """How an attempt ended; the values are places on the board."""
 
     SUCCEEDED = 0
@@ -47,7 +47,7 @@ class End(IntEnum):
         return self.name.lower()
 
 
-OUTCOMES = len(End)
+OUTCOMES = len(CountedOutcome)
 
 BOUNDS_S = (
     *(0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0),

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 import orjson
 
 from chronosd.ipc.board import SLOT_CELLS, Board, Cell
-from chronosd.ipc.metrics import BOUNDS_S, BUCKETS, OTHER, OUTCOMES, End
+from chronosd.ipc.metrics import BOUNDS_S, BUCKETS, OTHER, OUTCOMES, CountedOutcome
 
 _NAMES_CELLS = 1024
 _HISTOGRAM = BUCKETS + 1
@@ -36,7 +36,7 @@ _ROW = _DURATION + _HISTOGRAM
 _MORE_ROWS = 192
 _BOUNDS_NS = tuple(int(bound * 1e9) for bound in BOUNDS_S)
 _FIRST_NS = _BOUNDS_NS[0]
-_LONGEST_NS = 30 * 86400 * 10**9
+_MAX_NS = 30 * 86400 * 10**9
 """Longer waits (entries added by hand, with an id of 1970) count as this one."""
 _SERVER_CLOCK = int(Cell.SERVER_CLOCK)
 
@@ -97,8 +97,8 @@ class Tally:
             waited = started_ns + clock - cells[self._ready_at + slot * SLOT_CELLS] * 1_000_000
             at = self._latency_at + queue * _HISTOGRAM
             if waited > 0:  # the clocks may differ by a little
-                if waited > _LONGEST_NS:
-                    waited = _LONGEST_NS
+                if waited > _MAX_NS:
+                    waited = _MAX_NS
                 cells[at + BUCKETS] += waited // 1000
                 if waited > _FIRST_NS:
                     at += bisect_left(_BOUNDS_NS, waited)
@@ -171,7 +171,7 @@ class Reading:
     """A tally at one moment."""
 
     outcomes: dict[Pair, list[int]] = field(default_factory=dict)
-    """By `End`."""
+    """By `CountedOutcome`."""
     durations: dict[Pair, Histogram] = field(default_factory=dict)
     latencies: dict[str, Histogram] = field(default_factory=dict)
     """By queue."""
@@ -203,11 +203,11 @@ def read(board: Board) -> Reading:
 
 
 def ends(board: Board) -> list[int]:
-    """How many attempts have ended, by `End`."""
+    """How many attempts have ended, by `CountedOutcome`."""
     return [sum(counts) for counts in zip([0] * OUTCOMES, *read(board).outcomes.values(), strict=True)]
 
 
-def end_of(board: Board, counter: int) -> tuple[str, End] | None:
+def end_of(board: Board, counter: int) -> tuple[str, CountedOutcome] | None:
     """The kind and the end that a cell counts; None if it is no counter."""
     if not _has_tally(board):
         return None
@@ -217,7 +217,7 @@ def end_of(board: Board, counter: int) -> tuple[str, End] | None:
     if not (rows_at <= at < _rows_end(board) and _COUNTS <= column < _DURATION):
         return None
     pair = _pair(board, at, _read_names(board))
-    return None if pair is None else (pair[1], End(column - _COUNTS))
+    return None if pair is None else (pair[1], CountedOutcome(column - _COUNTS))
 
 
 def _has_tally(board: Board) -> bool:

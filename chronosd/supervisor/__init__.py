@@ -1,7 +1,7 @@
 """The daemon's parent process: it forks and replaces workers, and does the timed work on Redis.
 
 It has one process, one thread and no event loop, and never imports handler code. ``main`` builds its parts,
-and ``loop`` runs them with the steps in ``core``. ``guest`` takes the same steps in a thread, for `Worker`::
+and ``loop`` runs them with the steps in ``core``. ``in_process`` runs them in a thread, for `Worker`::
 
     control        the control socket: its commands, and the daemon's status
     reload         starts workers with an edited chronos.yaml, or keeps the old ones if that fails

@@ -29,10 +29,10 @@ from chronosd.supervisor.backoff import Backoff
 from chronosd.supervisor.maintenance.task_lookup import TaskLookup
 from chronosd.supervisor.processes.blame import Entry, Reason
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.places import Place
+from chronosd.supervisor.processes.places import WorkerPlace
 from chronosd.supervisor.processes.release import Release
 from chronosd.supervisor.processes.stat import rss_bytes
-from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, Phase, Worker
+from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, Phase, SupervisedWorker
 from chronosd.supervisor.selector import align_to_tick
 from chronosd.wording import counted
 
@@ -43,16 +43,16 @@ _UNDER_WAY_S = 0.01
 _DRAIN_S = {Reason.RECYCLE: 10.0, Reason.RESTART: 1.0}
 """How long the next replacement waits for the previous worker to finish short tasks and free its memory."""
 _LIMIT_TOO_LOW_S = 60.0
-_MOST_PREDECESSORS = 2
+_MAX_PREDECESSORS = 2
 """Spent workers that one place may leave behind. This bounds memory, and leaves room for a reload."""
 _LOG_EVERY_S = 60.0
 """Further handovers in this time are logged at level debug: there may be a hundred a second."""
 _PROCESSES_PER_WORKER = 4
 """The maximum number of worker processes for each worker that fetches."""
 _WAIT_FOR_ROOM_S = 1.0
-_MOST_LISTED = 10
+_MAX_LISTED = 10
 
-Reply = Callable[[int, str], None]
+RecycleCallback = Callable[[int, str], None]
 """Called at the end of a rolling restart with an exit code and, if it is not 0, why."""
 
 
@@ -73,7 +73,7 @@ class Recycler:
         """The release that the rolling restart under way gives every worker."""
         self._revision = 0
         """The fleet's revision when that restart began."""
-        self._replies: list[Reply] = []
+        self._replies: list[RecycleCallback] = []
         self.totals: Counter[str] = Counter()
         """Workers recycled, by reason."""
         self._pause_until = 0.0
@@ -88,7 +88,7 @@ class Recycler:
         """Resumes recycling, which pauses when a new worker exceeds the limit: the limit may have changed."""
         self._pause_until = self.due_at = 0.0
 
-    def restart(self, reply: Reply | None = None) -> int:
+    def restart(self, reply: RecycleCallback | None = None) -> int:
         """Restarts the workers one at a time, once the daemon has started. Returns the number of workers.
 
         A dead worker is replaced without waiting for its backoff.
@@ -119,7 +119,7 @@ class Recycler:
 
     # -- which is next --------------------------------------------------------------------------------
 
-    def _next(self, now: float) -> tuple[Place, Reason] | None:
+    def _next(self, now: float) -> tuple[WorkerPlace, Reason] | None:
         running = [p for p in self._fleet.places if p.worker and p.worker.phase is Phase.RUNNING]
         if self.is_restarting:
             if self._revision != self._fleet.revision:  # a reload has brought newer code
@@ -143,11 +143,11 @@ class Recycler:
         # The one that has completed the most tasks first, so that each gets its turn.
         return max(due, key=lambda place: place.worker.completed if place.worker else 0), Reason.RECYCLE
 
-    def _outdated(self) -> list[Place]:
+    def _outdated(self) -> list[WorkerPlace]:
         """The places whose workers the rolling restart has yet to replace."""
         return [p for p in self._fleet.places if p.worker and p.worker.release is not self._release]
 
-    def _reached_limit(self, worker: Worker | None) -> str:
+    def _reached_limit(self, worker: SupervisedWorker | None) -> str:
         """The limit that a worker has reached, for the log; empty for none."""
         if worker is None or worker.last_tasks is not None:  # a spent worker is being replaced already
             return ""
@@ -158,7 +158,7 @@ class Recycler:
 
     # -- a replacement --------------------------------------------------------------------------------
 
-    def _replace(self, place: Place, reason: Reason) -> Iterator[None]:
+    def _replace(self, place: WorkerPlace, reason: Reason) -> Iterator[None]:
         """Replaces one worker; each ``yield`` waits for the next tick."""
         if reason is Reason.RESTART:
             if self._release and (problem := self._release.why_not_deployable(self._fleet.config)):
@@ -225,7 +225,7 @@ class Handovers:
     def __init__(self, fleet: Fleet, totals: Counter[str]) -> None:
         self._fleet = fleet
         self._totals = totals
-        self._successors: dict[Worker, Worker] = {}
+        self._successors: dict[SupervisedWorker, SupervisedWorker] = {}
         """The successor of each spent worker that still has its place."""
         self._seen_changes = 0
         self._log_at = 0.0
@@ -262,7 +262,7 @@ class Handovers:
         if waiting:
             self._fork(*min(waiting, key=lambda pair: pair[1].started_at), now)
 
-    def _predecessors(self, place: Place) -> list[Worker]:
+    def _predecessors(self, place: WorkerPlace) -> list[SupervisedWorker]:
         return [
             worker
             for worker in self._fleet.leaving
@@ -272,29 +272,29 @@ class Handovers:
             and pool_of(worker.spec.config).name == place.pool.name  # scaling moves numbers between pools
         ]
 
-    def _may_hand_over(self, place: Place, old: Worker) -> bool:
+    def _may_hand_over(self, place: WorkerPlace, old: SupervisedWorker) -> bool:
         """An idle worker ends at once, so it does not wait for the long tasks of its predecessors."""
         in_the_way = [one for one in self._predecessors(place) if old.last_tasks or not one.last_tasks]
-        return len(in_the_way) < _MOST_PREDECESSORS
+        return len(in_the_way) < _MAX_PREDECESSORS
 
-    def _warn_of_idle_slots(self, place: Place, old: Worker, now: float) -> None:
+    def _warn_of_idle_slots(self, place: WorkerPlace, old: SupervisedWorker, now: float) -> None:
         """Warns that the place fetches nothing until its tasks end, although it looks healthy."""
         busy = [one.child.pid for one in (*self._predecessors(place), old) if one.last_tasks]
         idle = self._free_slots(place) - (old.last_tasks or 0)
-        if len(busy) > _MOST_PREDECESSORS and idle > 0 and now >= self._warn_at:
+        if len(busy) > _MAX_PREDECESSORS and idle > 0 and now >= self._warn_at:
             self._warn_at = now + _LOG_EVERY_S
             log.warning("recycling waits for running tasks", worker=place.index, pids=busy, idle_slots=idle)
 
-    def _free_slots(self, place: Place) -> int:
+    def _free_slots(self, place: WorkerPlace) -> int:
         return _slots(place) - sum(one.last_tasks or 0 for one in self._predecessors(place))
 
-    def _limit_concurrency(self, place: Place, worker: Worker, free: int) -> None:
+    def _limit_concurrency(self, place: WorkerPlace, worker: SupervisedWorker, free: int) -> None:
         limit = None if free == _slots(place) else max(free, 1)
         if limit != worker.concurrency_limit:
             worker.concurrency_limit = limit
             worker.send({"t": "concurrency", "tasks": limit or place.pool.concurrency})
 
-    def _fork(self, place: Place, old: Worker, now: float) -> None:
+    def _fork(self, place: WorkerPlace, old: SupervisedWorker, now: float) -> None:
         try:
             new = self._successors[old] = self._fleet.fork(place, now)
         except OSError as error:
@@ -313,7 +313,7 @@ class Handovers:
             recycled=self._totals["recycle"],
         )
 
-    def _hand_over(self, place: Place, old: Worker, now: float) -> None:
+    def _hand_over(self, place: WorkerPlace, old: SupervisedWorker, now: float) -> None:
         new = self._successors[old]
         free = self._free_slots(place) - (old.last_tasks or 0)
         if new.exit is not None and free > 0:
@@ -325,13 +325,13 @@ class Handovers:
             self._fleet.succeed(place, new, Reason.RECYCLE)
             self._totals["recycle"] += 1
 
-    def _give_up(self, old: Worker, why: str, now: float) -> None:
+    def _give_up(self, old: SupervisedWorker, why: str, now: float) -> None:
         """Empties the place: health checks then miss a worker, and the fleet tries again with its backoff."""
         log.error("cannot replace worker", worker=old.spec.index, error=why)
         self._fleet.vacate(old, Reason.RECYCLE, now)
 
 
-def _slots(place: Place) -> int:
+def _slots(place: WorkerPlace) -> int:
     """How many tasks one worker of the place can run at once."""
     return min(place.pool.concurrency, place.pool.recycle.max_tasks)
 
@@ -378,10 +378,10 @@ def _describe_draining(fleet: Fleet, task_lookup: TaskLookup) -> str:
     now = time.monotonic()
     named = [
         f"{task_lookup.describe([entry])[0]} (queue {entry[0]}, for {span(now - started_at)})"
-        for started_at, entry in tasks[:_MOST_LISTED]
+        for started_at, entry in tasks[:_MAX_LISTED]
     ]
-    if len(tasks) > _MOST_LISTED:
-        named.append(f"{len(tasks) - _MOST_LISTED} more")
+    if len(tasks) > _MAX_LISTED:
+        named.append(f"{len(tasks) - _MAX_LISTED} more")
     return f"{workers} still running {counted(len(tasks), 'task')}: {', '.join(named)}"
 
 

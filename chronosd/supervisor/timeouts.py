@@ -25,7 +25,7 @@ from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.task_lookup import LOOKUP_S, TaskLookup
 from chronosd.supervisor.processes.blame import Entry, Reason
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 from chronosd.supervisor.selector import align_to_tick
 
 log = get_logger("chronosd.supervisor")
@@ -52,9 +52,9 @@ class Timeouts:
         self._fleet = fleet
         self._task_lookup = task_lookup
         self._stuck_workers = _StuckWorkers(fleet, task_lookup)
-        self._watches: dict[Worker, tuple[Iterator[None], Iterator[bool]]] = {}
+        self._watches: dict[SupervisedWorker, tuple[Iterator[None], Iterator[bool]]] = {}
         """The generators of each worker: :meth:`_report_blocked` and :meth:`_kill_in_time`."""
-        self._described: list[Worker] = []
+        self._described: list[SupervisedWorker] = []
         """Workers whose stacks were requested by an operator, to be logged."""
         self.due_at = 0.0
 
@@ -77,7 +77,7 @@ class Timeouts:
 
     # -- killing ----------------------------------------------------------------------------------------
 
-    def _kill_in_time(self, worker: Worker) -> Iterator[bool]:
+    def _kill_in_time(self, worker: SupervisedWorker) -> Iterator[bool]:
         """Each step is one check, and yields whether the next check should follow soon."""
         finding, found_at = None, 0.0
         while not worker.killed:
@@ -99,7 +99,7 @@ class Timeouts:
         while True:
             yield False
 
-    def _find(self, worker: Worker, now: float) -> _Finding | None:
+    def _find(self, worker: SupervisedWorker, now: float) -> _Finding | None:
         if finding := self._stuck_workers.check(worker, now):
             return finding
         if worker.beat_age_s(now) > self._fleet.config.stall_timeout:
@@ -110,7 +110,7 @@ class Timeouts:
             return Reason.STALL, frozenset((s.queue, s.entry) for s in blamed)
         return None
 
-    def _kill(self, worker: Worker, reason: Reason, blamed: frozenset[Entry]) -> Iterator[bool]:
+    def _kill(self, worker: SupervisedWorker, reason: Reason, blamed: frozenset[Entry]) -> Iterator[bool]:
         if worker.reason is Reason.STUCK:
             worker.reason = reason  # its exit is logged and counted as a kill, not as a replacement
         # Marked now: the request for its stacks may already end it, and that death is the supervisor's doing.
@@ -163,7 +163,7 @@ class Timeouts:
             elif worker.exit is None:
                 log.info("stack", worker=worker.spec.index, pid=worker.child.pid, stack=worker.stacks.read())
 
-    def _report_blocked(self, worker: Worker) -> Iterator[None]:
+    def _report_blocked(self, worker: SupervisedWorker) -> Iterator[None]:
         """Logs when the worker's event loop blocks and when it resumes. Each step is one check."""
         while True:
             while worker.beat_age_s(time.monotonic()) < _REPORT_AFTER_S:
@@ -184,7 +184,7 @@ class Timeouts:
                 yield
             log.warning("event loop no longer blocked", worker=worker.spec.index)
 
-    def _log_blocked(self, worker: Worker, entry: Entry | None) -> None:
+    def _log_blocked(self, worker: SupervisedWorker, entry: Entry | None) -> None:
         seconds, stack = round(worker.beat_age_s(time.monotonic()), 1), worker.stacks.read()
         task = None if entry is None else self._task_lookup.of(entry)
         task_id, kind = task or (None, None)
@@ -211,8 +211,8 @@ class _StuckWorkers:
     def __init__(self, fleet: Fleet, task_lookup: TaskLookup) -> None:
         self._fleet = fleet
         self._task_lookup = task_lookup
-        self._stuck_since: dict[Worker, float] = {}
-        self._unlogged: list[tuple[Worker, frozenset[Entry], float]] = []
+        self._stuck_since: dict[SupervisedWorker, float] = {}
+        self._unlogged: list[tuple[SupervisedWorker, frozenset[Entry], float]] = []
         """Stuck tasks whose ids are being looked up, and when they were found."""
 
     def begin_check(self, now: float) -> None:
@@ -228,7 +228,7 @@ class _StuckWorkers:
             )
         self._stuck_since = {worker: at for worker, at in self._stuck_since.items() if worker.exit is None}
 
-    def check(self, worker: Worker, now: float) -> _Finding | None:
+    def check(self, worker: SupervisedWorker, now: float) -> _Finding | None:
         """Replaces the worker if it has a stuck task. Returns a finding once the worker must be killed."""
         overdue, cancelled = self._stuck_tasks(worker, now)
         stuck = overdue | cancelled
@@ -249,7 +249,7 @@ class _StuckWorkers:
             return None
         return Reason.OVERRUN if overdue else Reason.CANCEL, stuck
 
-    def _stuck_tasks(self, worker: Worker, now: float) -> tuple[frozenset[Entry], frozenset[Entry]]:
+    def _stuck_tasks(self, worker: SupervisedWorker, now: float) -> tuple[frozenset[Entry], frozenset[Entry]]:
         """The tasks that are stuck after their timeout, and the tasks that are stuck after a cancellation."""
         running = {(s.queue, s.entry): s for s in worker.board.read() if s.state is SlotState.RUNNING}
         limit_ns = (now - self._fleet.config.kill_grace) * 1e9
@@ -258,13 +258,13 @@ class _StuckWorkers:
             frozenset(entry for entry, (at, _) in worker.cancelled.items() if at <= now and entry in running),
         )
 
-    def _kill_at(self, worker: Worker, cancelled: Collection[Entry]) -> float:
+    def _kill_at(self, worker: SupervisedWorker, cancelled: Collection[Entry]) -> float:
         """When to kill the worker; sooner after a cancellation, because the task may be doing harm."""
         config = self._fleet.config
         cancelled_at = min((worker.cancelled[entry][0] for entry in cancelled), default=math.inf)
         return min(self._stuck_since[worker] + config.shutdown_timeout, cancelled_at + config.kill_grace)
 
-    def _is_surplus(self, worker: Worker, now: float) -> bool:
+    def _is_surplus(self, worker: SupervisedWorker, now: float) -> bool:
         """Whether the worker was replaced as stuck, and newer stuck workers use up its pool's limit."""
         if worker.reason is not Reason.STUCK:
             return False
@@ -283,7 +283,7 @@ class _StuckWorkers:
         return staying >= _LINGERING_PER_WORKER * size
 
 
-def _can_finish_others(worker: Worker, stuck: Collection[Entry], now: float) -> bool:
+def _can_finish_others(worker: SupervisedWorker, stuck: Collection[Entry], now: float) -> bool:
     """Whether a kill would repeat tasks that the worker can still finish."""
     current = worker.board.current
     has_the_loop = current is not None and (current.queue, current.entry) in stuck
@@ -295,16 +295,16 @@ def _can_finish_others(worker: Worker, stuck: Collection[Entry], now: float) -> 
     )
 
 
-def awaits_stacks(worker: Worker) -> bool:
-    """Whether the answer to `Worker.ask_stacks` is still outstanding. Call it repeatedly."""
+def awaits_stacks(worker: SupervisedWorker) -> bool:
+    """Whether the answer to `SupervisedWorker.ask_stacks` is still outstanding. Call it repeatedly."""
     return worker.exit is None and (worker.stacks.awaits_dump() or _awaits_loop(worker))
 
 
-def _awaits_loop(worker: Worker) -> bool:
+def _awaits_loop(worker: SupervisedWorker) -> bool:
     return worker.stacks.awaits_loop(worker.beat_age_s(time.monotonic()))
 
 
-def _interrupt_if_overdue(worker: Worker, now: float) -> None:
+def _interrupt_if_overdue(worker: SupervisedWorker, now: float) -> None:
     """Signals a timeout to a handler in the main thread, on behalf of an event loop that cannot run.
 
     A regular expression, for one, holds the interpreter lock but checks for signals.

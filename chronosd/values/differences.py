@@ -53,7 +53,7 @@ class Difference(NamedTuple):
         return f"{self.path[:300]}: {self.reason}"
 
 
-class _Place(NamedTuple):
+class _Position(NamedTuple):
     path: str
     hints: list[Any]
     """The types that are declared here, without unions."""
@@ -67,7 +67,7 @@ class _Place(NamedTuple):
     root: str = ""
     """The name of the whole value."""
 
-    def child(self, key: Any, hints: list[Any]) -> _Place:
+    def child(self, key: Any, hints: list[Any]) -> _Position:
         found = [one for hint in hints for one in _alternatives(hint)] or [Any]
         is_input = self.is_input or (typing.Annotated in found and not self.is_validated)
         return self._replace(path=child_path(self.path, key), hints=found, is_input=is_input)
@@ -105,11 +105,11 @@ def differences(
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
         return iter(())  # the usual conversion
     hints = list(_alternatives(declared))
-    place = _Place("", hints, typing.Annotated in hints, is_exact=exact, root=name)
+    place = _Position("", hints, typing.Annotated in hints, is_exact=exact, root=name)
     return _compare(sent, arrived, place, exact_keys)
 
 
-def _compare(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterator[Difference]:
+def _compare(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
     if is_equal(sent, arrived):
         return
     is_same_type = type(sent) is type(arrived) or (
@@ -141,7 +141,7 @@ def _compare(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterat
             yield Difference(place.path, reason, Severity.REPLACED if is_secret else Severity.CHANGED)
 
 
-def _compare_types(sent: Any, arrived: Any, place: _Place) -> Iterator[Difference]:
+def _compare_types(sent: Any, arrived: Any, place: _Position) -> Iterator[Difference]:
     reason = _type_change(sent, arrived, place)
     if Any in place.hints and arrived is not None:
         yield Difference(place.path, reason, Severity.CHANGED if place.is_exact else Severity.HARMLESS)
@@ -153,7 +153,7 @@ def _compare_types(sent: Any, arrived: Any, place: _Place) -> Iterator[Differenc
         yield Difference(place.path, reason)
 
 
-def _type_change(sent: Any, arrived: Any, place: _Place) -> str:
+def _type_change(sent: Any, arrived: Any, place: _Position) -> str:
     old, new = type(sent).__name__, type(arrived).__name__
     if not place.is_exact or arrived is None or _is_declared(sent, place.hints):
         is_bytes_first = isinstance(sent, str) and isinstance(arrived, bytes) and str in place.hints
@@ -165,7 +165,7 @@ def _type_change(sent: Any, arrived: Any, place: _Place) -> str:
     return mismatch(new, sent, place.root + place.path) + advice
 
 
-def _compare_subclass(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterator[Difference]:
+def _compare_subclass(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
     reason = f"{type(sent).__name__} would arrive as {type(arrived).__name__}"
     values, kept = field_values(sent), field_values(arrived)
     if dropped := [name for name in values if name not in kept]:
@@ -180,7 +180,7 @@ def _compare_subclass(sent: Any, arrived: Any, place: _Place, exact_keys: bool) 
 def _compare_fields(
     sent: dict[str, Any],
     arrived: Any,
-    place: _Place,
+    place: _Position,
     exact_keys: bool,
     supplied: Container[str] = (),
     subclass: Any = None,
@@ -217,7 +217,7 @@ def _supplied_fields(sent: Any) -> set[str]:
 
 
 def _compare_entries(
-    sent: Mapping[Any, Any], arrived: Mapping[Any, Any], place: _Place, exact_keys: bool
+    sent: Mapping[Any, Any], arrived: Mapping[Any, Any], place: _Position, exact_keys: bool
 ) -> Iterator[Difference]:
     hints = [hint for hint in place.hints if hint is not Any]
     typed_dicts = [field_hints(_class_of(hint)) for hint in hints if hasattr(_class_of(hint), "__total__")]
@@ -250,7 +250,7 @@ def _untyped_key(key: Any) -> str:
     return f"the key must be a string, got {name} {ascii(key)[:100]}; to keep it, declare dict[{name}, ...]"
 
 
-def _compare_items(sent: Any, arrived: Any, place: _Place, exact_keys: bool) -> Iterator[Difference]:
+def _compare_items(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
     if isinstance(sent, set | frozenset) or isinstance(arrived, set | frozenset):
         if type(sent) is not type(arrived):
             if place.is_exact and not place.is_input and not _has_same_items(sent, arrived):

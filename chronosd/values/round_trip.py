@@ -40,7 +40,7 @@ _log = logging.getLogger("chronosd.client")
 _DECLARE_KEYS = "; for other keys declare the type, such as dict[int, str], in a Kind or as the return type"
 _STATEFUL = re.compile(r"(value|assertion|import)_error|path_(not_.*|exists)|parent_does_not_exist|.*_past")
 _WRONG_TYPE = re.compile(r"(?!json).*_type|(int|float|bool)_parsing|int_from_float")
-_MOST_WARNINGS = 1000
+_MAX_WARNINGS = 1000
 _warned: set[tuple[str, str, str]] = set()
 
 
@@ -204,7 +204,7 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
     """True once in a process for each name, class of the value, and declared type."""
     key = name, repr(type(value)), repr(declared)
-    if key in _warned or len(_warned) >= _MOST_WARNINGS:
+    if key in _warned or len(_warned) >= _MAX_WARNINGS:
         return False
     _warned.add(key)
     return True

@@ -23,7 +23,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from chronosd import log
 from chronosd.config.durations import span
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.page import ConsoleSpec, Page, WebSpec
 from chronosd.web import STATIC
 from chronosd.web.filters import templates
@@ -34,7 +34,7 @@ STUCK_S = 10.0
 """The supervisor is stuck if its loop has not turned for this long; normally it turns every second."""
 
 _SAMPLE_S = 2.0
-_MOST_CONNECTIONS = 200
+_MAX_CONNECTIONS = 200
 _HEADERS = {
     "cache-control": "no-store",
     "content-security-policy": "default-src 'none'; style-src 'self'; frame-ancestors 'none'",
@@ -61,7 +61,7 @@ class _Protocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.idle_since = self.loop.time()
-        if len(self.connections) > _MOST_CONNECTIONS:
+        if len(self.connections) > _MAX_CONNECTIONS:
             least_used: Any = min(self.connections - {self}, key=attrgetter("has_asked", "idle_since"))
             # At once: more may connect before connection_lost() is called.
             self.connections.discard(least_used)
@@ -148,7 +148,7 @@ def build(page: Page, rates: Rates, console: ConsoleSpec | None = None) -> ASGIA
         rates.take(document)
         text = templates.get_template("dashboard.html").render(
             **document,
-            outcomes=[end.label for end in End],
+            outcomes=[end.label for end in CountedOutcome],
             rows=rates.rows()[:200],
             now=time.time(),
             stuck_s=age_s if (age_s := page.beat_age_s()) > STUCK_S else None,

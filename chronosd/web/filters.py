@@ -17,9 +17,9 @@ from chronosd.config.shell_text import parts_of
 from chronosd.web import TEMPLATES
 from chronosd.wording import counted, shortened
 
-_LONGEST_NAME = 200
+_MAX_NAME = 200
 """Characters of a name or an error in a list."""
-_LONGEST_MESSAGE = 10_000
+_MAX_MESSAGE = 10_000
 """Generous, because a shortened command would lose its -c."""
 _INVISIBLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u202a-\u202e\u2066-\u2069]")
 """Characters that change how others are shown: a text could look like another one."""
@@ -79,20 +79,20 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}".removesuffix(".0")
 
 
-def cut(value: object, most: int = _LONGEST_NAME) -> str:
+def cut(value: object, most: int = _MAX_NAME) -> str:
     """A name or a text of a task, at most so long, with invisible characters escaped."""
     return _INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], shortened(str(value), most))
 
 
 def code_parts(message: str) -> list[str]:
     """Text and code in turn, for a message with names in backticks. Quoted values are left as they are."""
-    parts = replace_unquoted(cut(message, _LONGEST_MESSAGE), "`", "\0").split("\0")
+    parts = replace_unquoted(cut(message, _MAX_MESSAGE), "`", "\0").split("\0")
     return parts if len(parts) % 2 else ["`".join(parts)]
 
 
 def command_parts(remedy: str) -> list[str]:
     """Text and shell commands in turn. The text begins with a capital letter."""
-    first, *rest = (cut(part, _LONGEST_MESSAGE) for part in parts_of(remedy))
+    first, *rest = (cut(part, _MAX_MESSAGE) for part in parts_of(remedy))
     return [first[:1].upper() + first[1:], *rest]
 
 

@@ -29,7 +29,7 @@ COMPUTING_WAIT_S = 1.0
 
 _COMPUTING = 0.05  # of a core; a thread that computes may get no more on a crowded machine
 _FIRST_POLL_S = 0.002
-_LONGEST_POLL_S = 0.020
+_MAX_POLL_S = 0.020
 
 _log = log.get_logger("chronosd.worker")
 
@@ -95,11 +95,11 @@ class Balancer:
         """How soon to fetch again; None if the worker may block. Queues in ``without`` are not asked now."""
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
-            return min(max((now - self._wait.began_at) / 4, _FIRST_POLL_S), _LONGEST_POLL_S)
+            return min(max((now - self._wait.began_at) / 4, _FIRST_POLL_S), _MAX_POLL_S)
         if not self._is_ahead():
             return None
         self._ahead_since = self._ahead_since or now
-        return _LONGEST_POLL_S if now - self._ahead_since < COMPUTING_WAIT_S else None
+        return _MAX_POLL_S if now - self._ahead_since < COMPUTING_WAIT_S else None
 
     def _is_ahead(self) -> bool:
         """Whether the worker has at least one task more than the average."""

@@ -11,17 +11,17 @@ import asyncio
 from chronosd.broker.commands import BATCH, Confirm
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Stored, store_steps
-from chronosd.errors import BrokerError, Trouble
+from chronosd.errors import BrokerError, ErrorClass
 from chronosd.worker.execution.execute import hide
 from chronosd.worker.finish import lose
 from chronosd.worker.state.connections import Confirmations
-from chronosd.worker.state.worker import Worker
-from chronosd.worker.steps import MOST_BYTES, Storing
+from chronosd.worker.state.worker import WorkerState
+from chronosd.worker.steps import MAX_BYTES, Storing
 
 _PART = "confirmation of steps"
 
 
-def confirm_step(worker: Worker, storing: Storing) -> None:
+def confirm_step(worker: WorkerState, storing: Storing) -> None:
     """Resumes a handler once its results are confirmed. Until then it waits, as it does in an outage."""
     queue, is_cluster = storing.steps.run.queue, worker.redis.target.is_cluster
     confirmations = worker.connections.confirmations(queue)
@@ -35,7 +35,7 @@ def confirm_step(worker: Worker, storing: Storing) -> None:
     confirmations.add(storing, start)
 
 
-def stop_lost(worker: Worker, storing: Storing) -> None:
+def stop_lost(worker: WorkerState, storing: Storing) -> None:
     """Stops a handler whose run no longer owns its task."""
     run = storing.steps.run
     storing.end(is_lost=True)
@@ -43,7 +43,7 @@ def stop_lost(worker: Worker, storing: Storing) -> None:
         lose(worker, run)
 
 
-async def _confirm_all(worker: Worker, confirmations: Confirmations, part: str) -> None:
+async def _confirm_all(worker: WorkerState, confirmations: Confirmations, part: str) -> None:
     confirm = worker.confirm
     assert confirm is not None
     while batch := _take(worker, confirmations):
@@ -52,15 +52,15 @@ async def _confirm_all(worker: Worker, confirmations: Confirmations, part: str) 
             worker.failures.worked(part)
             continue
         confirm = confirm.repeated()
-        if error.trouble is Trouble.RECONNECT:
+        if error.trouble is ErrorClass.RECONNECT:
             await confirmations.redis.aclose()
         await asyncio.sleep(worker.failures.failed(part, error))
 
 
-def _take(worker: Worker, confirmations: Confirmations) -> list[Storing]:
+def _take(worker: WorkerState, confirmations: Confirmations) -> list[Storing]:
     batch: list[Storing] = []
     size = 0
-    while confirmations.waiting and size < MOST_BYTES and len(batch) < BATCH:
+    while confirmations.waiting and size < MAX_BYTES and len(batch) < BATCH:
         one = confirmations.take()
         if one.steps.run.dropped or one.steps.run not in worker.executor.running:
             one.end(is_lost=True)
@@ -71,7 +71,7 @@ def _take(worker: Worker, confirmations: Confirmations) -> list[Storing]:
 
 
 async def _confirm(
-    worker: Worker, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
+    worker: WorkerState, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
 ) -> BrokerError | None:
     """One round trip. Returns an error if some results have to be sent again."""
     commands = []

@@ -11,17 +11,17 @@ from chronosd.broker.tasks import consume, sweep
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
 from chronosd.worker.execution.run import Run
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 FEW = 8
 """Fewer tasks than this start as soon as they are here. With more of them, cycles overlap."""
 
-MOST_UNDER_WAY = 2
+MAX_UNDER_WAY = 2
 """How many cycles may wait for their replies."""
 
 
-class Ask(NamedTuple):
+class FetchRequest(NamedTuple):
     """A fetch from one queue."""
 
     queue: int
@@ -36,7 +36,7 @@ class Cycle(NamedTuple):
 
     batches: list[Batch]
     marked: list[Run]
-    asks: list[Ask]
+    asks: list[FetchRequest]
     commands: list[Command[Any]]
     """Those of the batches first, and last those of the asks."""
     composed_at: float
@@ -47,16 +47,16 @@ class Cycle(NamedTuple):
         return sum([ask.most for ask in self.asks])
 
 
-def compose(worker: Worker) -> Cycle:
+def compose(worker: WorkerState) -> Cycle:
     """The next cycle, without the queues that are left alone for now."""
-    resting = worker.failures.resting_queues()
-    batches = worker.writes.take(resting)
+    in_backoff = worker.failures.queues_in_backoff()
+    batches = worker.writes.take(in_backoff)
     marked = worker.marks.take_due(worker.executor.running)
     if worker.controls.has_limits:
         _offer_ended(worker, batches)
     ended = _ended_slots(worker, batches) if worker.controls.key_limited else {}
     worker.publish_load()
-    asks = _asks(worker, resting, ended, is_idle=not batches)
+    asks = _asks(worker, in_backoff, ended, is_idle=not batches)
     commands = [batch.command for batch in batches]
     commands += _marks(worker, marked)
     if asks:
@@ -65,14 +65,14 @@ def compose(worker: Worker) -> Cycle:
     return Cycle(batches, marked, asks, commands, time.monotonic())
 
 
-def send_again(worker: Worker, cycle: Cycle, error: BrokerError) -> None:
+def send_again(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
     """No answer came: the next cycle sends it again, and looks for what this one may have fetched."""
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
     worker.recovery.note_lost_replies(ask.queue for ask in cycle.asks)
 
 
-def _offer_ended(worker: Worker, batches: Sequence[Batch]) -> None:
+def _offer_ended(worker: WorkerState, batches: Sequence[Batch]) -> None:
     """The end of a task lets another one of a queue at its limit start, and this worker knows first."""
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -85,7 +85,7 @@ def _offer_ended(worker: Worker, batches: Sequence[Batch]) -> None:
             worker.picker.offer(index, count, is_single=True)
 
 
-def _ended_slots(worker: Worker, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
+def _ended_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
     """By queue, the slots that the batches free. Other tasks may start then, so the queue is asked."""
     ended: dict[int, list[bytes]] = {}
     for batch in batches:
@@ -95,13 +95,13 @@ def _ended_slots(worker: Worker, batches: Sequence[Batch]) -> dict[int, list[byt
         runs = [worker.entries.runs.get((index, entry)) for entry in batch.entries]
         if slots := [run.key_slot for run in runs if run is not None and run.key_slot]:
             ended.setdefault(index, []).extend(slots)
-            worker.picker.stocked(index)
+            worker.picker.note_non_empty(index)
             if limit is not None and not limit.max_in_flight:  # else `_offer_ended` has decided
                 worker.picker.offer(index, len(slots), is_single=True)
     return ended
 
 
-def _marks(worker: Worker, marked: Sequence[Run]) -> Iterator[Command[Any]]:
+def _marks(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]:
     """Marks runs that outlived a cycle as running, so that a crash is charged to them."""
     by_queue: dict[int, list[Run]] = {}
     for run in marked:
@@ -119,15 +119,15 @@ def _marks(worker: Worker, marked: Sequence[Run]) -> Iterator[Command[Any]]:
 
 
 def _asks(
-    worker: Worker, resting: Collection[int], ended: Mapping[int, Sequence[bytes]], *, is_idle: bool
-) -> list[Ask]:
-    delivered = worker.inbox.take_delivered(resting, worker.holds) if worker.inbox.delivered else {}
-    shares = _shares(worker, resting, sum(map(len, delivered.values())), is_idle=is_idle)
+    worker: WorkerState, in_backoff: Collection[int], ended: Mapping[int, Sequence[bytes]], *, is_idle: bool
+) -> list[FetchRequest]:
+    delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
+    shares = _shares(worker, in_backoff, sum(map(len, delivered.values())), is_idle=is_idle)
     queues = {**delivered, **shares, **ended}
-    return [Ask(i, shares.get(i, 0), delivered.get(i, []), ended.get(i, ())) for i in queues]
+    return [FetchRequest(i, shares.get(i, 0), delivered.get(i, []), ended.get(i, ())) for i in queues]
 
 
-def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bool) -> dict[int, int]:
+def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_idle: bool) -> dict[int, int]:
     """How many new tasks to fetch of which queue, beside those ``taken`` that are delivered already."""
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
     # beside a blocking read only those queues are asked that it leaves out
@@ -137,7 +137,7 @@ def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bo
         or len(being_read) == len(worker.queues)
     ):
         return {}
-    without = {*being_read, *resting, *worker.recovery.lost_replies, *worker.unfetched}
+    without = {*being_read, *in_backoff, *worker.recovery.lost_replies, *worker.unfetched}
     # what may start must not wait here: nothing is read ahead with it, nor before it
     ahead = 0 if worker.controls.has_limits and worker.picker.has_offer(without) else worker.pace.ahead
     # a blocking read may bring one more of every queue
@@ -149,9 +149,7 @@ def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bo
         + len(worker.queues)
     )
     # what one reply brings starts while the next are under way: each of them gets an equal part
-    most = max(
-        worker.capacity.concurrency, FEW, (worker.capacity.concurrency + ahead) // (MOST_UNDER_WAY + 1)
-    )
+    most = max(worker.capacity.concurrency, FEW, (worker.capacity.concurrency + ahead) // (MAX_UNDER_WAY + 1))
     free = min(worker.room - taken + ahead, worker.entries.free_count - coming, most)
     free = min(free, worker.capacity.starts_left - worker.unstarted - taken)
     if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
@@ -161,7 +159,7 @@ def _shares(worker: Worker, resting: Collection[int], taken: int, *, is_idle: bo
 
 
 def _within_cpu(
-    worker: Worker, free: int, taken: int, now: float, without: Collection[int], *, is_idle: bool
+    worker: WorkerState, free: int, taken: int, now: float, without: Collection[int], *, is_idle: bool
 ) -> dict[int, int]:
     """Shares out the free slots, as far as ``concurrency: auto`` allows."""
     if worker.governor is None:
@@ -174,7 +172,7 @@ def _within_cpu(
     return {queue: within for queue, count in shares if (within := min(count, rooms.get(queue, count))) > 0}
 
 
-def _fetch(worker: Worker, ask: Ask, siblings: Sequence[int]) -> Command[Delivery]:
+def _fetch(worker: WorkerState, ask: FetchRequest, siblings: Sequence[int]) -> Command[Delivery]:
     queue, limit = worker.queues[ask.queue], worker.controls.limits[ask.queue]
     if limit is not None and worker.picker.is_single(ask.queue):
         siblings = ()  # they have no offer

@@ -11,10 +11,10 @@ import time
 from collections.abc import Collection, Sequence
 
 from chronosd import log
-from chronosd.errors import BrokerError, Trouble
+from chronosd.errors import BrokerError, ErrorClass
 
 FIRST_S = 0.02
-MOST_S = 2.0
+MAX_BACKOFF_S = 2.0
 SOON_S = 0.25
 """The longest pause while the server says that it will be ready soon, or a replica takes over."""
 
@@ -52,7 +52,7 @@ class Failures:
         if count == 1:
             where = part if isinstance(part, str) else f"queue {self._queues[part]}"
             _log.warning("redis failed", where=where, error=str(error), trouble=error.trouble.value)
-        wait_s = pause_s(count, SOON_S if error.trouble is Trouble.RETRY else MOST_S)
+        wait_s = pause_s(count, SOON_S if error.trouble is ErrorClass.RETRY else MAX_BACKOFF_S)
         self._retry_at[part] = time.monotonic() + wait_s
         return wait_s
 
@@ -70,11 +70,11 @@ class Failures:
         """Whether any part has failed, and has not worked since."""
         return bool(self._counts)
 
-    def is_resting(self, part: Part) -> bool:
+    def is_in_backoff(self, part: Part) -> bool:
         """Whether a part is left alone for now."""
         return self._retry_at.get(part, 0.0) > time.monotonic()
 
-    def resting_queues(self) -> Collection[int]:
+    def queues_in_backoff(self) -> Collection[int]:
         """The queues that are left alone for now."""
         if not self._retry_at:
             return ()

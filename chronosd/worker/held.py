@@ -16,32 +16,32 @@ from chronosd.broker.admin.inspect import list_tasks, queue_stats
 from chronosd.errors import BrokerError
 from chronosd.task import State
 from chronosd.worker.auto.governor import Governor
-from chronosd.worker.start import can_start, has_unverified, postpone_solo, requeue_buffered
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.start import can_start, has_unverified, postpone_isolated, requeue_buffered
+from chronosd.worker.state.worker import WorkerState
 
 HOARD_S = 0.020
 """A buffered task that has waited for longer is held."""
 
-_LONGEST_CHECK_S = 0.25
+_MAX_CHECK_S = 0.25
 _INDEXED_S = 1.0  # the task may rank above the whole backlog, so requeueing it may cost nothing
 _FIRST_LOOK_S = 0.25
 _LOOK_S = 1.0
 
 
-async def review_buffer(worker: Worker) -> None:
+async def review_buffer(worker: WorkerState) -> None:
     """Requeues the buffered tasks that would start sooner in another worker."""
     now = time.monotonic()
     waited_s = now - worker.buffer.runs[0].claimed_ns / 1e9
     if waited_s <= HOARD_S:
         return
-    postpone_solo(worker)
+    postpone_isolated(worker)
     if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
         return
-    worker.pace.falter(now, waited_s)
+    worker.pace.stop_reading_ahead(now, waited_s)
     if worker.isolation.run is not None:
         requeue_buffered(worker)
     elif now >= worker.buffer.review_at and not can_start(worker):
-        worker.buffer.defer_review(now + min(waited_s, _LONGEST_CHECK_S))
+        worker.buffer.defer_review(now + min(waited_s, _MAX_CHECK_S))
         fetched_at = {run.queue: run.claimed_ns / 1e9 for run in reversed(worker.buffer.runs)}
         for queue, at in fetched_at.items():
             if not await _is_better_kept(worker, queue, now - at):
@@ -50,7 +50,7 @@ async def review_buffer(worker: Worker) -> None:
                     worker.governor.defer_look(now + _LOOK_S)
 
 
-async def _is_better_kept(worker: Worker, queue: int, age_s: float) -> bool:
+async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
     """Whether to keep the tasks of a queue, the first of which was fetched ``age_s`` ago."""
     if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):
         return False
@@ -61,13 +61,13 @@ async def _is_better_kept(worker: Worker, queue: int, age_s: float) -> bool:
     return (stats.oldest_pending_s or 0.0) >= age_s
 
 
-async def look_ahead(worker: Worker, governor: Governor) -> None:
+async def look_ahead(worker: WorkerState, governor: Governor) -> None:
     """Lets the next cycle fetch the tasks of closed queues that could start, with those before them."""
     now, since = time.monotonic(), governor.spent_since
     if since is None or now < max(since + _FIRST_LOOK_S, governor.look_at) or not worker.mode.is_fetching:
         return
     governor.defer_look(now + _LOOK_S)
-    for queue in worker.closed_queues().difference(worker.failures.resting_queues()):
+    for queue in worker.closed_queues().difference(worker.failures.queues_in_backoff()):
         if worker.room <= 0:
             return
         can_keep = not worker.controls.is_timed(queue) and queue not in worker.controls.indexed

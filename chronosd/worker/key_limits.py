@@ -12,17 +12,17 @@ from chronosd.broker.commands import in_parts
 from chronosd.broker.tasks.index import has_key_limits
 from chronosd.errors import BrokerError
 from chronosd.worker.replies import round_trip
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 _QUEUES_PER_SCRIPT = 100
 
 
-async def check_key_limits(worker: Worker) -> bool:
+async def check_key_limits(worker: WorkerState) -> bool:
     """Has the next cycle fetch from the queues that have changed. Returns whether a check was due.
 
     Raises BrokerError.
     """
-    without = {*worker.failures.resting_queues(), *worker.mode.paused}
+    without = {*worker.failures.queues_in_backoff(), *worker.mode.paused}
     if not (due := worker.picker.due_checks(time.monotonic(), without)):
         return False
     parts = list(in_parts(due, 1 if worker.redis.target.is_cluster else _QUEUES_PER_SCRIPT))
@@ -32,5 +32,5 @@ async def check_key_limits(worker: Worker) -> bool:
         for place, queue in enumerate(part):
             # the fetch also finds out which queue an error is from
             if isinstance(reply, BrokerError) or reply[place] != (queue in worker.controls.key_limited):
-                worker.picker.stocked(queue)
+                worker.picker.note_non_empty(queue)
     return True

@@ -19,10 +19,10 @@ from chronosd.broker.tasks import consume
 from chronosd.worker.cycle import Cycle
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import take_back
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 
-def add_marks(worker: Worker, cycle: Cycle) -> list[Run]:
+def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
     """Adds the marks of the next waiting runs to a cycle, and returns those runs."""
 
     def survives_crash(run: Run) -> bool:
@@ -35,7 +35,7 @@ def add_marks(worker: Worker, cycle: Cycle) -> list[Run]:
     return runs
 
 
-def enter_marked(worker: Worker, runs: Sequence[Run]) -> None:
+def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
     """Enters the handlers after the reply, even if it rejects a mark: a full server must be drained."""
     if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)
@@ -46,7 +46,7 @@ def enter_marked(worker: Worker, runs: Sequence[Run]) -> None:
         worker.executor.start(run)
 
 
-def take_back_starting(worker: Worker) -> None:
+def take_back_starting(worker: WorkerState) -> None:
     """Returns the runs that wait for their marks to the buffer."""
     runs = worker.marks.take_waiting()
     for run in reversed(runs) if worker.mode.is_fetching else runs:  # else each is requeued at once

@@ -12,13 +12,13 @@ from chronosd.broker.commands import BATCH
 from chronosd.broker.message import Message
 from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.workflow import is_followed
-from chronosd.errors import BrokerError, Trouble
+from chronosd.errors import BrokerError, ErrorClass
 from chronosd.ipc.board import Cell
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.worker.execution.run import Run, facts_of
 from chronosd.worker.finish import drop, lose
 from chronosd.worker.start import has_unverified, requeue_buffered
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 _log = log.get_logger("chronosd.worker")
 
@@ -29,11 +29,11 @@ class Unwritten(NamedTuple):
     queue: int
     run: Run | None
     """None for an entry that was never a run."""
-    end: End | None
+    end: CountedOutcome | None
     """None for what was requeued."""
 
 
-async def verify_leases(worker: Worker) -> None:
+async def verify_leases(worker: WorkerState) -> None:
     """Drops what others have taken over from the buffer, if time has passed in which they may have.
 
     What cannot be verified is requeued.
@@ -58,8 +58,8 @@ async def verify_leases(worker: Worker) -> None:
     lost: list[Run] = []
     for runs, result in zip(by_queue.values(), results, strict=True):
         if isinstance(result, BrokerError):
-            if result.trouble is Trouble.RECREATE:
-                worker.recovery.require(Trouble.RECREATE)
+            if result.trouble is ErrorClass.RECREATE:
+                worker.recovery.require(ErrorClass.RECREATE)
             requeue_buffered(worker)
             break
         for run in runs:
@@ -78,7 +78,7 @@ async def verify_leases(worker: Worker) -> None:
             lose(worker, run)
 
 
-async def lose_known(worker: Worker, runs: Sequence[Run]) -> None:
+async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
     """Cancels those of the runs whose tasks Redis still has: another worker gets them.
 
     They are not pending any more although their leases were fresh. A server that has lost its latest writes
@@ -93,7 +93,7 @@ async def lose_known(worker: Worker, runs: Sequence[Run]) -> None:
     worker.step_writer.decide(worker.executor.running, forgotten)
 
 
-async def log_unwritten(worker: Worker, unwritten: Sequence[Unwritten]) -> None:
+async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> None:
     """Logs the ends that Redis did not take: others have or had the tasks, or Redis has lost them."""
     runs = [one.run for one in unwritten if one.run is not None]
     known = dict(zip(runs, await _are_known(worker, runs), strict=True))
@@ -109,7 +109,7 @@ async def log_unwritten(worker: Worker, unwritten: Sequence[Unwritten]) -> None:
         _log.warning("leases lost", queue=worker.queues[queue].name, entries=count, task_ids=ids[:20])
 
 
-async def _are_known(worker: Worker, runs: Sequence[Run]) -> list[bool | None]:
+async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | None]:
     """Whether Redis has the tasks of these runs; None where it does not say."""
     asked = [consume.is_known(worker.queues[run.queue], run.message.id) for run in runs]
     try:
@@ -119,12 +119,12 @@ async def _are_known(worker: Worker, runs: Sequence[Run]) -> list[bool | None]:
     return [None if isinstance(reply, BrokerError) else reply for reply in replies]
 
 
-async def find_delivered(worker: Worker) -> None:
+async def find_delivered(worker: WorkerState) -> None:
     """Looks for entries that lost replies have delivered, so that the next cycle fetches their tasks.
 
     No more at a time than can start at once. Raises BrokerUnavailable.
     """
-    queues = sorted(worker.recovery.lost_replies.difference(worker.failures.resting_queues()))
+    queues = sorted(worker.recovery.lost_replies.difference(worker.failures.queues_in_backoff()))
     # what is only to be requeued needs no room
     room = worker.room if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
     if not queues or room <= 0:
@@ -136,9 +136,9 @@ async def find_delivered(worker: Worker) -> None:
     known = worker.known_entries()
     for index, result in zip(queues, results, strict=True):
         if isinstance(result, BrokerError):
-            if result.trouble is Trouble.RECREATE:  # nothing is pending where there is no group
+            if result.trouble is ErrorClass.RECREATE:  # nothing is pending where there is no group
                 worker.recovery.note_found(index)
-                worker.recovery.require(Trouble.RECREATE)
+                worker.recovery.require(ErrorClass.RECREATE)
             else:
                 worker.failures.failed(index, result)
             continue
@@ -149,7 +149,7 @@ async def find_delivered(worker: Worker) -> None:
         room -= min(room, len(found))
 
 
-def _log_gone(worker: Worker, run: Run, end: End | None) -> None:
+def _log_gone(worker: WorkerState, run: Run, end: CountedOutcome | None) -> None:
     """Logs a run whose task's hash is gone. The worker cannot know why, so it counts as a lost lease."""
     worker.board.cells[Cell.LEASES_LOST] += 1
     _log.warning(
@@ -160,25 +160,25 @@ def _log_gone(worker: Worker, run: Run, end: End | None) -> None:
     )
 
 
-def _outcome(run: Run, end: End | None) -> str:
+def _outcome(run: Run, end: CountedOutcome | None) -> str:
     match end:
         case None:
             return "interrupted" if run.started_ns else "not started"
-        case End.RETRIED | End.ARCHIVED | End.DISCARDED:
+        case CountedOutcome.RETRIED | CountedOutcome.ARCHIVED | CountedOutcome.DISCARDED:
             return "failed"
         case _:
             return end.label
 
 
-def _not_written(message: Message, end: End | None) -> list[str]:
+def _not_written(message: Message, end: CountedOutcome | None) -> list[str]:
     """What Redis would have if it had taken the end."""
     match end:
-        case End.SUCCEEDED:
+        case CountedOutcome.SUCCEEDED:
             kept = ["result"] if message.retention > 0 else []
             return [*kept, "what follows it"] if is_followed(message) else kept
-        case End.ARCHIVED | End.CANCELLED:
+        case CountedOutcome.ARCHIVED | CountedOutcome.CANCELLED:
             return ["dead letter"]
-        case End.DISCARDED:
+        case CountedOutcome.DISCARDED:
             return []
         case _:
             return ["next attempt"]

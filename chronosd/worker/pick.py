@@ -38,7 +38,7 @@ from chronosd.config.levels import LEVELS, levels_of, named_queues
 from chronosd.config.schema import Config
 from chronosd.ipc.link import READ_AHEAD
 
-MOST_ASKED = 8
+MAX_ASKED = 8
 """How many queues that have work are asked at a time: an ask costs the server as much as two tasks do."""
 
 PROBE_S = 0.002
@@ -132,19 +132,19 @@ class Picker:
         if free <= 0:
             return []
         order = [q for q in self._order if q not in without] if without else self._order
-        stocked = [q for q in order if not self._empty[q]]
-        if is_idle and not stocked and now < self._asleep_until:
+        non_empty = [q for q in order if not self._empty[q]]
+        if is_idle and not non_empty and now < self._asleep_until:
             order = [q for q in order if q not in self._skipped]
-        asks = [] if len(stocked) == len(order) else self._probes(order, stocked, free, now)
+        asks = [] if len(non_empty) == len(order) else self._probes(order, non_empty, free, now)
         free -= len(asks)
         self._only_probed = bool(asks) and not free
-        if not stocked or not free:
+        if not non_empty or not free:
             return asks
         if self._strict:
-            return asks + self._heaviest(stocked, free)
-        shares = self._weighted(stocked, free)
+            return asks + self._heaviest(non_empty, free)
+        shares = self._weighted(non_empty, free)
         if self._offered:
-            shares = self._within_offers(shares, stocked)
+            shares = self._within_offers(shares, non_empty)
         return asks + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
@@ -159,23 +159,23 @@ class Picker:
         return due
 
     def _probes(
-        self, order: Sequence[int], stocked: Sequence[int], free: int, now: float
+        self, order: Sequence[int], non_empty: Sequence[int], free: int, now: float
     ) -> list[tuple[int, int]]:
         # with no work in sight another read follows, which finds what has arrived since the last one
-        read_before = now - (self._probe_s if stocked else max(self._probe_s, _JUST_READ_S))
+        read_before = now - (self._probe_s if non_empty else max(self._probe_s, _JUST_READ_S))
         due = [
             queue
             for queue in order
             if self._empty[queue]
-            and (self._read_at[queue] <= read_before or (stocked and self._strict))
+            and (self._read_at[queue] <= read_before or (non_empty and self._strict))
             and queue not in self._offered
             and now - self._asked_at[queue] >= self._probe_s
         ]
-        if stocked:
+        if non_empty:
             if self._strict:  # lighter queues wait until the heavier one is drained
-                due = [q for q in due if self._weights[q] >= self._weights[stocked[0]]]
+                due = [q for q in due if self._weights[q] >= self._weights[non_empty[0]]]
             free = free - 1 if free > 1 else int(not self._only_probed)
-        if stocked or self.is_polling:
+        if non_empty or self.is_polling:
             # the one that has waited longest first: with few slots all of them get their turn
             due.sort(key=self._asked_at.__getitem__)
         due = due[:free]
@@ -184,9 +184,9 @@ class Picker:
         self._skipped.update(self._asleep.intersection(due))
         return [(queue, 1) for queue in due]
 
-    def _heaviest(self, stocked: Sequence[int], free: int) -> list[tuple[int, int]]:
+    def _heaviest(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
         shares = []
-        for queue in stocked:
+        for queue in non_empty:
             count = min(free, self._offered.get(queue, free))
             shares.append((queue, count))
             free -= count
@@ -195,52 +195,54 @@ class Picker:
         return shares
 
     def _within_offers(
-        self, shares: Sequence[tuple[int, int]], stocked: Sequence[int]
+        self, shares: Sequence[tuple[int, int]], non_empty: Sequence[int]
     ) -> list[tuple[int, int]]:
         within = {queue: min(count, self._offered.get(queue, count)) for queue, count in shares}
         spare = sum([count for _, count in shares]) - sum(within.values())
-        others = [queue for queue in stocked if queue not in self._offered]
+        others = [queue for queue in non_empty if queue not in self._offered]
         if spare and others:
             for queue, count in self._weighted(others, spare):
                 within[queue] = within.get(queue, 0) + count
         return list(within.items())
 
-    def _weighted(self, stocked: Sequence[int], free: int) -> list[tuple[int, int]]:
+    def _weighted(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
         if self._lots is not None:
-            weights = self._weights_of(stocked)
-            return list(Counter(self._lots.choices(stocked, [weights[q] for q in stocked], k=free)).items())
-        if len(stocked) > MOST_ASKED:
-            return self._richest(stocked, free)
-        credit, weights = self._credit, self._weights_of(stocked)
-        total = sum([weights[q] for q in stocked])
+            weights = self._weights_of(non_empty)
+            return list(
+                Counter(self._lots.choices(non_empty, [weights[q] for q in non_empty], k=free)).items()
+            )
+        if len(non_empty) > MAX_ASKED:
+            return self._richest(non_empty, free)
+        credit, weights = self._credit, self._weights_of(non_empty)
+        total = sum([weights[q] for q in non_empty])
         counts = {}
         left = free
-        for queue in stocked:
+        for queue in non_empty:
             credit[queue] += free * weights[queue]
             counts[queue] = count = max(credit[queue] // total, 0)
             credit[queue] -= count * total
             left -= count
         while left:  # fractions: to the richest first
             if left > 0:
-                queue = max(stocked, key=credit.__getitem__)
+                queue = max(non_empty, key=credit.__getitem__)
                 counts[queue] += 1
                 credit[queue] -= total
                 left -= 1
             else:
                 # of equals the first keeps its place, as in nginx
-                queue = min([q for q in reversed(stocked) if counts[q]], key=credit.__getitem__)
+                queue = min([q for q in reversed(non_empty) if counts[q]], key=credit.__getitem__)
                 counts[queue] -= 1
                 credit[queue] += total
                 left += 1
         return [(queue, count) for queue, count in counts.items() if count]
 
-    def _richest(self, stocked: Sequence[int], free: int) -> list[tuple[int, int]]:
+    def _richest(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
         """Of many queues the richest few, each for its part of what those own. The others get richer."""
-        credit, weights = self._credit, self._weights_of(stocked)
-        total = sum([weights[q] for q in stocked])
-        for queue in stocked:
+        credit, weights = self._credit, self._weights_of(non_empty)
+        total = sum([weights[q] for q in non_empty])
+        for queue in non_empty:
             credit[queue] += free * weights[queue]
-        few = sorted(stocked, key=lambda q: -credit[q])[:MOST_ASKED]
+        few = sorted(non_empty, key=lambda q: -credit[q])[:MAX_ASKED]
         # all may be in debt, where what others owned was forfeited
         owned = {queue: credit[queue] for queue in few if credit[queue] > 0} or {few[0]: 1}
         wealth, left, counts = sum(owned.values()), free, {}
@@ -253,16 +255,16 @@ class Picker:
             credit[queue] -= count * total
         return [(queue, count) for queue, count in counts.items() if count]
 
-    def _weights_of(self, stocked: Sequence[int]) -> Sequence[int]:
-        """The weights, where those of levels are parts of the weight that the stocked ones share."""
+    def _weights_of(self, non_empty: Sequence[int]) -> Sequence[int]:
+        """The weights, where those of levels are parts of the weight that the non-empty ones share."""
         if not self._levels:
             return self._weights
         parts: Counter[int] = Counter()
-        for queue in stocked:
+        for queue in non_empty:
             first, part = self._levels.get(queue, (queue, 1))
             parts[first] += part
         weights = [0] * len(self._weights)
-        for queue in stocked:
+        for queue in non_empty:
             first, part = self._levels.get(queue, (queue, 1))
             weights[queue] = self._weights[queue] * _WHOLE * part // parts[first]
         return weights
@@ -307,12 +309,12 @@ class Picker:
         """Sets ``is_polling``."""
         self.is_polling = is_polling
 
-    def stocked(self, queue: int) -> None:
+    def note_non_empty(self, queue: int) -> None:
         """A queue is known to have work; for one with limits that is not enough."""
         if queue not in self._offered:
             self._empty[queue] = False
 
-    def stocked_queues(self) -> list[int]:
+    def non_empty_queues(self) -> list[int]:
         """The queues that are taken to have work."""
         return [queue for queue, is_empty in enumerate(self._empty) if not is_empty]
 
@@ -323,7 +325,7 @@ class Picker:
 
     def arrived(self, queue: int) -> None:
         """A task has arrived in a queue with limits of any sort, and may be able to start."""
-        self.stocked(queue)
+        self.note_non_empty(queue)
         self.offer(queue, 1)
 
     def is_single(self, queue: int) -> bool:
@@ -396,7 +398,7 @@ class Pace:
             self._held_s += _WEIGHT * (self.held_ns / self.ended / 1e9 - self._held_s)
             self.ended = self.held_ns = 0
 
-    def falter(self, now: float, waited_s: float) -> None:
+    def stop_reading_ahead(self, now: float, waited_s: float) -> None:
         """What was read ahead has waited too long: no more is read ahead until the rate is measured again.
 
         After a long wait, in which other workers overtake those tasks, none is read ahead for a while.

@@ -10,26 +10,26 @@ from chronosd import log
 from chronosd.broker.tasks.cancel import CANCELLED
 from chronosd.broker.tasks.finish import EndReply, RequeueReply, RetainReply
 from chronosd.broker.tasks.steps import NotStored
-from chronosd.errors import BrokerError, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerUnavailable, ErrorClass
 from chronosd.ipc.board import Cell
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.tally import end_of
 from chronosd.worker.confirmed_steps import confirm_step, stop_lost
-from chronosd.worker.cycle import Ask, Cycle
+from chronosd.worker.cycle import Cycle, FetchRequest
 from chronosd.worker.execution.execute import GAP_S
 from chronosd.worker.execution.run import facts_of
 from chronosd.worker.failures import SERVER
 from chronosd.worker.finish import cancel, count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import RunSteps, Storing
 
 _log = log.get_logger("chronosd.worker")
 
 
-async def round_trip(worker: Worker, pending: Awaitable[list[Any]]) -> list[Any]:
+async def round_trip(worker: WorkerState, pending: Awaitable[list[Any]]) -> list[Any]:
     """Waits for replies, and notes whether the server has answered. Raises BrokerError."""
     try:
         replies = await pending
@@ -43,7 +43,7 @@ async def round_trip(worker: Worker, pending: Awaitable[list[Any]]) -> list[Any]
     return replies
 
 
-async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
+async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
     """Frees the slots of what has ended, and receives what was fetched."""
     unwritten: list[Unwritten] = []
     # One script of a queue may fail and the next not (it cannot store results, but its fetches work): the
@@ -62,7 +62,7 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
             _steps_stored(worker, batch.steps, reply, cycle.composed_at)
         elif reply and not batch.resent:
             unwritten += [_unwritten(worker, batch.queue, entry) for entry in reply]
-            worker.entries.recount(((batch.queue, entry) for entry in reply), End.LOST)
+            worker.entries.recount(((batch.queue, entry) for entry in reply), CountedOutcome.LOST)
         if isinstance(reply, EndReply) and reply.chores:
             worker.on_chores(worker.queues[batch.queue].name, reply.chores)
         if isinstance(reply, RetainReply) and (reply.archived or reply.callbacks):
@@ -81,7 +81,7 @@ async def apply(worker: Worker, cycle: Cycle, replies: list[Any]) -> None:
         await log_unwritten(worker, unwritten)
 
 
-def _steps_stored(worker: Worker, stored: Sequence[Storing], reply: NotStored, sent_at: float) -> None:
+def _steps_stored(worker: WorkerState, stored: Sequence[Storing], reply: NotStored, sent_at: float) -> None:
     """The handlers that wait for this go on, unless other workers have taken over their tasks."""
     for one in stored:
         steps, run = one.steps, one.steps.run
@@ -106,7 +106,7 @@ def _steps_stored(worker: Worker, stored: Sequence[Storing], reply: NotStored, s
         worker.isolation.release(isolated)  # it has got past where it crashed: others may run beside it
 
 
-def _is_forgotten(worker: Worker, steps: RunSteps) -> bool:
+def _is_forgotten(worker: WorkerState, steps: RunSteps) -> bool:
     """Whether no other worker can have ended a missing task, as when its run is younger than a lease."""
     steps.is_forgotten |= (
         worker.recovery.answered_at - steps.run.claimed_ns / 1e9 < worker.config.recover_min_idle
@@ -114,15 +114,15 @@ def _is_forgotten(worker: Worker, steps: RunSteps) -> bool:
     return steps.is_forgotten
 
 
-def _failed(worker: Worker, index: int, error: BrokerError) -> None:
+def _failed(worker: WorkerState, index: int, error: BrokerError) -> None:
     worker.failures.failed(index, error)
     worker.picker.report(index, 1, 0)
     worker.balancer.report(index, 0, is_withheld=False)
-    if error.trouble in (Trouble.RECONNECT, Trouble.RECREATE):
+    if error.trouble in (ErrorClass.RECONNECT, ErrorClass.RECREATE):
         worker.recovery.require(error.trouble)
 
 
-def _unwritten(worker: Worker, index: int, entry: bytes) -> Unwritten:
+def _unwritten(worker: WorkerState, index: int, entry: bytes) -> Unwritten:
     run = worker.entries.runs.get((index, entry))
     if run is None:
         return Unwritten(index, None, None)
@@ -130,7 +130,7 @@ def _unwritten(worker: Worker, index: int, entry: bytes) -> Unwritten:
     return Unwritten(index, run, None if ended is None else ended[1])
 
 
-def _archive(worker: Worker, batch: Batch, retained: RetainReply) -> None:
+def _archive(worker: WorkerState, batch: Batch, retained: RetainReply) -> None:
     """Tasks that succeeded, and are dead letters because what follows them could not be enqueued."""
     for task_id, why in retained.callbacks:
         _log.error("task archived", task_id=task_id, **_callback_facts(worker, batch, task_id), error=why)
@@ -138,12 +138,12 @@ def _archive(worker: Worker, batch: Batch, retained: RetainReply) -> None:
     for entry in batch.entries:
         run = worker.entries.runs.get((batch.queue, entry))
         if run is not None and run.message.id in archived:
-            worker.entries.recount([(batch.queue, entry)], End.ARCHIVED)
+            worker.entries.recount([(batch.queue, entry)], CountedOutcome.ARCHIVED)
             why = f"cannot enqueue the next tasks of its workflow: {archived[run.message.id]}"
             _log.error("task archived", **facts_of(run), error=why)
 
 
-def _callback_facts(worker: Worker, batch: Batch, task_id: str) -> dict[str, str]:
+def _callback_facts(worker: WorkerState, batch: Batch, task_id: str) -> dict[str, str]:
     """The kind and queue of a group's callback, which the messages of the group's members have."""
     for entry in batch.entries:
         run = worker.entries.runs.get((batch.queue, entry))
@@ -153,17 +153,19 @@ def _callback_facts(worker: Worker, batch: Batch, task_id: str) -> dict[str, str
     return {}
 
 
-def _cancel(worker: Worker, batch: Batch, renewed: RequeueReply) -> None:
+def _cancel(worker: WorkerState, batch: Batch, renewed: RequeueReply) -> None:
     """Tasks that were to be retried, and were cancelled before this worker heard of it."""
     for entry in renewed.cancelled:
         run = worker.entries.runs.get((batch.queue, entry))
         if run is not None:
-            counter = worker.tally.counter(run.queue, run.message.kind, End.CANCELLED)
+            counter = worker.tally.counter(run.queue, run.message.kind, CountedOutcome.CANCELLED)
             worker.board.finish(run.slot, counter)
             _log.warning("task cancelled", **facts_of(run), error=CANCELLED)
 
 
-def _take_fetched(worker: Worker, asks: list[Ask], replies: list[Any], failed: set[int]) -> None:
+def _take_fetched(
+    worker: WorkerState, asks: list[FetchRequest], replies: list[Any], failed: set[int]
+) -> None:
     is_full = has_asked = False
     for ask, reply in zip(asks, replies, strict=True):
         if isinstance(reply, BrokerError):
@@ -171,15 +173,15 @@ def _take_fetched(worker: Worker, asks: list[Ask], replies: list[Any], failed: s
             worker.executor.unverify()
             if isinstance(reply, BrokerUnavailable) and reply.maybe_enqueued:
                 worker.recovery.note_lost_replies([ask.queue])  # one node of a cluster did not answer
-            if reply.trouble is not Trouble.RECREATE:  # with the group all that was delivered is gone
+            if reply.trouble is not ErrorClass.RECREATE:  # with the group all that was delivered is gone
                 worker.inbox.add_delivered((ask.queue, entry) for entry in ask.delivered)
             continue
         if ask.queue not in failed:
             worker.failures.worked(ask.queue)
         if ask.most:
             brought = len(reply.tasks) + len(reply.gone) - len(ask.delivered)
-            is_stocked = reply.is_withheld or reply.has_more
-            worker.picker.report(ask.queue, ask.most, ask.most if is_stocked else brought)
+            is_non_empty = reply.is_withheld or reply.has_more
+            worker.picker.report(ask.queue, ask.most, ask.most if is_non_empty else brought)
             has_asked = True
             is_full |= brought >= ask.most
         worker.controls.note_fetch(ask.queue, reply)

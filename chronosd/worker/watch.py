@@ -27,10 +27,10 @@ from chronosd.worker.pick import Picker
 
 WATCH_S = 1.0
 
-IN_VAIN_S = 0.010
+EMPTY_FETCH_S = 0.010
 """The pause after a wake-up that brought no task, so that a queue at its limit keeps no worker busy."""
 
-_LONGEST_PAUSE_S = 0.5
+_MAX_PAUSE_S = 0.5
 
 MANY = 32
 """On a cluster each queue needs a connection; further queues are left to the supervisor's offers."""
@@ -57,7 +57,7 @@ class Watcher:
         self._queues = queues
         self._picker = picker
         self._board = board
-        self._pause_s = IN_VAIN_S
+        self._pause_s = EMPTY_FETCH_S
         self._on_end = on_end
         self._newest: dict[int, bytes] = {}
         self._reads: dict[int, asyncio.Task[None]] = {}
@@ -70,7 +70,7 @@ class Watcher:
         self._newest[queue] = delivery.newest
         if delivery.tasks:
             self._unrewarded.discard(queue)
-            self._pause_s = IN_VAIN_S
+            self._pause_s = EMPTY_FETCH_S
 
     def watch(self, queues: Sequence[int]) -> None:
         """Begins a read on each connection that has none."""
@@ -103,10 +103,10 @@ class Watcher:
 
     async def _pause(self, queues: Sequence[int]) -> None:
         self._unrewarded.difference_update(queues)
-        pause_s = self._pause_s if self._board.cells[Cell.STANDBY] else IN_VAIN_S
-        self._pause_s = min(4 * pause_s, _LONGEST_PAUSE_S)
+        pause_s = self._pause_s if self._board.cells[Cell.STANDBY] else EMPTY_FETCH_S
+        self._pause_s = min(4 * pause_s, _MAX_PAUSE_S)
         await asyncio.sleep(pause_s)
-        for queue in queues if pause_s > IN_VAIN_S else ():
+        for queue in queues if pause_s > EMPTY_FETCH_S else ():
             self._newest.pop(queue, None)
 
     async def aclose(self) -> None:

@@ -38,8 +38,8 @@ from tests.support.monitor import Monitor, unbounded
 CONSOLE = {"http": {"listen": "127.0.0.1:0", "console": True}, "control_socket": "control.sock"}
 LETTERS, LATER = "letters", "later"
 SLOW_US = 20_000
-LONGEST_MS = 300
-MOST_GROWTH = 1.03
+MAX_MS = 300
+MAX_GROWTH = 1.03
 EVERY_S = 2.0
 """How often a browser fetches a page that it shows."""
 
@@ -115,7 +115,7 @@ def pages(lab: Lab, args: argparse.Namespace) -> bool:
         print(f"{median(rest):6.0f} {first:6.0f} {max(rest):6.0f} {median(used[path]):6.0f}  /{path}")
     greedy = {tuple(words[:6]) for words in seen.commands if unbounded(words)}
     print(f"over {SLOW_US // 1000} ms: {slow}\nwithout a limit: {greedy}")
-    return not slow and not greedy and all(median(some[1:]) < LONGEST_MS for some in took.values())
+    return not slow and not greedy and all(median(some[1:]) < MAX_MS for some in took.values())
 
 
 def _fill(lab: Lab, tasks: int, letters: int) -> None:
@@ -158,7 +158,7 @@ def cost(lab: Lab, args: argparse.Namespace) -> bool:
     print(
         f"with / without, by pairs: {' '.join(f'{one:.3f}' for one in ratios)}; median {median(ratios):.3f}"
     )
-    return median(ratios) < MOST_GROWTH
+    return median(ratios) < MAX_GROWTH
 
 
 def _ms_for_1000(lab: Lab, tasks: int, is_open: bool) -> float:

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import maintain_index, store_key_limits
 from chronosd.cli.bench.lab import LIMIT_S, QUEUE, Lab, cpu_s, payload
@@ -120,10 +120,10 @@ def rate(lab: Lab, scale: float) -> Iterator[Ratio]:
 
 def wait_indexed(lab: Lab) -> float:
     """Waits until the index covers the whole stream. Returns the seconds since it had its first entries."""
-    ((newest, _),) = lab.runner.run(plain("XREVRANGE", lab.queue.stream, "+", "-", "COUNT", 1))
+    ((newest, _),) = lab.runner.run(redis_command("XREVRANGE", lab.queue.stream, "+", "-", "COUNT", 1))
     until = time.monotonic() + LIMIT_S
     began = time.monotonic()
-    while (cursor := lab.runner.run(plain("HGET", lab.queue.flow, "cursor"))) != newest:
+    while (cursor := lab.runner.run(redis_command("HGET", lab.queue.flow, "cursor"))) != newest:
         if cursor is None:
             began = time.monotonic()
         if time.monotonic() > until:
@@ -133,7 +133,7 @@ def wait_indexed(lab: Lab) -> float:
 
 
 def length(lab: Lab) -> int:
-    return int(lab.runner.run(plain("XLEN", lab.queue.stream)))
+    return int(lab.runner.run(redis_command("XLEN", lab.queue.stream)))
 
 
 def wait_length(lab: Lab, most: int) -> int:

@@ -51,7 +51,7 @@ def sync_task(task: Task[Args]) -> None:
 def sync_function(i: int, language: str, urgent: bool) -> None:
     starts[i] += 1
 """
-LEAST_RATIO = 0.9
+MIN_RATIO = 0.9
 
 
 def measure(lab: Lab, daemon: subprocess.Popen[bytes], kind: str, tasks: int) -> tuple[float, float]:
@@ -93,7 +93,7 @@ def main() -> int:
             lab.client.enqueue("sync task", {"i": 0, "language": "en", "urgent": True})
             lab.wait_empty(daemon)  # the worker is up
             ratios = [compare(lab, daemon, sort, given.tasks, given.rounds) for sort in ("async", "sync")]
-    return 0 if min(ratios) >= LEAST_RATIO else 1
+    return 0 if min(ratios) >= MIN_RATIO else 1
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ from typing import Any
 
 import psutil
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.cli.bench.handlers import CAPACITY
 from chronosd.cli.bench.lab import PAD, QUEUE, Lab, payload, worker_pids
 from chronosd.cli.bench.report import percentile
@@ -48,9 +48,9 @@ _ROUND = 100_000
 _MEGABYTE = 1_000_000
 _LARGE = 200
 _LEAD_S = 1.0
-_LEAST_RATIO = 0.66
-_MOST_MIB = 4.0
-_MOST_COST = 3.0
+_MIN_RATIO = 0.66
+_MAX_MIB = 4.0
+_MAX_COST = 3.0
 _IDLE_S = 5.0
 
 
@@ -143,14 +143,14 @@ def _delayed_cost(lab: Lab, served: int, count: int) -> tuple[float, float]:
     lab.clear(count)
     options = {"queue": QUEUE, "delay": "1h"}
     lab.client.enqueue_many(("bench:async", payload(i), options) for i in range(count))
-    lab.runner.run(plain("ZUNIONSTORE", "due", 1, lab.queue.scheduled, "WEIGHTS", 0))
+    lab.runner.run(redis_command("ZUNIONSTORE", "due", 1, lab.queue.scheduled, "WEIGHTS", 0))
     names = [QUEUE, *(f"q{i}" for i in range(1, served))]
     with lab.daemon(workers=1, concurrency=64, queues=dict.fromkeys(names, 1)) as daemon:
         time.sleep(_LEAD_S)
         idle_from, idle_cpu = reading()
         time.sleep(_IDLE_S)
         began, began_cpu = reading()
-        lab.runner.run(plain("RENAME", "due", lab.queue.scheduled))  # all are due now
+        lab.runner.run(redis_command("RENAME", "due", lab.queue.scheduled))  # all are due now
         lab.wait_done(daemon, count, count, 0.01)
         ended, ended_cpu = reading()
     idle = (began_cpu - idle_cpu) / (began - idle_from)
@@ -198,14 +198,14 @@ MEASURES: dict[str, Callable[[Lab, argparse.Namespace], Found]] = {
 def problems(found: dict[str, Found]) -> Iterator[str]:
     """What grew, or fell, and must not."""
     for name, figures in found.items():
-        if figures.get("ratio", 1.0) < _LEAST_RATIO:
+        if figures.get("ratio", 1.0) < _MIN_RATIO:
             yield f"{name}: the rate fell to {figures['ratio']:.2f}"
-        if figures.get("cost ratio", 1.0) > _MOST_COST:
+        if figures.get("cost ratio", 1.0) > _MAX_COST:
             yield f"{name}: a task costs {figures['cost ratio']:.1f} times as much"
         if figures.get("early ms", 0.0) > 2.0:
             yield f"{name}: a task started {figures['early ms']:.0f} ms before its time"
         for who in ("worker", "supervisor"):
-            if figures.get(f"{who} MiB more", 0.0) > _MOST_MIB:
+            if figures.get(f"{who} MiB more", 0.0) > _MAX_MIB:
                 yield f"{name}: the {who} grew by {figures[f'{who} MiB more']:.1f} MiB"
 
 

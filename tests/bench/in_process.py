@@ -52,8 +52,8 @@ else:
     with worker:
         sys.stdin.read()
 """
-MOST_START_AND_STOP_S = 0.5
-MOST_RATIO = 1.7
+MAX_START_AND_STOP_S = 0.5
+MAX_RATIO = 1.7
 
 Process = subprocess.Popen[bytes]
 
@@ -132,7 +132,7 @@ def main() -> int:
         processes |= {queue: stack.enter_context(program(lab, queue)) for queue in ("with", "async_with")}
         kinds = ("bench:async", "bench:sync")
         ratios = [compare(lab, processes, kind, given.tasks, given.rounds) for kind in kinds]
-    return 0 if max(times_s) < MOST_START_AND_STOP_S and max(ratios) <= MOST_RATIO else 1
+    return 0 if max(times_s) < MAX_START_AND_STOP_S and max(ratios) <= MAX_RATIO else 1
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from chronosd import trace
 from chronosd.cli.bench.lab import QUEUE, Lab, cpu_s, payload
 from chronosd.ipc.control_client import ControlClient
 
-MOST_GROWTH = 1.05
+MAX_GROWTH = 1.05
 REQUEST = 20
 """Tasks that an enqueue call of one request sends."""
 
@@ -101,7 +101,7 @@ def main() -> int:
             growth.append(spans / without)
             print(f"{without:6.1f} us without, {spans:6.1f} us with an SDK: {growth[-1]:.3f}", flush=True)
     print(f"median {median(growth):.3f}")
-    return int(median(growth) > MOST_GROWTH)
+    return int(median(growth) > MAX_GROWTH)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ STATEMENTS = {
     "logging": "standard.info('sending mail %d in %s', i, language)",
     "structlog": "structured.info('sending mail', number=i, language=language)",
 }
-LEAST_RATIO = 0.95
+MIN_RATIO = 0.95
 
 Side = tuple[Lab, "subprocess.Popen[bytes]"]
 
@@ -111,7 +111,7 @@ def main() -> int:
         sides = [stack.enter_context(side(python)) for python in pythons]
         kinds = [f"{sort} {name}" for name in STATEMENTS for sort in SORTS]
         ratios = [compare(sides, kind, given.tasks, given.rounds) for kind in kinds]
-    return 0 if min(ratios) >= LEAST_RATIO else 1
+    return 0 if min(ratios) >= MIN_RATIO else 1
 
 
 if __name__ == "__main__":

@@ -49,7 +49,7 @@ _ACTS = {
     "size": 2,
     "freeze supervisor": 1,
 }
-_MOST_WAITING = 800
+_MAX_WAITING = 800
 _SMALL = ("kill", "freeze", "quiet", "size")
 _MIX: tuple[tuple[int, str, Callable[[], dict[str, Any]], dict[str, Any]], ...] = (
     (30, "quick", dict, PATIENT),
@@ -116,7 +116,7 @@ class Load(threading.Thread):
                     # Now more than the workers can do, now so little that they wait for it.
                     rate = self._rate if time.monotonic() % 10 < 5 else self._rate / 20
                     tasks = [self._task() for _ in range(max(1, round(rate * batch_s)))]
-                    if self._backlog(redis) > _MOST_WAITING:
+                    if self._backlog(redis) > _MAX_WAITING:
                         continue
                     if time.monotonic() >= crash_at:
                         crash_at += self._crash_every_s

@@ -80,10 +80,10 @@ class ThreadRun:
 
 
 @contextmanager
-def sampling(works, *, is_guest=False, root="/proc"):
+def sampling(works, *, is_in_process=False, root="/proc"):
     """Runs each function as a task. Yields a function that takes a sample, with the tasks by index."""
     over, threads = threading.Event(), []
-    sampler = Sampler(threads, is_guest=is_guest, root=root)
+    sampler = Sampler(threads, is_in_process=is_in_process, root=root)
     runs = [ThreadRun(number + 1) for number in range(len(works))]
 
     def take():

@@ -38,7 +38,7 @@ from chronosd.supervisor import signals
 signals.catch_early()
 
 from chronosd.config.load import load  # noqa: E402
-from chronosd.ipc.board import Cell, WorkerState  # noqa: E402 - as the command line does it
+from chronosd.ipc.board import Cell, WorkerStatus  # noqa: E402 - as the command line does it
 from chronosd.ipc.link import WorkerSpec  # noqa: E402
 from chronosd.supervisor.main import run  # noqa: E402
 
@@ -108,7 +108,7 @@ def serve(spec: WorkerSpec, options: dict[str, str]) -> int:
             cells[Cell.LOOP_BEAT] = time.monotonic_ns()
         for message in spec.link.receive() or ():
             if message["t"] == "go":
-                cells[Cell.STATE] = WorkerState.FETCHING
+                cells[Cell.STATE] = WorkerStatus.FETCHING
                 cells[Cell.LOOP_BEAT] = time.monotonic_ns()
                 now = time.monotonic_ns()
                 if "running" in options or "overdue" in options:

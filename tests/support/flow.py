@@ -19,7 +19,7 @@ from chronosd.client.client import Client
 from chronosd.client.workflows import Chain, Group
 from chronosd.handlers.outcome import Succeeded
 from chronosd.task import State
-from chronosd.worker.decide import Move, decide
+from chronosd.worker.decide import Transition, decide
 from tests.support.waiting import LONG_S
 
 T = TypeVar("T")
@@ -74,7 +74,7 @@ class Flow:
         assert run.task_id == task_id
         return run
 
-    def move(self, run: Fetched, result: bytes | None = None) -> Move:
+    def move(self, run: Fetched, result: bytes | None = None) -> Transition:
         """What a worker makes of a success."""
         message = decode(run.msg or b"")
         return decide(run.entry, message, Succeeded(result), 1, 1, namespace=self.namespace.prefix)[0]

@@ -159,14 +159,14 @@ def _variables(sources):
 
 
 def _codes(sources):
-    """The first argument of each `Finding` and `Flaw`, and of the census's method that creates findings."""
+    """The first argument of each `Finding` and `Defect`, and of the census's method that creates findings."""
     calls = [
         node
         for source in sources
-        if "Finding(" in source or "class Flaw(" in source
+        if "Finding(" in source or "class Defect(" in source
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Call)
-        and ast.unparse(node.func) in ("Finding", "Flaw", "self._warn")
+        and ast.unparse(node.func) in ("Finding", "Defect", "self._warn")
         and node.args
     ]
     return sorted({call.args[0].value for call in calls if isinstance(call.args[0], ast.Constant)})

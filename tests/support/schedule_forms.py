@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosd import Client, Inspector
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.tasks.schedule import Schedule, schedules_of
 from chronosd.config.load import load as load_config
 from chronosd.handlers.kind import declarations
@@ -103,10 +103,10 @@ class Deployment:
         at = int(self.inspector.server_time()) - ago
         for schedule in self._schedules:
             self.runner.run(
-                plain("SET", self.namespace.schedule(schedule.id, schedule.queue).last, at - 3600)
+                redis_command("SET", self.namespace.schedule(schedule.id, schedule.queue).last, at - 3600)
             )
         for name, queue in ((name, queue) for name in self._wanted for queue in QUEUES):
-            self.runner.run(plain("ZADD", self.namespace.queue(queue).due, "XX", at, name))
+            self.runner.run(redis_command("ZADD", self.namespace.queue(queue).due, "XX", at, name))
         self.restart(import_s)
         return at
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from chronosd import Client
 from chronosd.broker import server
-from chronosd.broker.commands import in_parts, plain
+from chronosd.broker.commands import in_parts, redis_command
 from chronosd.broker.tasks.schedule import (
     Fired,
     LeasedSchedules,
@@ -18,7 +18,7 @@ from chronosd.broker.tasks.schedule import (
     lease_schedules,
 )
 from chronosd.config.cron import parse
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.scheduler import Scheduler
 from tests.support.bench import Bench
 from tests.support.daemon import Daemon
@@ -74,7 +74,7 @@ def scheduler(
     return Scheduler(bench.namespace, owner, by, schedules, clock=clock)
 
 
-def once(bench: Bench, one: Scheduler) -> Done:
+def once(bench: Bench, one: Scheduler) -> PassResult:
     return bench.runner.drive(one.run_once())
 
 
@@ -91,17 +91,19 @@ def fire_all_and_kill(client: Client, names: Sequence[str], survivor: Daemon, vi
     victim.ask("quiet")  # it only fires: a task that it ran when it was killed would run again
     at = int(runner.run(server.time())) + 1
     for part in in_parts(names):
-        runner.run(plain("ZADD", due, *(word for name in part for word in (at, name))))
+        runner.run(redis_command("ZADD", due, *(word for name in part for word in (at, name))))
 
     def left() -> int:
-        return int(runner.run(plain("ZCOUNT", due, "-inf", at)))
+        return int(runner.run(redis_command("ZCOUNT", due, "-inf", at)))
 
     wait_until(lambda: left() <= len(names) * 0.7, timeout_s=300, what="the first schedules to fire")
     victim.kill()
     left_at_kill = left()
     wait_until(lambda: not left(), timeout_s=300, what="all schedules to fire")
     stream = client.core.namespace.queue("default").stream
-    wait_until(lambda: not runner.run(plain("XLEN", stream)), timeout_s=300, what="their tasks to end")
+    wait_until(
+        lambda: not runner.run(redis_command("XLEN", stream)), timeout_s=300, what="their tasks to end"
+    )
     starts = survivor.ledger.starts() + victim.ledger.starts()
     assert starts == dict.fromkeys((f"{name}#stored:{at}" for name in names), 1)
     return left_at_kill

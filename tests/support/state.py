@@ -7,7 +7,7 @@ from typing import Any
 
 from chronosd.config.schema import Config
 from chronosd.ipc.board import Board
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 
 def make_worker(
@@ -18,10 +18,10 @@ def make_worker(
     redis_url: str = "redis://127.0.0.1:1",
     queues: dict[str, Any] | None = None,
     **keys: Any,
-) -> Worker:
+) -> WorkerState:
     """Over the queues of a board. ``queues`` has the settings of those that need any, ``keys`` the top-level
     ones of a chronos.yaml.
     """
     settings = {name: (queues or {}).get(name, {}) for name in board.queues}
     config = Config.model_validate({"namespace": namespace, "queues": settings, "handlers": {}, **keys})
-    return Worker(config, board, dict.fromkeys(kinds), redis_url)  # type: ignore[arg-type] # names count
+    return WorkerState(config, board, dict.fromkeys(kinds), redis_url)  # type: ignore[arg-type] # names count

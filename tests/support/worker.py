@@ -34,7 +34,7 @@ from chronosd.broker.tasks import consume, sweep
 from chronosd.config.load import load
 from chronosd.ipc.board import Board, Cell, Slot, SlotState
 from chronosd.ipc.link import Link, WorkerSpec, board_capacity
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.tally import cells_needed, ends
 from chronosd.task import State
 from chronosd.worker.process import main
@@ -306,7 +306,7 @@ class WorkerProcess:
 
     def succeeded(self) -> int:
         """How many tasks have succeeded, and Redis has confirmed it."""
-        return ends(self.board)[End.SUCCEEDED]
+        return ends(self.board)[CountedOutcome.SUCCEEDED]
 
     def deliveries(self) -> int:
         """How many entries Redis has delivered from all queues."""

@@ -26,7 +26,7 @@ from chronosd.cli.enqueue import enqueue
 from chronosd.client.draft import Drafter
 from chronosd.config.schema import ScheduleConfig
 from chronosd.handlers.schedules import NamedScheduleOptions, ScheduleOptions
-from chronosd.task import HIGHEST_PRIORITY
+from chronosd.task import MAX_PRIORITY
 from chronosd.testing import Recorded, RecordingClient
 
 
@@ -128,4 +128,4 @@ def test_a_stored_value_outside_the_limits_counts_as_not_set(option):
 
 def test_the_index_script_has_the_same_limit_of_priorities():
     limits = re.search(r"math.max\(-(\d+), math.min\(priority, (\d+)\)\)", lua("index_member")).groups()
-    assert limits == (str(HIGHEST_PRIORITY),) * 2
+    assert limits == (str(MAX_PRIORITY),) * 2

@@ -14,7 +14,7 @@ and are in :mod:`chronosd.inspector`::
     orders            quiet and resume for a daemon on any host
     action_log        the log of operators' actions
     daemons           the state of each daemon, for the console
-    guests            tells daemons from the workers in applications' processes
+    in_process        tells daemons from the workers in applications' processes
     history           counts per minute, for the console's charts
     on_dead_letter    publishes that setting for programs without a chronos.yaml
     renamed           does the same for the previous kinds of renamed functions

@@ -8,7 +8,7 @@ import socket
 from dataclasses import dataclass
 from typing import Any
 
-from chronosd.broker.commands import Command, by_name, number, plain, text
+from chronosd.broker.commands import Command, by_name, number, redis_command, text
 from chronosd.broker.keys import Namespace
 
 KEPT = 1000
@@ -50,7 +50,7 @@ def write_action(namespace: Namespace, action: Action) -> Command[None]:
     for name in _FIELDS:
         if value := getattr(action, name):
             words += (name, str(value).encode("utf-8", "backslashreplace"))
-    return plain("XADD", namespace.actions, "MAXLEN", "~", KEPT, "*", *words, parse=lambda _: None)
+    return redis_command("XADD", namespace.actions, "MAXLEN", "~", KEPT, "*", *words, parse=lambda _: None)
 
 
 def read_actions(namespace: Namespace, limit: int) -> Command[tuple[Action, ...]]:
@@ -59,7 +59,7 @@ def read_actions(namespace: Namespace, limit: int) -> Command[tuple[Action, ...]
     def parse(reply: Any) -> tuple[Action, ...]:
         return tuple(_action(text(entry), words) for entry, words in reply)
 
-    return plain("XREVRANGE", namespace.actions, "+", "-", "COUNT", limit, parse=parse)
+    return redis_command("XREVRANGE", namespace.actions, "+", "-", "COUNT", limit, parse=parse)
 
 
 def _action(entry: str, words: list[Any]) -> Action:

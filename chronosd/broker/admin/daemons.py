@@ -16,19 +16,19 @@ import orjson
 
 from chronosd.broker import server
 from chronosd.broker.admin.partial import ask_reachable
-from chronosd.broker.commands import Command, Steps, ask, plain
+from chronosd.broker.commands import Command, Operation, redis_command, send
 from chronosd.broker.keys import Namespace
 
-MOST_TASKS = 50
+MAX_TASKS = 50
 """How many running tasks of a worker are listed: those that have run longest."""
 
 RECENT_S = 300.0
 """The period in which a daemon counts its attempts and failures."""
-MOST_KINDS = 100
+MAX_KINDS = 100
 
 _SILENT_S = 3 * server.ANNOUNCED_EVERY_S
 _KEPT_S = 3600
-_MOST_BYTES = 64_000
+_MAX_BYTES = 64_000
 """Of what one daemon writes."""
 
 
@@ -172,36 +172,36 @@ def host_in_names(hostname: str) -> str:
 def publish_daemon(namespace: Namespace, daemon: Daemon) -> Command[None]:
     """Writes the state of a daemon. If it is too long, the lists of running tasks are shortened first."""
     text = orjson.dumps(daemon)
-    for most in (MOST_TASKS // 3, MOST_TASKS // 10, 0):
-        if len(text) > _MOST_BYTES:
+    for most in (MAX_TASKS // 3, MAX_TASKS // 10, 0):
+        if len(text) > _MAX_BYTES:
             workers = tuple(replace(worker, tasks=worker.tasks[:most]) for worker in daemon.workers)
             text = orjson.dumps(replace(daemon, workers=workers))
-    if len(text) > _MOST_BYTES:
+    if len(text) > _MAX_BYTES:
         text = orjson.dumps(
             replace(daemon, workers=(), queues=(), pools=(), cpu_limited=(), kinds=daemon.kinds[:10])
         )
-    return plain("SET", namespace.daemon(daemon.name), text, "EX", _KEPT_S, parse=lambda _: None)
+    return redis_command("SET", namespace.daemon(daemon.name), text, "EX", _KEPT_S, parse=lambda _: None)
 
 
-def read_daemons(namespace: Namespace) -> Steps[tuple[Daemon, ...]]:
+def read_daemons(namespace: Namespace) -> Operation[tuple[Daemon, ...]]:
     """Every daemon that runs, by name. Raises BrokerError."""
     daemons = yield from read_past_and_present(namespace, _SILENT_S)
     return tuple(daemon for daemon in daemons if daemon.state not in ("stopped", "vanished"))
 
 
-def read_past_and_present(namespace: Namespace, within_s: float = _KEPT_S) -> Steps[list[Daemon]]:
+def read_past_and_present(namespace: Namespace, within_s: float = _KEPT_S) -> Operation[list[Daemon]]:
     """The daemons that have announced themselves within this time, by name. Raises BrokerError.
 
     Those that have ended have the state ``stopped`` or ``vanished``.
     """
-    now = yield from ask(server.time())
+    now = yield from send(server.time())
     since = now - _SILENT_S
-    names = running = yield from ask(server.running_daemons(namespace, since))
+    names = running = yield from send(server.running_daemons(namespace, since))
     if within_s > _SILENT_S:
-        names = yield from ask(server.running_daemons(namespace, now - within_s))
+        names = yield from send(server.running_daemons(namespace, now - within_s))
     states = yield from read_states(namespace, sorted(names))
     is_complete = all(daemon.state for daemon in states)
-    starts = {} if is_complete else (yield from ask(server.daemon_starts(namespace, since)))
+    starts = {} if is_complete else (yield from send(server.daemon_starts(namespace, since)))
     found = []
     for daemon in states:
         if daemon.name not in running and daemon.at < since:  # a draining daemon may only write its state
@@ -214,9 +214,11 @@ def read_past_and_present(namespace: Namespace, within_s: float = _KEPT_S) -> St
     return found
 
 
-def read_states(namespace: Namespace, names: Sequence[str]) -> Steps[list[Daemon]]:
+def read_states(namespace: Namespace, names: Sequence[str]) -> Operation[list[Daemon]]:
     """What these daemons last wrote; only the name where that cannot be read. Raises BrokerError."""
-    texts = yield from ask_reachable(namespace, [plain("GET", namespace.daemon(name)) for name in names])
+    texts = yield from ask_reachable(
+        namespace, [redis_command("GET", namespace.daemon(name)) for name in names]
+    )
     return [_read(name, text) if text else Daemon(name) for name, text in zip(names, texts, strict=True)]
 
 

@@ -14,9 +14,9 @@ from typing import Any, Literal, Self
 
 import orjson
 
-from chronosd.broker.commands import Command, Steps, ask, call, number, text
+from chronosd.broker.commands import Command, Operation, call, number, send, text
 from chronosd.broker.keys import Field, QueueKeys
-from chronosd.broker.message import LONGEST, Message, decode
+from chronosd.broker.message import MAX_MESSAGE_BYTES, Message, decode
 from chronosd.broker.tasks.attempts import (
     TaskAttempt,
     read_attempts,
@@ -440,15 +440,17 @@ def described(task: ListedTask, msg: Raw | None) -> ListedTask:
     )
 
 
-def describe_briefly(queue: QueueKeys, task: ListedTask, msg: bytes | None, size: int) -> Steps[ListedTask]:
+def describe_briefly(
+    queue: QueueKeys, task: ListedTask, msg: bytes | None, size: int
+) -> Operation[ListedTask]:
     """Like :func:`described`, but reads only the start of long arguments (``args_start``).
 
     A long message is read in full if it is damaged, or if its fields are not in the order of chronos-go.
     Raises BrokerError.
     """
-    if msg is None and LONG_BYTES < size <= LONGEST:
+    if msg is None and LONG_BYTES < size <= MAX_MESSAGE_BYTES:
         # A round trip of its own: the server serves its other clients between two long messages.
-        parts = yield from ask(_read_brief(queue, task.id))
+        parts = yield from send(_read_brief(queue, task.id))
         if parts and (found := _of_parts(task, *parts)):
             return found
     return described(task, (yield from read_if_long(queue, task.id, msg, size)))

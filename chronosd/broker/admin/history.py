@@ -19,7 +19,17 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
 
-from chronosd.broker.commands import Command, Steps, ask, ask_all, by_name, call, number, plain, text
+from chronosd.broker.commands import (
+    Command,
+    Operation,
+    by_name,
+    call,
+    number,
+    redis_command,
+    send,
+    send_all,
+    text,
+)
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import time as server_time
 
@@ -34,7 +44,7 @@ _LATE_S = 10
 _FINISHED_S = 300
 """By then also one that had lost its connection."""
 
-_MOST_KINDS = 100
+_MAX_KINDS = 100
 """How many kinds a daemon names in one minute: the busiest. The rest are added up under the empty name."""
 
 
@@ -135,10 +145,10 @@ def add_history(namespace: Namespace, daemon: str, minute: int, counts: Counts) 
 
 
 def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
-    if len(kinds) <= _MOST_KINDS:
+    if len(kinds) <= _MAX_KINDS:
         return kinds
     names = sorted(filter(None, kinds), key=lambda kind: -kinds[kind].ended)
-    named = {kind: kinds[kind] for kind in names[:_MOST_KINDS]}
+    named = {kind: kinds[kind] for kind in names[:_MAX_KINDS]}
     return {**named, "": KindCounts.total(kinds[kind] for kind in kinds.keys() - named.keys())}
 
 
@@ -164,7 +174,7 @@ Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
 
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
-) -> Steps[tuple[HistoryPoint, ...]]:
+) -> Operation[tuple[HistoryPoint, ...]]:
     """A point for every minute since then (unix seconds; default: an hour ago), or for every quarter of an
     hour if minutes are not kept for so long. The last one is the newest that is complete.
 
@@ -172,7 +182,7 @@ def read_history(
 
     Raises BrokerError.
     """
-    now = yield from ask(server_time())
+    now = yield from send(server_time())
     begin = now - 3600 if since is None else since
     seconds = MINUTE_S if begin > now - _HASHES[MINUTE_S][1] else QUARTER_S
     span, kept_s = _HASHES[seconds]
@@ -184,8 +194,8 @@ def read_history(
             finished.pop(key, None)
     hashes = range(first // span * span, int(now) + 1, span)
     unread = [begin for begin in hashes if (seconds, begin) not in finished]
-    hashes_read = yield from ask_all(
-        [plain("HGETALL", namespace.history(seconds, at), parse=by_name) for at in unread]
+    hashes_read = yield from send_all(
+        [redis_command("HGETALL", namespace.history(seconds, at), parse=by_name) for at in unread]
     )
     known: dict[int, HistoryPoint] = {}
     for begin, fields in zip(unread, hashes_read, strict=True):

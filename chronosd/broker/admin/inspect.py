@@ -26,18 +26,18 @@ from chronosd.broker.commands import (
     BATCH_BYTES,
     Command,
     Need,
-    Steps,
-    ask,
-    ask_each,
+    Operation,
     by_name,
     call,
     checked,
     number,
-    plain,
+    redis_command,
+    send,
+    send_each,
     text,
 )
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
-from chronosd.broker.message import LONGEST
+from chronosd.broker.message import MAX_MESSAGE_BYTES
 from chronosd.broker.tasks.read import read_if_long
 from chronosd.broker.tasks.steps import Progress
 from chronosd.errors import AmbiguousTask, BrokerUnavailable, InvalidTask, TaskNotFound
@@ -84,7 +84,7 @@ class KeyAndKind(NamedTuple):
 _ALL = KeyAndKind()
 
 
-def queue_names(namespace: Namespace) -> Steps[tuple[str, ...]]:
+def queue_names(namespace: Namespace) -> Operation[tuple[str, ...]]:
     """Every queue that has ever had a task, sorted. Raises BrokerError.
 
     Names that other programs have registered, and that chronosd does not allow, are left out. While the
@@ -104,29 +104,29 @@ def valid_names(namespace: Namespace, names: Iterable[str]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def paused_names(namespace: Namespace) -> Steps[tuple[str, ...]]:
+def paused_names(namespace: Namespace) -> Operation[tuple[str, ...]]:
     """The names of all paused queues, sorted; some may not exist. Raises BrokerError."""
     return (yield from _names(namespace.paused))
 
 
-def _names(key: str) -> Steps[tuple[str, ...]]:
+def _names(key: str) -> Operation[tuple[str, ...]]:
     names: set[str] = set()
     cursor = "0"
     while True:
-        reply: Any = yield from ask(plain("SSCAN", key, cursor, "COUNT", BATCH))
+        reply: Any = yield from send(redis_command("SSCAN", key, cursor, "COUNT", BATCH))
         cursor = text(reply[0])
         names.update(map(text, reply[1]))
         if cursor == "0":
             return tuple(sorted(names))
 
 
-def queue_stats(queue: QueueKeys) -> Steps[QueueStats]:
+def queue_stats(queue: QueueKeys) -> Operation[QueueStats]:
     """Counts a queue's tasks by state, in one round trip. Raises BrokerError."""
     (stats,) = yield from stats_of([queue])
     return stats
 
 
-def stats_of(queues: Sequence[QueueKeys]) -> Steps[list[QueueStats]]:
+def stats_of(queues: Sequence[QueueKeys]) -> Operation[list[QueueStats]]:
     """Counts the tasks of many queues, a batch of queues in a round trip.
 
     On a cluster, queues whose node does not answer are left out if others are there. Raises BrokerError.
@@ -135,12 +135,16 @@ def stats_of(queues: Sequence[QueueKeys]) -> Steps[list[QueueStats]]:
     need = Need.PARTIAL if len(queues) > 1 else Need.REQUIRED
     for queue in queues:
         commands.append(call("stats", (queue.stream, *queue.sets, queue.flow), [GROUP]).with_need(need))
-        commands.append(plain("SISMEMBER", queue.namespace.paused, queue.name).with_need(Need.OPTIONAL))
-    replies = yield from ask_each(commands)
+        commands.append(
+            redis_command("SISMEMBER", queue.namespace.paused, queue.name).with_need(Need.OPTIONAL)
+        )
+    replies = yield from send_each(commands)
     rows = list(zip(queues, replies[::2], replies[1::2], strict=True))
     answered = [row for row in rows if not isinstance(row[1], BrokerUnavailable)]
     if any(row[0].namespace.is_cluster and isinstance(row[2], BrokerUnavailable) for row in answered):
-        copies = yield from ask_each([plain("EXISTS", queue.paused, parse=bool) for queue, *_ in answered])
+        copies = yield from send_each(
+            [redis_command("EXISTS", queue.paused, parse=bool) for queue, *_ in answered]
+        )
         answered = [(*row[:2], paused) for row, paused in zip(answered, copies, strict=True)]
     return [_stats(queue, *checked(row)) for queue, *row in answered or rows]
 
@@ -164,7 +168,7 @@ def list_tasks(
     with_args: bool = True,
     brief: bool = False,
     only: KeyAndKind = _ALL,
-) -> Steps[TaskPage]:
+) -> Operation[TaskPage]:
     """A page of the tasks in one state, oldest first: by the time when they were enqueued (pending, active),
     are due (scheduled, retry), were archived, or expire (completed).
 
@@ -178,7 +182,7 @@ def list_tasks(
     """
     limit = max(1, min(limit, BATCH))
     brief = brief or not with_args
-    page = yield from ask(read_page(queue, state, after, limit, brief=brief, only=only))
+    page = yield from send(read_page(queue, state, after, limit, brief=brief, only=only))
     tasks: list[ListedTask] = []
     for task, msg, size in page.rows:
         found = yield from (describe_briefly if brief else describe_in_full)(queue, task, msg, size)
@@ -190,7 +194,9 @@ def list_tasks(
     return TaskPage(tuple(tasks), page.end or tasks[-1].entry)
 
 
-def describe_in_full(queue: QueueKeys, task: ListedTask, msg: bytes | None, size: int) -> Steps[ListedTask]:
+def describe_in_full(
+    queue: QueueKeys, task: ListedTask, msg: bytes | None, size: int
+) -> Operation[ListedTask]:
     """A row of :func:`read_page` as a task with all its arguments. Raises BrokerError."""
     return described(task, (yield from read_if_long(queue, task.id, msg, size)))
 
@@ -209,7 +215,7 @@ def show_task(queue: QueueKeys, task_id: str) -> Command[TaskDetails | None]:
         return TaskDetails.of(queue.name, task_id, fields, places, owner or None)
 
     keys = (queue.stream, *queue.sets, queue.task(task_id))
-    return call("show", keys, [GROUP, task_id, LONGEST], parse)
+    return call("show", keys, [GROUP, task_id, MAX_MESSAGE_BYTES], parse)
 
 
 def check_id(task_id: str) -> None:
@@ -220,7 +226,7 @@ def check_id(task_id: str) -> None:
         raise TaskNotFound(f"no task {task_id!r}: the id is not UTF-8") from None
 
 
-def queue_having(namespace: Namespace, task_id: str, name: str | None = None) -> Steps[QueueKeys]:
+def queue_having(namespace: Namespace, task_id: str, name: str | None = None) -> Operation[QueueKeys]:
     """The queue with this name; without a name, the one that has a task with this id.
 
     Raises TaskNotFound if there is none, or more than one: ids are unique per queue only.
@@ -228,10 +234,10 @@ def queue_having(namespace: Namespace, task_id: str, name: str | None = None) ->
     if name is not None:
         return namespace.queue(name)
     queues = [namespace.queue(name) for name in (yield from queue_names(namespace))]
-    probes = [plain("EXISTS", queue.task(task_id), parse=bool) for queue in queues]
-    exist = yield from ask_each([probe.with_need(Need.OPTIONAL) for probe in probes])
+    probes = [redis_command("EXISTS", queue.task(task_id), parse=bool) for queue in queues]
+    exist = yield from send_each([probe.with_need(Need.OPTIONAL) for probe in probes])
     if True not in exist and any(isinstance(reply, BrokerUnavailable) for reply in exist):
-        exist = yield from ask_each(probes)  # the task may be on a stalled node
+        exist = yield from send_each(probes)  # the task may be on a stalled node
     found = [queue for queue, is_there in zip(queues, exist, strict=True) if is_there is True]
     if not (found and namespace.is_cluster):  # a node that is down must not hide the tasks of the others
         checked(exist)
@@ -248,13 +254,13 @@ def ambiguous(task_id: str, queues: Sequence[QueueKeys]) -> TaskNotFound:
     return AmbiguousTask(f"task {task_id!r} exists in several queues; specify one of {names}")
 
 
-Row = tuple[ListedTask, bytes | None, int]
+ListingRow = tuple[ListedTask, bytes | None, int]
 
 
 class RowPage(NamedTuple):
     """The reply of :func:`read_page`. If the server has left out tasks, any page may be short or empty."""
 
-    rows: list[Row]
+    rows: list[ListingRow]
     is_last: bool
     end: str = ""
     """The last stream entry that the server has examined for a key or kind, unless this is the last page."""
@@ -279,7 +285,7 @@ def read_page(
     ``from_score`` is for sorted sets: the offset ``after`` counts from the first task with that score.
     ``brief`` leaves out long messages, for :func:`describe_briefly`.
     """
-    most = (limit, queue.task_prefix, BATCH_BYTES, LONG_BYTES if brief else LONGEST)
+    most = (limit, queue.task_prefix, BATCH_BYTES, LONG_BYTES if brief else MAX_MESSAGE_BYTES)
     if state is State.PENDING:
         name, keys, read_row = "list_ready", [queue.stream, queue.flow], _ready
         args = [GROUP, _entry(after), *most, "1" if newest_first else ""]
@@ -306,13 +312,13 @@ def _list_matching(queue: QueueKeys, args: list[Any]) -> Command[RowPage]:
     return call("list_matching", (queue.stream, queue.flow, queue.waiting), args, parse)
 
 
-def _ready(queue: QueueKeys, state: State, row: Sequence[Any]) -> Row:
+def _ready(queue: QueueKeys, state: State, row: Sequence[Any]) -> ListingRow:
     entry, task_id, *stored = row
     task = ListedTask(queue.name, state, text(task_id), entry=text(entry))
     return _with_facts(task, stored)
 
 
-def _active(queue: QueueKeys, state: State, row: Sequence[Any]) -> Row:
+def _active(queue: QueueKeys, state: State, row: Sequence[Any]) -> ListingRow:
     entry, consumer, idle_ms, deliveries, task_id, *stored, started_at, progress = row
     task = ListedTask(
         queue.name,
@@ -329,12 +335,12 @@ def _active(queue: QueueKeys, state: State, row: Sequence[Any]) -> Row:
     return _with_facts(task, stored)
 
 
-def _in_set(queue: QueueKeys, state: State, row: Sequence[Any]) -> Row:
+def _in_set(queue: QueueKeys, state: State, row: Sequence[Any]) -> ListingRow:
     task_id, score, *stored = row
     return _with_facts(ListedTask(queue.name, state, text(task_id), at=float(score)), stored)
 
 
-def _with_facts(task: ListedTask, stored: Sequence[Any]) -> Row:
+def _with_facts(task: ListedTask, stored: Sequence[Any]) -> ListingRow:
     msg, size, crashes, enqueued_at, error, unknown_since, key, priority, expires_at = stored
     problem = task.problem
     if not problem and not task.id:

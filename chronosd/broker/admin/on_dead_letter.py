@@ -13,7 +13,7 @@ from dataclasses import replace
 import orjson
 
 from chronosd.broker.admin.facts import json_object
-from chronosd.broker.commands import Command, Need, Steps, ask, ask_each, by_name, plain
+from chronosd.broker.commands import Command, Need, Operation, by_name, redis_command, send, send_each
 from chronosd.broker.follow import NextTask
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.cancel import CANCELLED
@@ -27,13 +27,17 @@ from chronosd.errors import BrokerRefused, BrokerUnavailable, InvalidTask
 def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | None) -> Command[int]:
     """Stores what follows the dead letters of these queues; None deletes it."""
     if letters is None:
-        return plain("HDEL", namespace.on_dead_letter, *queues)
+        return redis_command("HDEL", namespace.on_dead_letter, *queues)
     task = {"kind": letters.kind, "queue": letters.queue.name, **letters.options.to_json()}
     entry = orjson.dumps(task | dict.fromkeys(letters.also, True))
-    return plain("HSET", namespace.on_dead_letter, *(word for name in queues for word in (name, entry)))
+    return redis_command(
+        "HSET", namespace.on_dead_letter, *(word for name in queues for word in (name, entry))
+    )
 
 
-def or_published(queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards) -> Steps[Afterwards]:
+def or_published(
+    queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
+) -> Operation[Afterwards]:
     """What follows the callbacks that are archived when tasks with these messages are deleted from a queue.
 
     That is ``given`` if the caller has a setting, else what is published for the callback's queue, else for
@@ -42,7 +46,7 @@ def or_published(queue: QueueKeys, messages: Iterable[Raw | None], given: Afterw
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
     try:
-        entries = yield from ask(plain("HGETALL", queue.namespace.on_dead_letter, parse=by_name))
+        entries = yield from send(redis_command("HGETALL", queue.namespace.on_dead_letter, parse=by_name))
     except BrokerRefused:
         return given  # a key of another type, which doctor reports
 
@@ -53,14 +57,14 @@ def or_published(queue: QueueKeys, messages: Iterable[Raw | None], given: Afterw
     return following
 
 
-def for_cancellations(queue: QueueKeys, given: Afterwards) -> Steps[DeadLetters | None]:
+def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
     """The setting that reports the cancellations in a queue; None if they are not reported.
 
     Raises BrokerUnavailable, except on a cluster, where only ``given`` counts then: a node that is down must
     not block the queues of the others.
     """
-    read: Command[bytes | None] = plain("HGET", queue.namespace.on_dead_letter, queue.name)
-    (entry,) = yield from ask_each([read.with_need(Need.OPTIONAL)])
+    read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
+    (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])
     if isinstance(entry, BrokerUnavailable) and not queue.namespace.is_cluster:
         raise entry
     then = _in_effect(given, _parse(queue.namespace, entry) if isinstance(entry, bytes) else None)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import orjson
 
-from chronosd.broker.commands import Command, plain
+from chronosd.broker.commands import Command, redis_command
 from chronosd.broker.keys import Namespace
 from chronosd.wording import shortened
 
@@ -33,17 +33,17 @@ class Order:
 def write_order(namespace: Namespace, daemon: str, order: Order, valid_s: float) -> Command[None]:
     """Leaves an order for a daemon."""
     key, valid_ms = namespace.order(daemon), math.ceil(valid_s * 1000)
-    return plain("SET", key, orjson.dumps(order), "PX", valid_ms, parse=lambda _: None)
+    return redis_command("SET", key, orjson.dumps(order), "PX", valid_ms, parse=lambda _: None)
 
 
 def read_order(namespace: Namespace, daemon: str) -> Command[Order | None]:
     """The daemon's order; None if it has none, or the key holds anything else."""
-    return plain("GET", namespace.order(daemon), parse=_parse)
+    return redis_command("GET", namespace.order(daemon), parse=_parse)
 
 
 def time_left(namespace: Namespace, daemon: str) -> Command[float]:
     """Seconds until the daemon's order expires; negative without an order or a TTL."""
-    return plain("PTTL", namespace.order(daemon), parse=lambda left_ms: left_ms / 1000)
+    return redis_command("PTTL", namespace.order(daemon), parse=lambda left_ms: left_ms / 1000)
 
 
 def _parse(reply: bytes | None) -> Order | None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from chronosd.broker.commands import Command, Need, Steps, ask_each, checked
+from chronosd.broker.commands import Command, Need, Operation, checked, send_each
 from chronosd.broker.keys import Namespace
 from chronosd.errors import BrokerUnavailable
 
 T = TypeVar("T")
 
 
-def if_reachable(namespace: Namespace, steps: Steps[T]) -> Steps[T | None]:
+def if_reachable(namespace: Namespace, steps: Operation[T]) -> Operation[T | None]:
     """The result of the steps; None if they need a node of a cluster that is down. Raises BrokerError."""
     if not namespace.is_cluster:
         return (yield from steps)
@@ -27,14 +27,14 @@ def if_reachable(namespace: Namespace, steps: Steps[T]) -> Steps[T | None]:
         return None
 
 
-def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Steps[list[T | None]]:
+def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Operation[list[T | None]]:
     """The results; None for a command whose node of a cluster is down. Raises BrokerError."""
-    results = yield from ask_each(_partial(commands))
+    results = yield from send_each(_partial(commands))
     tolerated = BrokerUnavailable if namespace.is_cluster else ()
     return checked([None if isinstance(result, tolerated) else result for result in results])
 
 
-def with_omissions(steps: Steps[T]) -> Steps[tuple[T, set[str]]]:
+def with_omissions(steps: Operation[T]) -> Operation[tuple[T, set[str]]]:
     """The result of the steps, and the errors of the nodes whose data it lacks. Raises BrokerError."""
     errors: set[str] = set()
     try:

@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 
 from chronosd.broker.admin.facts import json_object
-from chronosd.broker.commands import Command, plain
+from chronosd.broker.commands import Command, redis_command
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.options import Declared
 
@@ -21,11 +21,11 @@ def renamed_kinds(declared: Declared) -> dict[str, str]:
 def publish(namespace: Namespace, queues: Iterable[str], renamed: Mapping[str, str]) -> Command[int]:
     """Stores `renamed_kinds` for these queues, or deletes their entries if there are none."""
     if not renamed:
-        return plain("HDEL", namespace.renamed, *queues)
+        return redis_command("HDEL", namespace.renamed, *queues)
     entry = orjson.dumps(renamed)
-    return plain("HSET", namespace.renamed, *(word for name in queues for word in (name, entry)))
+    return redis_command("HSET", namespace.renamed, *(word for name in queues for word in (name, entry)))
 
 
 def published(queue: QueueKeys) -> Command[Mapping[str, Any]]:
     """What `publish` has stored for a queue."""
-    return plain("HGET", queue.namespace.renamed, queue.name, parse=json_object)
+    return redis_command("HGET", queue.namespace.renamed, queue.name, parse=json_object)

@@ -15,7 +15,7 @@ from chronosd.broker import server
 from chronosd.broker.admin.facts import json_object
 from chronosd.broker.admin.kinds import PublishedKind, running_kinds
 from chronosd.broker.admin.stored_schedules import PAGE, read_stored
-from chronosd.broker.commands import BATCH, Steps, ask, ask_all, in_parts, plain
+from chronosd.broker.commands import BATCH, Operation, in_parts, redis_command, send, send_all
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.schedule import Schedule
 
@@ -23,7 +23,7 @@ SCAN_S = 2.0
 """How long a search may delay a reload or ``doctor``."""
 
 
-class Flaw(NamedTuple):
+class Defect(NamedTuple):
     """Why a stored schedule does not do its work."""
 
     code: str
@@ -32,14 +32,14 @@ class Flaw(NamedTuple):
     remedy: str
 
 
-def no_handler(kind: str) -> Flaw:
+def no_handler(kind: str) -> Defect:
     remedy = f'store it again or delete it, or keep the kind with "{kind}: MODULE:FUNCTION" under handlers'
-    return Flaw("schedule-no-handler", f"kind {kind!r} has no handler", remedy)
+    return Defect("schedule-no-handler", f"kind {kind!r} has no handler", remedy)
 
 
-def wrong_arguments(kind: str, problem: str) -> Flaw:
+def wrong_arguments(kind: str, problem: str) -> Defect:
     remedy = "store it again with other arguments, or make the function accept these"
-    return Flaw("schedule-arguments", f"kind {kind!r}: {problem}", remedy)
+    return Defect("schedule-arguments", f"kind {kind!r}: {problem}", remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Deployed:
     kinds: Mapping[str, PublishedKind]
     """Empty if no daemon has published any."""
 
-    def flaw(self, schedule: Schedule) -> Flaw | None:
+    def defect(self, schedule: Schedule) -> Defect | None:
         """Why the tasks of a schedule would fail, as far as that is known."""
         if (kind := self.kinds.get(schedule.kind)) is None:
             return no_handler(schedule.kind) if self.kinds else None
@@ -65,36 +65,36 @@ class Deployed:
         """For listings; empty if there is none."""
         if schedule.queue not in self.queues:
             return "no daemon serves its queue"
-        return flaw.problem if (flaw := self.flaw(schedule)) else ""
+        return defect.problem if (defect := self.defect(schedule)) else ""
 
 
-def read_deployed(namespace: Namespace, silent_s: float) -> Steps[Deployed]:
+def read_deployed(namespace: Namespace, silent_s: float) -> Operation[Deployed]:
     """A daemon counts until it has been silent for so long. Raises BrokerError."""
-    now = yield from ask(server.time())
+    now = yield from send(server.time())
     # `served_queues` would still name a queue that a reload has just removed
-    by_daemon = yield from ask(server.announced_limits(namespace, now - silent_s))
+    by_daemon = yield from send(server.announced_limits(namespace, now - silent_s))
     queues = {queue for served in by_daemon.values() for queue in served}
-    return Deployed(queues, (yield from ask(running_kinds(namespace, now))))
+    return Deployed(queues, (yield from send(running_kinds(namespace, now))))
 
 
 @dataclass(slots=True)
 class Affected:
-    """The schedules of one kind that have the same type of flaw."""
+    """The schedules of one kind that have the same type of defect."""
 
     name: str
-    flaw: Flaw
+    defect: Defect
     """These two are those of the first schedule."""
     count: int = 0
 
     @property
     def problem(self) -> str:
         others = f" (and {self.count - 1:,} more)" if self.count > 1 else ""
-        return f"stored schedule {self.name}{others}: {self.flaw.problem}"
+        return f"stored schedule {self.name}{others}: {self.defect.problem}"
 
 
-def find_flaws(
-    queue: QueueKeys, flaw_of: Callable[[Schedule], Flaw | None], until: float
-) -> Steps[tuple[list[Affected], bool]]:
+def find_defects(
+    queue: QueueKeys, defect_of: Callable[[Schedule], Defect | None], until: float
+) -> Operation[tuple[list[Affected], bool]]:
     """Checks the schedules of a queue, also paused ones. Also returns whether it has checked them all.
 
     It begins no further batch after the monotonic instant ``until``. Raises BrokerError.
@@ -102,13 +102,13 @@ def find_flaws(
     found: dict[tuple[str, str], Affected] = {}
     start = b"-"
     while True:
-        names: list[bytes] = yield from ask(
-            plain("ZRANGE", queue.listed, start, "+", "BYLEX", "LIMIT", 0, BATCH)
+        names: list[bytes] = yield from send(
+            redis_command("ZRANGE", queue.listed, start, "+", "BYLEX", "LIMIT", 0, BATCH)
         )
-        reads = yield from ask_all([read_stored(queue, part) for part in in_parts(names, PAGE)])
+        reads = yield from send_all([read_stored(queue, part) for part in in_parts(names, PAGE)])
         for schedule in (stored.schedule for read in reads for stored in read.schedules):
-            if schedule and (flaw := flaw_of(schedule)):
-                found.setdefault((schedule.kind, flaw.code), Affected(schedule.name, flaw)).count += 1
+            if schedule and (defect := defect_of(schedule)):
+                found.setdefault((schedule.kind, defect.code), Affected(schedule.name, defect)).count += 1
         if len(names) < BATCH or time.monotonic() > until:
             return list(found.values()), len(names) < BATCH
         start = b"(" + names[-1]

@@ -31,7 +31,7 @@ Address = tuple[str, int]
 """A host and a port."""
 
 
-class Place(NamedTuple):
+class ResolvedAddress(NamedTuple):
     """Where a server was found."""
 
     host: str

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, TypeVar
 
-from chronosd.broker.commands import Command, Confirm, plain
+from chronosd.broker.commands import Command, Confirm, redis_command
 from chronosd.broker.connection.async_connection import AsyncConnection
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.cluster import Answers, Asked, Nodes, Routing, is_blocking, slot_of
@@ -143,7 +143,7 @@ class AsyncClusterRunner(AsyncRunner):
         other = self._alike(self._runner(node).target)
         try:
             await self._hold_login(until)
-            await other.run(plain("PING"), timeout_s=self._nodes.patience_s)
+            await other.run(redis_command("PING"), timeout_s=self._nodes.patience_s)
             return True
         except BrokerError as error:
             if not waits:

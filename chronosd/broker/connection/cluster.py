@@ -22,10 +22,10 @@ from functools import lru_cache
 from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
-from chronosd.broker.commands import Command, Confirm, Need, plain, text
+from chronosd.broker.commands import Command, Confirm, Need, redis_command, text
 from chronosd.broker.connection.target import node_url, node_urls
 from chronosd.config.redis_url import servers_of
-from chronosd.errors import BrokerError, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerUnavailable, ErrorClass
 
 T = TypeVar("T")
 
@@ -172,7 +172,7 @@ class Nodes:
         keyless = [i for i, command in enumerate(commands) if command.words[0] in _FOR_ANY_NODE]
         for _ in self.slots.primaries if keyless else ():
             failed = [i for i in keyless if isinstance(results[i], BrokerUnavailable)]
-            if not failed or self._is_resting(self._any_primary()):
+            if not failed or self._is_in_backoff(self._any_primary()):
                 break
             again = yield from self._ask([commands[i] for i in failed], None, timeout_s, wait_until, resend)
             self._review(again)
@@ -208,9 +208,9 @@ class Nodes:
         """Asks one node after the other; after the monotonic time ``until``, no further one."""
         error: BrokerError = BrokerUnavailable("no node of the cluster has any slots yet")
         known = sorted(self._known, key=lambda node: (self._doubts[node], node in self._silent))
-        for node in [node for node in known if not self._is_resting(node)] or known:
+        for node in [node for node in known if not self._is_in_backoff(node)] or known:
             asked_at = monotonic()
-            answer = (yield {node: [plain("CLUSTER", "SLOTS")]})[node]
+            answer = (yield {node: [redis_command("CLUSTER", "SLOTS")]})[node]
             reply = answer if isinstance(answer, BrokerError) else answer[0]
             if isinstance(reply, BrokerError):
                 error = reply
@@ -279,7 +279,7 @@ class Nodes:
         self._is_stale = True
         self._doubts[node] = self._doubts[self._source] = max(self._doubts.values(), default=0) + 1
 
-    def _is_resting(self, node: str) -> bool:
+    def _is_in_backoff(self, node: str) -> bool:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
     def _lost(self, node: str, error: BrokerError) -> _Silence:
@@ -326,21 +326,21 @@ class Nodes:
     ) -> Routing[tuple[list[Any], list[int]]]:
         """The results of one round trip, and the places of the commands that a patient call sends again."""
         parts = self._split(commands)
-        resting = {node: one for node, one in self._silent.copy().items() if one.until > monotonic()}
+        in_backoff = {node: one for node, one in self._silent.copy().items() if one.until > monotonic()}
         answers = yield {
             node: part.commands if confirm is None else confirm.appended(part.commands, timeout_s)
             for node, part in parts.items()
-            if node not in resting
+            if node not in in_backoff
         }
         results: list[Any] = [None] * len(commands)
         left: list[int] = []
         for node, part in parts.items():
-            answer = answers.get(node) or BrokerUnavailable(resting[node].error)
+            answer = answers.get(node) or BrokerUnavailable(in_backoff[node].error)
             if isinstance(answer, list):
                 self._silent.pop(node, None)
             if not isinstance(answer, list):
                 if isinstance(answer, BrokerUnavailable):
-                    silence = self._lost(node, answer) if node in answers else resting[node]
+                    silence = self._lost(node, answer) if node in answers else in_backoff[node]
                     left += self._to_resend(node, part, silence, was_sent=answer.maybe_enqueued)
                 answer = _failed(part.commands, answer)
             elif confirm is not None:
@@ -358,16 +358,16 @@ class Nodes:
         """
         moved = []
         for i, result in enumerate(results):
-            if not isinstance(result, BrokerUnavailable) or result.trouble is Trouble.OPERATOR:
+            if not isinstance(result, BrokerUnavailable) or result.trouble is ErrorClass.OPERATOR:
                 continue
             code = str(result).partition(" ")[0]
             if code == "MOVED":
                 moved.append(i)
-            if code == "MOVED" or result.trouble is Trouble.RECONNECT:
+            if code == "MOVED" or result.trouble is ErrorClass.RECONNECT:
                 self._is_stale = True
             if code in ("ASK", "MOVED", "TRYAGAIN"):
-                results[i] = BrokerUnavailable(MOVING, trouble=Trouble.RETRY)
-            result.trouble = Trouble.RETRY
+                results[i] = BrokerUnavailable(MOVING, trouble=ErrorClass.RETRY)
+            result.trouble = ErrorClass.RETRY
         return moved
 
     def _split(self, commands: Sequence[Command[Any]]) -> dict[str, _Part]:
@@ -416,7 +416,7 @@ def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]
     if not isinstance(error, BrokerUnavailable):
         return [error for _ in commands]
     sent = error.maybe_enqueued
-    return [BrokerUnavailable(str(error), maybe_enqueued=sent, trouble=Trouble.RETRY) for _ in commands]
+    return [BrokerUnavailable(str(error), maybe_enqueued=sent, trouble=ErrorClass.RETRY) for _ in commands]
 
 
 def slot_of(key: str) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from contextlib import closing, suppress
 
-from chronosd.broker.commands import plain
-from chronosd.broker.connection.addresses import Place, look_up
+from chronosd.broker.commands import redis_command
+from chronosd.broker.connection.addresses import ResolvedAddress, look_up
 from chronosd.broker.connection.sentinel import FRESH_S, PrimaryTracker
 from chronosd.broker.connection.sync_cluster import SyncClusterRunner
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -14,7 +14,7 @@ from chronosd.broker.connection.target import Password, Service, no_answer, pars
 from chronosd.errors import BrokerError
 
 
-def probe(url: str, password: Password, timeout_s: float) -> Place | None:
+def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | None:
     """Asks the sentinels if there are any, looks the host up, connects, logs in and sends PING.
 
     Returns where the server answered; None for a unix socket and for a cluster, of which any node may answer.
@@ -24,17 +24,19 @@ def probe(url: str, password: Password, timeout_s: float) -> Place | None:
     until = time.monotonic() + timeout_s
     if target.is_cluster:
         cluster = SyncClusterRunner(url, password, timeout_s=timeout_s)
-        cluster.run(plain("PING"))
+        cluster.run(redis_command("PING"))
         cluster.close()
         return None
-    places: list[Place | None] = [None]
+    places: list[ResolvedAddress | None] = [None]
     if not target.path:
         host, port = target.host, target.port
         if target.service is not None:
             with closing(PrimaryTracker(target.service)) as tracker:
                 host, port = tracker.primary(until)
         try:
-            places = [Place(host, port, one) for one in look_up(host, port, until - time.monotonic())]
+            places = [
+                ResolvedAddress(host, port, one) for one in look_up(host, port, until - time.monotonic())
+            ]
         except OSError as error:
             raise no_answer(error, target) from None
     failure: BrokerError = no_answer(OSError("no address"), target)
@@ -43,7 +45,7 @@ def probe(url: str, password: Password, timeout_s: float) -> Place | None:
         timeout_s = (until - time.monotonic()) / left  # a silent address leaves the others their share
         runner = SyncRunner(url, password, timeout_s=timeout_s, place=place)
         try:
-            runner.run(plain("PING"))
+            runner.run(redis_command("PING"))
             return place
         except BrokerError as error:
             failure = error
@@ -52,7 +54,7 @@ def probe(url: str, password: Password, timeout_s: float) -> Place | None:
     raise failure
 
 
-def wait_for_failover(service: Service, place: Place, timeout_s: float) -> None:
+def wait_for_failover(service: Service, place: ResolvedAddress, timeout_s: float) -> None:
     """Returns when the sentinels name another server. The timeout is for asking them once."""
     with closing(PrimaryTracker(service)) as tracker:
         while True:

@@ -8,27 +8,27 @@ from typing import Any
 
 from chronosd.broker.commands import Command, Script
 from chronosd.config.command_line import command
-from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ErrorClass
 
 
 class ReplyError(Exception):
     """An error reply of the server, as hiredis hands it over."""
 
 
-_CODES: dict[str, Trouble] = {
-    "NOSCRIPT": Trouble.RETRY,  # flushed again between the loading and the call
-    "LOADING": Trouble.RETRY,
-    "TRYAGAIN": Trouble.RETRY,
-    "BUSY": Trouble.RETRY,
-    "CLUSTERDOWN": Trouble.RETRY,
-    "MASTERDOWN": Trouble.RETRY,
-    "MOVED": Trouble.RETRY,
-    "ASK": Trouble.RETRY,
-    "READONLY": Trouble.RECONNECT,
-    "NOREPLICAS": Trouble.RECONNECT,  # another server may have been promoted, and has the replicas now
-    "UNBLOCKED": Trouble.RECONNECT,
-    "UNKILLABLE": Trouble.RETRY,
-    "NOGROUP": Trouble.RECREATE,
+_CODES: dict[str, ErrorClass] = {
+    "NOSCRIPT": ErrorClass.RETRY,  # flushed again between the loading and the call
+    "LOADING": ErrorClass.RETRY,
+    "TRYAGAIN": ErrorClass.RETRY,
+    "BUSY": ErrorClass.RETRY,
+    "CLUSTERDOWN": ErrorClass.RETRY,
+    "MASTERDOWN": ErrorClass.RETRY,
+    "MOVED": ErrorClass.RETRY,
+    "ASK": ErrorClass.RETRY,
+    "READONLY": ErrorClass.RECONNECT,
+    "NOREPLICAS": ErrorClass.RECONNECT,  # another server may have been promoted, and has the replicas now
+    "UNBLOCKED": ErrorClass.RECONNECT,
+    "UNKILLABLE": ErrorClass.RETRY,
+    "NOGROUP": ErrorClass.RECREATE,
 }
 _FULL = "max number of clients"
 _FULL_REPLY = f"-ERR {_FULL}".encode()
@@ -53,14 +53,14 @@ def classify(message: str) -> BrokerError:
     ):  # runners for a cluster follow the one and avoid the other
         message = f"{message}: the server is part of a Redis Cluster; begin the URL with redis+cluster://"
     found = _CODE.match(message)
-    trouble = _CODES[found[1]] if found else Trouble.OPERATOR
+    trouble = _CODES[found[1]] if found else ErrorClass.OPERATOR
     if _FULL in message:  # it has no code of its own, and passes by itself
-        trouble = Trouble.RETRY
+        trouble = ErrorClass.RETRY
         message += "; raise the server's maxclients, or use fewer connections (see `chronosd help redis`)"
-    if trouble in (Trouble.RETRY, Trouble.RECONNECT):
+    if trouble in (ErrorClass.RETRY, ErrorClass.RECONNECT):
         return BrokerUnavailable(message, trouble=trouble)
     if message.startswith(("NOAUTH", "WRONGPASS")):
-        trouble = Trouble.RECONNECT  # with the password that is right by then
+        trouble = ErrorClass.RECONNECT  # with the password that is right by then
     return BrokerRefused(message, trouble=trouble)
 
 
@@ -103,7 +103,7 @@ def check_greeting(words: Sequence[Any], reply: Any) -> None:
                 "the server is a sentinel; write the URL as redis+sentinel://host:port/mymaster"
             )
         if b"role:slave" in reply:
-            raise BrokerUnavailable("the sentinels report a replica as the primary", trouble=Trouble.RETRY)
+            raise BrokerUnavailable("the sentinels report a replica as the primary", trouble=ErrorClass.RETRY)
         found = _VERSION.search(reply)
         if found and (int(found[2]), int(found[3])) < _OLDEST_SERVER:
             version = found[1].decode()

@@ -20,7 +20,7 @@ from chronosd.broker.commands import by_name, pack, text
 from chronosd.broker.connection.addresses import Address, in_thread
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.broker.connection.target import Service, Target
-from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ErrorClass
 
 FRESH_S = 0.4
 """How long an answer is used."""
@@ -160,7 +160,7 @@ class PrimaryTracker:
             elif known is None or known.server != best.server:
                 self.forget()
                 down = f"{self._service.name!r} is down, and the sentinels have not promoted a replica yet"
-                raise BrokerUnavailable(down, trouble=Trouble.RETRY)
+                raise BrokerUnavailable(down, trouble=ErrorClass.RETRY)
         if known is None:
             raise BrokerUnavailable(problem)
         self._service.host, self._service.port = known.server

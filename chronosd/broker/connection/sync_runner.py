@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, TypeVar
 
 from chronosd.broker.commands import Attempt, Command, Confirm, Procedure, checked, pack
-from chronosd.broker.connection.addresses import Address, Place, remember
+from chronosd.broker.connection.addresses import Address, ResolvedAddress, remember
 from chronosd.broker.connection.pool import MAX_CONNECTIONS, IdleConnections, Turns
 from chronosd.broker.connection.replies import merge, results_of, unknown_scripts
 from chronosd.broker.connection.sentinel import FRESH_S, PrimaryTracker
@@ -47,7 +47,7 @@ class SyncRunner:
         password: Password = None,
         *,
         timeout_s: float = 1.0,
-        place: Place | None = None,
+        place: ResolvedAddress | None = None,
         client_name: str = "chronosd",
         max_connections: int = MAX_CONNECTIONS,
         is_patient: bool = False,

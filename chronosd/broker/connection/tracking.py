@@ -18,7 +18,7 @@ from typing import Any
 import hiredis
 
 from chronosd.broker import server
-from chronosd.broker.commands import Command, checked, pack, plain, text
+from chronosd.broker.commands import Command, checked, pack, redis_command, text
 from chronosd.broker.connection.replies import results_of
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.errors import BrokerRefused
@@ -72,8 +72,8 @@ class TrackingConnection:
         self._is_tracking = False
         self.is_proved = False
         """Whether a notification has arrived."""
-        self.send(plain("HELLO", 3), _raise_refusal)
-        self.send(plain("CLIENT", "TRACKING", "ON"), self._begin)
+        self.send(redis_command("HELLO", 3), _raise_refusal)
+        self.send(redis_command("CLIENT", "TRACKING", "ON"), self._begin)
 
     @property
     def is_ready(self) -> bool:
@@ -92,9 +92,9 @@ class TrackingConnection:
         """Provokes a notification. `check` raises NoTracking if it does not arrive."""
         if self._is_tracking:
             self._proof_by = self._clock() + _SILENT_S
-            self.send(plain("EXISTS", self._probe))
-            self.send(plain("SET", self._probe, "", "PX", _PROBE_MS))
-            self.send(plain("DEL", self._probe))
+            self.send(redis_command("EXISTS", self._probe))
+            self.send(redis_command("SET", self._probe, "", "PX", _PROBE_MS))
+            self.send(redis_command("DEL", self._probe))
 
     def check(self) -> None:
         """Raises if the server is silent, or is no longer the primary. To be called twice a second."""
@@ -106,7 +106,9 @@ class TrackingConnection:
         elif now > self._proof_by:
             raise NoTracking("CLIENT TRACKING was accepted, but no notification arrives")
         elif now - self._asked_at > _CHECK_S:
-            self.send(plain("EXISTS", self._probe))  # unlike PING, it fails on a node that has lost the slot
+            self.send(
+                redis_command("EXISTS", self._probe)
+            )  # unlike PING, it fails on a node that has lost the slot
 
     def exchange(self) -> None:
         """Handles all that has arrived, and sends as much as the socket takes."""

@@ -11,7 +11,7 @@
 local stream, flow, waiting = KEYS[1], KEYS[2], KEYS[3]
 local group, after, limit, prefix, budget = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4], tonumber(ARGV[5])
 local longest, backwards, key, kind = tonumber(ARGV[6]), ARGV[7] == '1', ARGV[8], ARGV[9]
-local MOST_PASSED = 1000
+local MAX_PASSED = 1000
 local rows, passed, kind_bytes = {}, 0, budget
 if redis.call('EXISTS', stream) == 0 then return { rows, '', 0 } end
 if after ~= '' and not string.find(after, '-', 1, true) then after = after .. '-0' end
@@ -35,7 +35,7 @@ local function visit(entry, item)
     passed = passed + 1
   end
   after = entry
-  return #rows == limit or passed == MOST_PASSED or kind_bytes < 0
+  return #rows == limit or passed == MAX_PASSED or kind_bytes < 0
 end
 
 -- Visits the waiting entries that are newer than `floor`. Returns whether the page has ended.

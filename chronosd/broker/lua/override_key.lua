@@ -6,12 +6,12 @@
 -- Note     A pause is never shortened by another one.
 local stream, group, prefix, key, action, value = KEYS[1], unpack(ARGV)
 local has_overrides = true
-local MOST_COUNTED = 2000
+local MAX_COUNTED = 2000
 --#include index
 
 -- Tasks that started without a max_in_flight have no slots, but count towards the new limit.
 local function add_slots_of_active_tasks()
-  for _, row in ipairs(redis.pcall('XPENDING', stream, group, '-', '+', MOST_COUNTED)) do -- none without a group
+  for _, row in ipairs(redis.pcall('XPENDING', stream, group, '-', '+', MAX_COUNTED)) do -- none without a group
     local item = call('XRANGE', stream, row[1], row[1])[1]
     local id = item and value_of(item[2], 'task_id')
     if id and classify(prefix, id, limits) == key then call('ZADD', slots, '0', new_slot(key, row[1], id)) end

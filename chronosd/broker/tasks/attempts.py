@@ -17,9 +17,9 @@ from chronosd.broker.keys import Field
 from chronosd.compat import crash_evidence
 from chronosd.wording import shortened
 
-_LONGEST_ERROR = 500
+_MAX_ERROR = 500
 
-Outcome = Literal["succeeded", "failed", "postponed", "cancelled", "crashed", "interrupted"]
+AttemptOutcome = Literal["succeeded", "failed", "postponed", "cancelled", "crashed", "interrupted"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +46,17 @@ class TaskAttempt:
 
 
 def attempt_fields(
-    attempt: int, at: float, took_s: float | None, worker: str, outcome: Outcome, error: str, stack: str = ""
+    attempt: int,
+    at: float,
+    took_s: float | None,
+    worker: str,
+    outcome: AttemptOutcome,
+    error: str,
+    stack: str = "",
 ) -> dict[str, Any]:
     """The hash fields to write for an attempt that has ended. Without a stack, the earlier one stays."""
     took_s = None if took_s is None else round(took_s, 3)
-    one = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _LONGEST_ERROR))
+    one = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _MAX_ERROR))
     fields = {Field.ATTEMPTS: orjson.dumps(one)}
     return {**fields, Field.STACK: stack} if stack else fields
 

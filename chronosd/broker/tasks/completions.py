@@ -17,10 +17,10 @@ from chronosd.broker.tasks.finish import (
     Archived,
     Completed,
     Discarded,
-    Move,
     Requeued,
     Retained,
     Retried,
+    Transition,
     Undecodable,
     archive,
     archive_undecodable,
@@ -32,7 +32,7 @@ from chronosd.broker.tasks.finish import (
 )
 from chronosd.errors import MessageError
 
-Made = tuple[Command[Any], list[bytes]]
+EndCommand = tuple[Command[Any], list[bytes]]
 """A command, and the entries whose runs it ends."""
 
 _ORDER = (Requeued, Retained, Retried, Archived, Discarded, Undecodable)
@@ -50,21 +50,21 @@ class Completions:
     """The runs began with a fetch."""
     completed: list[tuple[bytes, str, str]] = field(default_factory=list)
     """The `Completed` moves. A plain tuple will do, and takes a tenth of the time to make."""
-    moves: dict[type[Move], list[Any]] = field(default_factory=dict)
+    moves: dict[type[Transition], list[Any]] = field(default_factory=dict)
     """All others, by their type."""
 
-    def add(self, move: Move) -> None:
+    def add(self, move: Transition) -> None:
         """Notes how a run ends."""
         if isinstance(move, Completed):
             self.completed.append(move)
         else:
             self.moves.setdefault(type(move), []).append(move)
 
-    def take(self) -> list[Made]:
+    def take(self) -> list[EndCommand]:
         """Everything, as commands of at most 500 tasks; nothing is left here afterwards."""
         moves, self.moves = self.moves, {}
         completed, self.completed = self.completed, []
-        made: list[Made] = [
+        made: list[EndCommand] = [
             (complete(self.queue, part, fetched=self.fetched), [entry for entry, _, _ in part])
             for part in in_parts(completed)
         ]
@@ -74,7 +74,7 @@ class Completions:
                 made += self._commands(kind, part)
         return made
 
-    def _commands(self, kind: type[Move], moves: Sequence[Any]) -> Iterator[Made]:
+    def _commands(self, kind: type[Transition], moves: Sequence[Any]) -> Iterator[EndCommand]:
         """One command, or several where a message cannot be written: its task alone is archived, with the
         message as it stands. All others would wait for it for ever."""
         try:
@@ -88,7 +88,7 @@ class Completions:
                 archived = _unwritable(moves[0], str(error))
                 yield self._command(Archived, [archived]), [archived.entry]
 
-    def _command(self, kind: type[Move], moves: Sequence[Any]) -> Command[Any]:
+    def _command(self, kind: type[Transition], moves: Sequence[Any]) -> Command[Any]:
         queue, fetched = self.queue, self.fetched
         if self.dead_letters is not None:
             moves = self.dead_letters.after(moves, queue)

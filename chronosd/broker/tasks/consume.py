@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-from chronosd.broker.commands import BATCH, BATCH_BYTES, Command, call, number, plain, text
+from chronosd.broker.commands import BATCH, BATCH_BYTES, Command, call, number, redis_command, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.limits import Limit
 from chronosd.broker.tasks.options import stored_timeout_s
@@ -176,7 +176,7 @@ def watch(after: Mapping[QueueKeys, bytes], block_ms: int) -> Command[list[tuple
 
     For each such queue: its place in ``after``, and the entry.
     """
-    return plain(
+    return redis_command(
         *("XREAD", "COUNT", 1, "BLOCK", block_ms, "STREAMS", *(queue.stream for queue in after)),
         *after.values(),
         parse=partial(_entries_read, list(after)),
@@ -197,7 +197,7 @@ def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[
     At most one entry per queue. No script may block, so the entries' tasks are read by :func:`arrivals`,
     which is sent along, or else by :func:`fetch`.
     """
-    return plain(
+    return redis_command(
         *("XREADGROUP", "GROUP", GROUP, consumer, "COUNT", 1, "BLOCK", block_ms),
         *("STREAMS", *(queue.stream for queue in queues), *(">" for _ in queues)),
         parse=partial(_entries_read, queues),
@@ -246,7 +246,7 @@ def _order(entry: bytes) -> tuple[int, int]:
 
 def is_known(queue: QueueKeys, task_id: str) -> Command[bool]:
     """Whether anything is stored of a task."""
-    return plain("EXISTS", queue.task(task_id), parse=bool)
+    return redis_command("EXISTS", queue.task(task_id), parse=bool)
 
 
 def mark_running(queue: QueueKeys, runs: Iterable[tuple[bytes, str]]) -> Command[int]:
@@ -264,7 +264,7 @@ def not_owned(queue: QueueKeys, consumer: str, entries: Sequence[bytes]) -> Comm
 
 def pending_for(queue: QueueKeys, consumer: str, count: int = BATCH) -> Command[list[bytes]]:
     """Up to ``count`` entries that are pending for a consumer, oldest first."""
-    return plain(
+    return redis_command(
         *("XPENDING", queue.stream, GROUP, "-", "+", count, consumer),
         parse=lambda reply: [r[0] for r in reply],
     )
@@ -272,4 +272,4 @@ def pending_for(queue: QueueKeys, consumer: str, count: int = BATCH) -> Command[
 
 def unblock(client_id: int) -> Command[int]:
     """Has the server answer a blocking read of another connection at once, as if its time were up."""
-    return plain("CLIENT", "UNBLOCK", client_id, "TIMEOUT")
+    return redis_command("CLIENT", "UNBLOCK", client_id, "TIMEOUT")

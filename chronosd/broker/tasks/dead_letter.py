@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from chronosd.broker.follow import MemberDone, NextTask, Place
+from chronosd.broker.follow import MemberDone, NextTask, TaskAddress
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import Message, decode, encode
 from chronosd.broker.tasks.cancel import CANCELLED
@@ -30,10 +30,10 @@ from chronosd.broker.tasks.finish import (
     EXPIRED,
     Archived,
     Discarded,
-    Move,
     Requeued,
     Retained,
     Retried,
+    Transition,
     Undecodable,
 )
 from chronosd.broker.tasks.options import NO_OPTIONS, Declared, TaskOptions
@@ -80,10 +80,10 @@ class DeadLetters:
         also = tuple(reason for reason in OPTIONAL_REASONS if getattr(given, reason))
         return cls(given.kind, namespace.queue(given.queue), also=also)
 
-    def after(self, moves: Sequence[Move], queue: QueueKeys) -> list[Move]:
+    def after(self, moves: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
         """The same moves, each with the task that follows if it makes a dead letter."""
         made: dict[str, Sequence[NextTask]] = {}  # once for each group
-        followed: list[Move] = []
+        followed: list[Transition] = []
         for move in moves:
             match move:
                 case Archived() if move.withdrawal:
@@ -174,7 +174,7 @@ class DeadLetters:
         message = self.options.message(
             id_, self.kind, self.queue.name, go_escapes(orjson.dumps(args, option=orjson.OPT_SORT_KEYS))
         )
-        return (NextTask(Place(self.queue, id_), encode(message, State.PENDING)),)
+        return (NextTask(TaskAddress(self.queue, id_), encode(message, State.PENDING)),)
 
     __call__ = following
 

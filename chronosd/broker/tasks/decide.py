@@ -15,15 +15,15 @@ from typing import Any, Literal, NamedTuple
 from chronosd.broker.commands import BATCH_BYTES, number, text
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import Message, decode
-from chronosd.broker.tasks.attempts import Outcome, attempt_fields
+from chronosd.broker.tasks.attempts import AttemptOutcome, attempt_fields
 from chronosd.broker.tasks.cancel import CANCELLED
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.finish import (
     Archived,
     Completed,
-    Move,
     Requeued,
     Retried,
+    Transition,
     Undecodable,
     Withdrawal,
     discarded,
@@ -70,7 +70,7 @@ class Action(Enum):
     """Its run was cancelled: it does not run again."""
 
 
-class Row(NamedTuple):
+class PendingEntry(NamedTuple):
     """A pending entry with what is stored of its task."""
 
     entry: bytes
@@ -124,16 +124,16 @@ How = Literal["succeeded", "crashed", "archived", "discarded", "cancelled", "req
 """How an attempt ended; crashed: it runs again. The last two end none: requeued, or its task was deleted."""
 
 
-class Decision(NamedTuple):
+class RecoveryDecision(NamedTuple):
     """What becomes of one entry."""
 
-    move: Move
+    move: Transition
     how: How
     message: Message | None = None
     """Of the attempt that ended; None where it cannot be read."""
 
 
-def due_action(row: Row, action: Action) -> Action:
+def due_action(row: PendingEntry, action: Action) -> Action:
     """The given action, unless the run was cancelled, or was requeued so often that it has to be charged."""
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL
@@ -152,7 +152,7 @@ def is_suspect(requeues: int) -> bool:
     return requeues + 1 >= MAX_REQUEUES
 
 
-def _is_hard_to_read(row: Row) -> bool:
+def _is_hard_to_read(row: PendingEntry) -> bool:
     """Whether the message may exhaust a worker's memory, or is invalid, which stalls chronos-go."""
     if isinstance(row.msg, int):
         return row.msg > BATCH_BYTES
@@ -163,41 +163,45 @@ def _is_hard_to_read(row: Row) -> bool:
     return False
 
 
-def decide(queue: QueueKeys, row: Row, action: Action, death: Death, policy: Policy) -> Decision:
+def decide(
+    queue: QueueKeys, row: PendingEntry, action: Action, death: Death, policy: Policy
+) -> RecoveryDecision:
     """Decides by the due action and the whole message, if the action needs it."""
     entry, task_id = row.entry, row.task_id
     if task_id is None or (task_id and row.msg is None):
-        return Decision(Completed(entry, task_id or ""), "dropped")
+        return RecoveryDecision(Completed(entry, task_id or ""), "dropped")
     if not task_id:
         record = undecodable_record(queue, entry, bytes(row.msg or b""))
-        return Decision(Undecodable(entry, record), "archived", record)
+        return RecoveryDecision(Undecodable(entry, record), "archived", record)
     if action in (Action.REQUEUE, Action.REQUEUE_UNSTARTED, Action.REQUEUE_UNCOUNTED):
         is_counted, interrupted = action is not Action.REQUEUE_UNCOUNTED, _interrupted(queue, row, death)
-        return Decision(Requeued(entry, task_id, is_counted, interrupted, row.msg), "requeued")
+        return RecoveryDecision(Requeued(entry, task_id, is_counted, interrupted, row.msg), "requeued")
     try:
         message = decode(row.msg or b"")
     except MessageError as error:
         fields = {Field.ERROR: f"undecodable message: {error}"}
-        return Decision(Archived(entry, task_id, None, fields), "archived")
+        return RecoveryDecision(Archived(entry, task_id, None, fields), "archived")
     if action is Action.COMPLETE:
         if is_followed(message):  # the worker died before it had enqueued what follows: only a new run does
-            return Decision(Requeued(entry, task_id, True, message=message), "requeued")
-        return Decision(Completed(entry, task_id, message.unique_key), "succeeded", message)
+            return RecoveryDecision(Requeued(entry, task_id, True, message=message), "requeued")
+        return RecoveryDecision(Completed(entry, task_id, message.unique_key), "succeeded", message)
     if action is Action.CANCEL:
         withdrawal = Withdrawal(CANCELLED, message)
         if message.no_archive:
-            return Decision(discarded(entry, task_id, message, CANCELLED, withdrawal), "cancelled", message)
+            return RecoveryDecision(
+                discarded(entry, task_id, message, CANCELLED, withdrawal), "cancelled", message
+            )
         fields = _attempt(queue, row, message, death, "cancelled", CANCELLED)
         cancelled = Archived(
             entry, task_id, replace(message, last_err=CANCELLED), fields, withdrawal=withdrawal
         )
-        return Decision(cancelled, "cancelled", message)
+        return RecoveryDecision(cancelled, "cancelled", message)
     return _charge(queue, row, task_id, message, death, policy)
 
 
 def _charge(
-    queue: QueueKeys, row: Row, task_id: str, message: Message, death: Death, policy: Policy
-) -> Decision:
+    queue: QueueKeys, row: PendingEntry, task_id: str, message: Message, death: Death, policy: Policy
+) -> RecoveryDecision:
     key = queue.name, text(row.entry)
     did = death.culprits.get(key, "")
     if did:
@@ -220,21 +224,21 @@ def _charge(
         charged = replace(message, retried=message.retried + 1, last_err=error)
         delay_s = 0.0 if crashes == 1 else policy.backoff(message.kind, charged.retried)
         retried = Retried(row.entry, task_id, charged, delay_s, fields, crashes=crashes)
-        return Decision(retried, "crashed", message)
+        return RecoveryDecision(retried, "crashed", message)
     if message.no_archive:
-        return Decision(discarded(row.entry, task_id, message, error), "discarded", message)
+        return RecoveryDecision(discarded(row.entry, task_id, message, error), "discarded", message)
     if is_poison:
         error += f"; archived after {crashes} worker crashes (max_crashes)"
     archived = Archived(row.entry, task_id, replace(message, last_err=error), fields, crashes=crashes)
-    return Decision(archived, "archived", message)
+    return RecoveryDecision(archived, "archived", message)
 
 
-def attempt_number(row: Row, message: Message) -> int:
+def attempt_number(row: PendingEntry, message: Message) -> int:
     """Of the attempt that has ended; the first is 1."""
     return message.retried + number(row.free_starts) + 1
 
 
-def _interrupted(queue: QueueKeys, row: Row, death: Death) -> bytes:
+def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:
     """The attempt to note with a task that was running and is not charged; empty for one that was not."""
     if (queue.name, text(row.entry)) not in death.ran_s:
         return b""
@@ -248,7 +252,7 @@ def _interrupted(queue: QueueKeys, row: Row, death: Death) -> bytes:
 
 
 def _attempt(
-    queue: QueueKeys, row: Row, message: Message, death: Death, outcome: Outcome, error: str
+    queue: QueueKeys, row: PendingEntry, message: Message, death: Death, outcome: AttemptOutcome, error: str
 ) -> dict[str, Any]:
     ran_s = death.ran_s.get((queue.name, text(row.entry)))
     stack = death.stack if outcome == "crashed" else ""

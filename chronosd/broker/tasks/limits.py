@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from chronosd.broker.commands import Command, call, plain
+from chronosd.broker.commands import Command, call, redis_command
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
 from chronosd.config.rates import Rate
 
@@ -61,7 +61,7 @@ def count_startable(queue: QueueKeys, limit: Limit) -> Command[int]:
 
 def paused_of(namespace: Namespace, queues: Sequence[str]) -> Command[frozenset[str]]:
     """Those of the queues that are paused."""
-    return plain(
+    return redis_command(
         *("SMISMEMBER", namespace.paused, *queues),
         parse=lambda reply: frozenset(
             name for name, is_paused in zip(queues, reply, strict=True) if is_paused
@@ -71,20 +71,20 @@ def paused_of(namespace: Namespace, queues: Sequence[str]) -> Command[frozenset[
 
 def pause(namespace: Namespace, queue: str) -> Command[bool]:
     """Pauses a queue: no worker fetches from it. True if it was not paused before."""
-    return plain("SADD", namespace.paused, queue, parse=bool)
+    return redis_command("SADD", namespace.paused, queue, parse=bool)
 
 
 def resume(namespace: Namespace, queue: str) -> Command[bool]:
     """Ends a pause. True if the queue was paused before."""
     # what a shell passes on may be no UTF-8, and so may be what others put there
-    return plain("SREM", namespace.paused, queue.encode("utf-8", "surrogateescape"), parse=bool)
+    return redis_command("SREM", namespace.paused, queue.encode("utf-8", "surrogateescape"), parse=bool)
 
 
 def copy_pause(queue: QueueKeys, is_paused: bool) -> Command[object]:
     """On a cluster: notes on the queue's own node whether it is paused. That of the set may fail alone."""
-    return plain("SET", queue.paused, 1) if is_paused else plain("DEL", queue.paused)
+    return redis_command("SET", queue.paused, 1) if is_paused else redis_command("DEL", queue.paused)
 
 
 def has_copied_pause(queue: QueueKeys) -> Command[bool]:
     """What `copy_pause` has noted."""
-    return plain("EXISTS", queue.paused, parse=bool)
+    return redis_command("EXISTS", queue.paused, parse=bool)

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from chronosd.broker.commands import NOT_CONFIRMED, Attempt, Attempts, Command, Confirm, fitted, script
 from chronosd.broker.keys import QueueKeys
-from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ErrorClass
 
 T = TypeVar("T")
 
@@ -106,7 +106,7 @@ def insist(
             return results
         except BrokerUnavailable as exc:
             answers = [exc] * len(left)
-            is_hopeless = exc.trouble is not Trouble.RETRY and not (maybe_enqueued or exc.maybe_enqueued)
+            is_hopeless = exc.trouble is not ErrorClass.RETRY and not (maybe_enqueued or exc.maybe_enqueued)
         for i, answer in zip(left, answers, strict=True):
             results[i] = _latest(results[i], answer, attempt.timeout_s)
         left = [i for i in left if isinstance(results[i], BrokerUnavailable)]
@@ -118,14 +118,14 @@ def insist(
         for i in left:
             results[i].maybe_enqueued = maybe_enqueued
         trouble = results[left[0]].trouble
-        if is_hopeless or trouble is Trouble.OPERATOR or monotonic() + PAUSE_S >= until:
+        if is_hopeless or trouble is ErrorClass.OPERATOR or monotonic() + PAUSE_S >= until:
             return results
         on_failure(results[left[0]])
         attempt = Attempt(
             [*beside, *(commands[i] for i in left)],
             until - monotonic(),
-            pause_s=PAUSE_S if is_resend or trouble is Trouble.RETRY else 0.0,
-            reconnect=trouble is Trouble.RECONNECT,
+            pause_s=PAUSE_S if is_resend or trouble is ErrorClass.RETRY else 0.0,
+            reconnect=trouble is ErrorClass.RECONNECT,
             confirm=confirm and confirm.repeated(),
         )
         is_resend = True
@@ -135,7 +135,9 @@ def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
     """The result after another attempt. Running out of time does not hide why the earlier one failed."""
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
     if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored all the same
-        return BrokerUnavailable(f"{earlier}; then {answer}", maybe_enqueued=True, trouble=Trouble.OPERATOR)
+        return BrokerUnavailable(
+            f"{earlier}; then {answer}", maybe_enqueued=True, trouble=ErrorClass.OPERATOR
+        )
     if earlier is None or not isinstance(answer, BrokerUnavailable):
         return answer
     if (timeout_s >= _BRIEF_S and not is_unconfirmed) or not str(answer).endswith("timed out"):

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from chronosd.broker.commands import Command, call, plain
+from chronosd.broker.commands import Command, call, redis_command
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks.enqueue import NewTask, Reply, long_form, replies_of
+from chronosd.broker.tasks.enqueue import EnqueueReply, NewTask, long_form, replies_of
 
 RECEIPT_S: Final = 7 * 86_400
 """How long a receipt is kept while the task may be in the table."""
@@ -25,7 +25,7 @@ sent the task."""
 
 def enqueue_from_outbox(
     queue: QueueKeys, tasks: Sequence[NewTask], receipts: Sequence[str]
-) -> Command[list[Reply]]:
+) -> Command[list[EnqueueReply]]:
     """Stores tasks, each with the name of its receipt. Returns for each what
     :func:`~chronosd.broker.tasks.enqueue.enqueue` does, or ``sent``: it was stored before. A task
     that was refused before gets the same refusal."""
@@ -37,4 +37,4 @@ def enqueue_from_outbox(
 
 def shorten_receipts(queue: QueueKeys, receipts: Iterable[str]) -> list[Command[Any]]:
     """Keeps receipts only a little longer, because their tasks are deleted from the table."""
-    return [plain("PEXPIRE", queue.receipt(receipt), LAST_RECEIPT_S * 1000) for receipt in receipts]
+    return [redis_command("PEXPIRE", queue.receipt(receipt), LAST_RECEIPT_S * 1000) for receipt in receipts]

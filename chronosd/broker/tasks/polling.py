@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chronosd.broker.commands import Command, call, plain
+from chronosd.broker.commands import Command, call, redis_command
 
 LEASE_MS: Final = 3000
 
@@ -21,4 +21,4 @@ def release_polling(key: str, owner: str) -> Command[bool]:
 
 def is_leased(key: str) -> Command[bool]:
     """Whether any daemon holds the lease. It runs no script, because many daemons ask often."""
-    return plain("PTTL", key, parse=lambda left_ms: 0 < left_ms <= LEASE_MS)
+    return redis_command("PTTL", key, parse=lambda left_ms: 0 < left_ms <= LEASE_MS)

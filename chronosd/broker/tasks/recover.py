@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from chronosd.broker.commands import Command, Steps, ask, call, text
+from chronosd.broker.commands import Command, Operation, call, send, text
 from chronosd.broker.keys import GROUP, QueueKeys
-from chronosd.broker.tasks.decide import NOT_RENEWED, Action, Death, Policy, Row
+from chronosd.broker.tasks.decide import NOT_RENEWED, Action, Death, PendingEntry, Policy
 from chronosd.broker.tasks.settle import Settled, read_entries, settle_rows
 from chronosd.broker.tasks.sweep import claim_for
 from chronosd.config.durations import span
@@ -37,7 +37,7 @@ def recover(
     policy: Policy,
     count: int = 100,
     latest_at: float | None = None,
-) -> Steps[Recovered]:
+) -> Operation[Recovered]:
     """Takes over entries whose leases were not renewed for ``min_idle_s``, and settles them.
 
     Args:
@@ -48,7 +48,7 @@ def recover(
     Raises:
         BrokerError: the old cursor stays valid.
     """
-    reply = yield from ask(_claim(queue, recoverer, min_idle_s, cursor, count, latest_at))
+    reply = yield from send(_claim(queue, recoverer, min_idle_s, cursor, count, latest_at))
     if reply is None:
         return Recovered(cursor, Settled(), has_clock_jumped=True)
     following, entries, vanished, is_shared_with_go = reply
@@ -59,27 +59,27 @@ def recover(
         yield [claim_for(queue, own[text(e)], [text(e)]) for e in alive]
     lost = [e for e in entries if text(e) not in own]
     if lost:
-        rows = yield from ask(read_entries(queue, lost))
+        rows = yield from send(read_entries(queue, lost))
         death = Death(f"{NOT_RENEWED} for {span(min_idle_s)}", "")
         yield from settle_rows([(queue, [(row, _action(row)) for row in rows])], death, policy, summary)
     return Recovered(following, summary, len(lost), is_shared_with_go=is_shared_with_go)
 
 
-_LOCKS, _MOST_CALLS = 200, 200
+_LOCKS, _MAX_CALLS = 200, 200
 
 
-def hold_locks(queue: QueueKeys) -> Steps[None]:
+def hold_locks(queue: QueueKeys) -> Operation[None]:
     """Sets the unique locks of up to 40,000 tasks in retry to their full time again.
 
     chronos-go shortens the locks of the tasks that it runs. Raises BrokerError.
     """
-    for first in range(0, _LOCKS * _MOST_CALLS, _LOCKS):
-        seen = yield from ask(call("hold_locks", (queue.retry,), [queue.task_prefix, first, _LOCKS], int))
+    for first in range(0, _LOCKS * _MAX_CALLS, _LOCKS):
+        seen = yield from send(call("hold_locks", (queue.retry,), [queue.task_prefix, first, _LOCKS], int))
         if seen < _LOCKS:
             return
 
 
-def _action(row: Row) -> Action:
+def _action(row: PendingEntry) -> Action:
     """Charges tasks that were marked as running. Of tasks that chronos-go ran only the state is known."""
     has_started = row.run == row.entry if row.sid == row.entry else row.state == b"2"
     return Action.CHARGE if has_started else Action.REQUEUE_UNSTARTED

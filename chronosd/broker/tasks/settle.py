@@ -10,17 +10,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from chronosd.broker.commands import BATCH, BATCH_BYTES, Command, Steps, call, in_parts, text
+from chronosd.broker.commands import BATCH, BATCH_BYTES, Command, Operation, call, in_parts, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.tasks.consume import id_and_message
 from chronosd.broker.tasks.decide import (
     Action,
     Death,
-    Decision,
     How,
+    PendingEntry,
     Policy,
-    Row,
+    RecoveryDecision,
     attempt_number,
     decide,
     due_action,
@@ -77,7 +77,7 @@ class Settled:
         """Entries that were settled."""
         return self.completed + self.requeued + self.retried + self.archived + self.discarded + self.dropped
 
-    def count(self, queue: str, row: Row, decision: Decision) -> None:
+    def count(self, queue: str, row: PendingEntry, decision: RecoveryDecision) -> None:
         """Counts what became of one entry."""
         move, how, message = decision
         if how == "cancelled":
@@ -99,24 +99,24 @@ class Settled:
 _COUNTERS = {"succeeded": "completed", "crashed": "retried"}
 
 
-def read_pending(queue: QueueKeys, consumer: str, first: str = "-") -> Command[list[Row]]:
+def read_pending(queue: QueueKeys, consumer: str, first: str = "-") -> Command[list[PendingEntry]]:
     """Up to 500 entries pending for a consumer, from ``first`` on, with what is stored of each."""
     args = [GROUP, consumer, first, BATCH, BATCH_BYTES, queue.task_prefix]
     return call("read_pending", (queue.stream,), args, _rows)
 
 
-def read_entries(queue: QueueKeys, entries: Sequence[bytes]) -> Command[list[Row]]:
+def read_entries(queue: QueueKeys, entries: Sequence[bytes]) -> Command[list[PendingEntry]]:
     """The same for given entries."""
     return call("read_entries", (queue.stream,), [queue.task_prefix, BATCH_BYTES, *entries], _rows)
 
 
-def _rows(reply: Any) -> list[Row]:
+def _rows(reply: Any) -> list[PendingEntry]:
     rows = []
     for entry, task_id, msg, *rest in in_parts(reply, 11):
         name: str | None = None
         if task_id is not None:
             name, msg = id_and_message(task_id, msg)
-        rows.append(Row(entry, name, msg, *rest))
+        rows.append(PendingEntry(entry, name, msg, *rest))
     return rows
 
 
@@ -127,7 +127,7 @@ def settle(
     otherwise: Action,
     death: Death,
     policy: Policy,
-) -> Steps[Settled]:
+) -> Operation[Settled]:
     """Settles all that is pending for a dead consumer, in two round trips per 500 entries of each queue.
 
     A repeat does no harm: what was moved is not pending any more.
@@ -142,7 +142,7 @@ def settle(
         names = list(first)
         pages = yield [read_pending(queues[name], consumer, first[name]) for name in names]
         first = {}
-        found: list[tuple[QueueKeys, list[tuple[Row, Action]]]] = []
+        found: list[tuple[QueueKeys, list[tuple[PendingEntry, Action]]]] = []
         for name, page in zip(names, pages, strict=True):
             if isinstance(page, BrokerError):
                 settled.errors[name] = page
@@ -157,13 +157,15 @@ def settle(
 
 
 def settle_rows(
-    found: Sequence[tuple[QueueKeys, Sequence[tuple[Row, Action]]]],
+    found: Sequence[tuple[QueueKeys, Sequence[tuple[PendingEntry, Action]]]],
     death: Death,
     policy: Policy,
     settled: Settled,
-) -> Steps[None]:
+) -> Operation[None]:
     """Decides, moves and counts: one round trip for all, and one more for each very long message."""
-    decided: dict[tuple[str, bytes], tuple[Row, Decision]] = {}  # two queues may have equal entries
+    decided: dict[
+        tuple[str, bytes], tuple[PendingEntry, RecoveryDecision]
+    ] = {}  # two queues may have equal entries
     made: list[tuple[str, Command[Any], list[bytes]]] = []
     for queue, rows in found:
         # only a run that began with our fetch has left its entry with the task

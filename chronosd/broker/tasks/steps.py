@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import orjson
 
-from chronosd.broker.commands import Command, by_name, call, plain, text
+from chronosd.broker.commands import Command, by_name, call, redis_command, text
 from chronosd.broker.keys import GROUP, Field, QueueKeys, signal_field
 from chronosd.broker.tasks.read import Raw, readable
 
@@ -159,13 +159,13 @@ def found_in(fetched: Sequence[bytes]) -> tuple[bytes, dict[str, bytes]]:
 
 
 def read_attempt(queue: QueueKeys, task_id: str) -> Command[Found]:
-    """The message of a task, at most `LONGEST` bytes long, and what was stored with it."""
+    """The message of a task, at most `MAX_MESSAGE_BYTES` bytes long, and what was stored with it."""
 
     def parse(reply: Any) -> Found:
         fields = by_name(reply)
         return Found(readable(fields.get(Field.MSG)), {k: v for k, v in fields.items() if is_steps_field(k)})
 
-    return plain("HGETALL", queue.task(task_id), parse=parse)
+    return redis_command("HGETALL", queue.task(task_id), parse=parse)
 
 
 def is_steps_field(name: str) -> bool:

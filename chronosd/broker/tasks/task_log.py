@@ -8,10 +8,10 @@ from typing import Any
 
 import orjson
 
-MOST_LINES = 50
-LONGEST_LINE = 1000
+MAX_LINES = 50
+MAX_LINE = 1000
 """In characters."""
-MOST_BYTES = 8 << 10
+MAX_BYTES = 8 << 10
 """Of all lines as JSON."""
 
 
@@ -43,7 +43,7 @@ class TaskLog:
 
 def encode_log(attempt: int, lines: Sequence[LogLine], count: int) -> bytes:
     """The field's value, with the newest lines that fit. ``count`` is the number of all lines logged."""
-    room = MOST_BYTES - len(orjson.dumps(TaskLog(attempt, (), count)))
+    room = MAX_BYTES - len(orjson.dumps(TaskLog(attempt, (), count)))
     kept: list[LogLine] = []
     for line in reversed(lines):
         room -= len(orjson.dumps(line)) + 1

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from chronosd.broker.commands import BATCH, Command, Steps, ask_all, by_name, call, plain, text
+from chronosd.broker.commands import BATCH, Command, Operation, by_name, call, redis_command, send_all, text
 from chronosd.broker.follow import GroupWaits, follow_words
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.message import decode
@@ -48,20 +48,20 @@ def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Com
 
     if state is State.PENDING:
         until_ms = round((now - _LONG_S) * 1000)
-        return plain("XRANGE", queue.stream, cursor or "-", until_ms, "COUNT", BATCH, parse=of_stream)
-    return plain(
+        return redis_command("XRANGE", queue.stream, cursor or "-", until_ms, "COUNT", BATCH, parse=of_stream)
+    return redis_command(
         "ZSCAN", queue.set_of(state), cursor or 0, "MATCH", "*:m[0-9]*", "COUNT", BATCH, parse=of_set
     )
 
 
-def hold_groups(queue: QueueKeys, ids: Sequence[str]) -> Steps[int]:
+def hold_groups(queue: QueueKeys, ids: Sequence[str]) -> Operation[int]:
     """Renews the groups of those tasks that are members; returns how many groups. Raises BrokerError."""
     one_of_each = {group: id_ for id_ in ids for group, slot in [group_of(id_)] if slot}
     holds: list[GroupWaits] = []
     for task in (yield from read_tasks(queue, list(one_of_each.values()))).values():
         with suppress(MessageError):  # the next worker archives it
             holds += keep_group_open(queue.namespace, decode(task.raw or b""), GROUP_S)
-    yield from ask_all([hold_group(one) for one in holds])
+    yield from send_all([hold_group(one) for one in holds])
     return len(holds)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from chronosd.broker.commands import Command, call, in_parts, plain, text
+from chronosd.broker.commands import Command, call, in_parts, redis_command, text
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.workflows.record import Record
 
@@ -45,9 +45,11 @@ def schedule_check(queue: QueueKeys, root: str, at: float | None, claim: str = "
 
 def count_requested_checks(queue: QueueKeys) -> Command[int]:
     """How many checks are outstanding that may wake a parent."""
-    return plain("ZCOUNT", queue.workflows, "-inf", 0)
+    return redis_command("ZCOUNT", queue.workflows, "-inf", 0)
 
 
 def keep_record(namespace: Namespace, record: Record, seconds: int) -> list[Command[Any]]:
     """Sets the remaining lifetime of a record, and of its notes in the other queues."""
-    return [plain("EXPIRE", namespace.queue(name).workflow(record.id), seconds) for name in record.queues]
+    return [
+        redis_command("EXPIRE", namespace.queue(name).workflow(record.id), seconds) for name in record.queues
+    ]

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from chronosd.broker.admin.on_dead_letter import or_published
-from chronosd.broker.commands import Command, Steps, ask, ask_all, call, plain, text
+from chronosd.broker.commands import Command, Operation, call, redis_command, send, send_all, text
 from chronosd.broker.follow import MemberDone, follow_words
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import decode
@@ -23,11 +23,15 @@ from chronosd.errors import InvalidTask, MessageError
 _PAGE: Final = 20  # each report repeats the callback, which may be long
 
 
-def report_failures(queue: QueueKeys) -> Steps[float | None]:
+def report_failures(queue: QueueKeys) -> Operation[float | None]:
     """Reports a page of them. Returns 0 if more may be left, else None. Raises BrokerError."""
-    ids = yield from ask(plain("SRANDMEMBER", queue.failed, _PAGE, parse=lambda ids: [*map(text, ids)]))
+    ids = yield from send(
+        redis_command("SRANDMEMBER", queue.failed, _PAGE, parse=lambda ids: [*map(text, ids)])
+    )
     tasks = yield from read_tasks(queue, ids)
-    errors = yield from ask_all([plain("HGET", queue.task(id_), Field.ERROR, parse=text) for id_ in tasks])
+    errors = yield from send_all(
+        [redis_command("HGET", queue.task(id_), Field.ERROR, parse=text) for id_ in tasks]
+    )
     then = yield from or_published(queue, [task.raw for task in tasks.values()], nothing_more)
     reports: dict[str, MemberDone] = {}
     for (task_id, task), error in zip(tasks.items(), errors, strict=True):
@@ -37,7 +41,7 @@ def report_failures(queue: QueueKeys) -> Steps[float | None]:
             group, callback = done.group, done.group.callback
             if_too_long = then(callback.queue, callback.task_id, group.kind, TOO_LONG, group.payload)
             reports[task_id] = replace(done, then=if_too_long)
-    yield from ask_all([report_failure(queue, task_id, reports.get(task_id)) for task_id in ids])
+    yield from send_all([report_failure(queue, task_id, reports.get(task_id)) for task_id in ids])
     return 0.0 if len(ids) == _PAGE else None
 
 

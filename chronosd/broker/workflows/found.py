@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from chronosd.broker.message import Message
-from chronosd.broker.tasks.workflow import MOST_MEMBERS, group_of
+from chronosd.broker.tasks.workflow import MAX_MEMBERS, group_of
 from chronosd.broker.workflows.status import Workflow, WorkflowPart, position_of, workflow_id
 from chronosd.errors import TaskNotFound
 from chronosd.task import FINAL_SETS, State
@@ -114,7 +114,7 @@ class FoundWorkflow:
             size = max(member, len(fields.get("group_results", ())), fields.get("group_size", 0))
             taken |= {task_id, group_id, slot}
             for before, count in ((f"{self.id}:", link), (f"{group_id}:m", size), (f"{slot}:", step)):
-                counts[before] = max(counts.get(before, 0), min(count, MOST_MEMBERS))
+                counts[before] = max(counts.get(before, 0), min(count, MAX_MEMBERS))
         ids = {f"{before}{number}" for before, count in counts.items() for number in range(count)}
         awaited = {slot for slots in self.open_slots.values() for slot in slots}
         for task_id in (ids | awaited) - taken:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from chronosd.broker.admin.actions import CANCELLED_WORDS, ToDelete, cancel_task, cancel_waiting
 from chronosd.broker.admin.on_dead_letter import for_cancellations
-from chronosd.broker.commands import Command, Steps, ask, ask_all, call, in_parts, plain
+from chronosd.broker.commands import Command, Operation, call, in_parts, redis_command, send, send_all
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.cancel import CANCELLED, Cancellation
 from chronosd.broker.tasks.dead_letter import DeadLetters
@@ -21,7 +21,7 @@ from chronosd.errors import TaskActive
 from chronosd.task import state_named
 
 
-def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None) -> Steps[Workflow]:
+def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None) -> Operation[Workflow]:
     """The workflow that an id belongs to. Raises TaskNotFound, BrokerError.
 
     Args:
@@ -42,7 +42,7 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
 
 def cancel_workflow(
     namespace: Namespace, any_id: str, *, force: bool = False, then: Afterwards = nothing_more
-) -> Steps[int]:
+) -> Operation[int]:
     """Cancels the unfinished tasks of a workflow, and returns how many. Dead letters stay.
 
     Cancelling the tasks alone would not catch a fast chain. So each of its queues first gets a mark, behind
@@ -69,7 +69,7 @@ def cancel_workflow(
 
 def cancel_recorded(
     namespace: Namespace, record: Record, *, force: bool = False, then: Afterwards = nothing_more
-) -> Steps[int]:
+) -> Operation[int]:
     """`cancel_workflow` for a workflow whose record has been found."""
     if (yield from read_record(namespace, record, is_brief=True)).state in ("finished", "failed"):
         return 0
@@ -80,7 +80,7 @@ def cancel_recorded(
     }
     cancelled = yield from _cancel_tasks(namespace, workflow, groups, force, then)
     if record.parent:  # no daemon may serve the child's own queues
-        yield from ask(schedule_check(namespace.queue(record.checked_in), record.id, 0))
+        yield from send(schedule_check(namespace.queue(record.checked_in), record.id, 0))
     return cancelled
 
 
@@ -89,12 +89,14 @@ def cancel_group(home: QueueKeys, group_id: str) -> Command[None]:
     return call("cancel_group", (home.group(group_id), home.group_results(group_id)), [f"{group_id}:cb"])
 
 
-def _mark_stopped(namespace: Namespace, root: str, queues: Iterable[str]) -> Steps[None]:
+def _mark_stopped(namespace: Namespace, root: str, queues: Iterable[str]) -> Operation[None]:
     marks = [namespace.queue(name).stopped(root) for name in queues]
-    yield from ask_all([plain("SET", mark, 1, "EX", GROUP_S) for mark in marks])
+    yield from send_all([redis_command("SET", mark, 1, "EX", GROUP_S) for mark in marks])
 
 
-def _with_reports(queue: QueueKeys, tasks: Sequence[ToDelete], letters: DeadLetters) -> Steps[list[ToDelete]]:
+def _with_reports(
+    queue: QueueKeys, tasks: Sequence[ToDelete], letters: DeadLetters
+) -> Operation[list[ToDelete]]:
     found = yield from read_tasks(queue, [task.task_id for task in tasks])
     reports = {id_: letters.withdrawn(queue, id_, CANCELLED, stored.raw) for id_, stored in found.items()}
     follow = [reports.get(task.task_id, ()) for task in tasks]
@@ -103,9 +105,9 @@ def _with_reports(queue: QueueKeys, tasks: Sequence[ToDelete], letters: DeadLett
 
 def _cancel_tasks(
     namespace: Namespace, workflow: Workflow, groups: Mapping[str, QueueKeys], force: bool, then: Afterwards
-) -> Steps[int]:
+) -> Operation[int]:
     # Before the tasks: a deleted member would end its group, and on_dead_letter would follow.
-    yield from ask_all([cancel_group(home, group_id) for group_id, home in groups.items()])
+    yield from send_all([cancel_group(home, group_id) for group_id, home in groups.items()])
     by_queue: dict[str, list[ToDelete]] = {}
     for task in workflow.tasks:
         if task.is_stored and task.state in LIVE:
@@ -117,7 +119,7 @@ def _cancel_tasks(
         for part in in_parts(tasks):
             if letters:
                 part = yield from _with_reports(queue, part, letters)
-            words = yield from ask(cancel_waiting(queue, part))
+            words = yield from send(cancel_waiting(queue, part))
             for waiting, word in zip(part, words, strict=True):
                 if word in CANCELLED_WORDS:
                     cancelled += 1

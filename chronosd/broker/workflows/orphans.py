@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chronosd.broker.commands import Command, Steps, ask, ask_all, plain
+from chronosd.broker.commands import Command, Operation, redis_command, send, send_all
 from chronosd.broker.keys import Namespace
 from chronosd.broker.workflows.operations import cancel_recorded
 from chronosd.broker.workflows.reader import read_record
@@ -18,7 +18,7 @@ _ORPHANED: Final = "orphaned"
 _RERUN: Final = "rerun"
 
 
-def cancel_if_orphaned(namespace: Namespace, record: Record) -> Steps[bool]:
+def cancel_if_orphaned(namespace: Namespace, record: Record) -> Operation[bool]:
     """Cancels the rest of a marked child, and removes the mark. Returns whether it was marked.
 
     A child of which an operator has rerun a task since it was marked is left to run.
@@ -26,18 +26,18 @@ def cancel_if_orphaned(namespace: Namespace, record: Record) -> Steps[bool]:
     Raises BrokerError; TaskActive if a task runs in chronos-go, in which case the mark stays.
     """
     key = namespace.queue(record.checked_in).workflow(record.id)
-    orphaned_at = yield from ask(_read_time(key, _ORPHANED))
+    orphaned_at = yield from send(_read_time(key, _ORPHANED))
     if not orphaned_at:
         return False
     child = yield from read_record(namespace, record, is_brief=True)
     if child.is_running or (child.blocked_by and "waiting" in child.labels.values()):
         notes = [namespace.queue(name).workflow(record.id) for name in record.queues]
-        rerun_at = yield from ask_all([_read_time(note, _RERUN) for note in notes])
+        rerun_at = yield from send_all([_read_time(note, _RERUN) for note in notes])
         if max(rerun_at) < orphaned_at:
             yield from cancel_recorded(namespace, record)
-    yield from ask(plain("HDEL", key, _ORPHANED))
+    yield from send(redis_command("HDEL", key, _ORPHANED))
     return True
 
 
 def _read_time(key: str, field: str) -> Command[float]:
-    return plain("HGET", key, field, parse=lambda reply: float(reply or 0))
+    return redis_command("HGET", key, field, parse=lambda reply: float(reply or 0))

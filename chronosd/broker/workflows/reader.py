@@ -20,14 +20,14 @@ from chronosd.broker.commands import (
     BATCH,
     BATCH_BYTES,
     Command,
-    Steps,
-    ask,
-    ask_all,
-    ask_each,
+    Operation,
     call,
     checked,
     in_parts,
-    plain,
+    redis_command,
+    send,
+    send_all,
+    send_each,
     text,
 )
 from chronosd.broker.keys import Field, Namespace, QueueKeys
@@ -39,7 +39,7 @@ from chronosd.broker.workflows.record import PlannedTask, Record, Stage, spans_n
 from chronosd.errors import BrokerRefused, MessageError
 from chronosd.task import State
 
-_MOST_LISTED: Final = 20
+_MAX_LISTED: Final = 20
 """A brief reading counts the unfinished members of a larger group, instead of reading each."""
 
 _COUNTED_AT_ONCE: Final = 2000
@@ -49,7 +49,7 @@ _Read = tuple[Command[Any], Callable[[Any], object]]
 """A command, and the function that adds its reply to the facts."""
 
 
-def find_record(namespace: Namespace, any_id: str, near: Iterable[str] = ()) -> Steps[Record | None]:
+def find_record(namespace: Namespace, any_id: str, near: Iterable[str] = ()) -> Operation[Record | None]:
     """The record of the workflow that an id belongs to; None if it has none, or a damaged one.
 
     It takes one read in each queue, unless the record is in one of the queues ``near``.
@@ -63,9 +63,9 @@ def find_record(namespace: Namespace, any_id: str, near: Iterable[str] = ()) -> 
     return (yield from _record_in(namespace, root, others))
 
 
-def _record_in(namespace: Namespace, root: str, names: Sequence[str]) -> Steps[Record | None]:
+def _record_in(namespace: Namespace, root: str, names: Sequence[str]) -> Operation[Record | None]:
     keys = [namespace.queue(name).workflow(root) for name in names]
-    replies: list[Any] = yield from ask_each([plain("HGET", key, "shape") for key in keys])
+    replies: list[Any] = yield from send_each([redis_command("HGET", key, "shape") for key in keys])
     for name, raw in zip(names, replies, strict=True):
         if isinstance(raw, bytes):  # even if the node of another queue is down
             with suppress(MessageError):
@@ -74,7 +74,7 @@ def _record_in(namespace: Namespace, root: str, names: Sequence[str]) -> Steps[R
     return None
 
 
-def read_record(namespace: Namespace, record: Record, *, is_brief: bool) -> Steps[Reading]:
+def read_record(namespace: Namespace, record: Record, *, is_brief: bool) -> Operation[Reading]:
     """Reads the tasks of a record.
 
     A brief reading takes a few commands for a group of any size. It knows the workflow's state, progress and
@@ -90,7 +90,9 @@ def read_record(namespace: Namespace, record: Record, *, is_brief: bool) -> Step
     return reading
 
 
-def read_result(namespace: Namespace, reading: Reading, most_bytes: int | None = None) -> Steps[bytes | None]:
+def read_result(
+    namespace: Namespace, reading: Reading, most_bytes: int | None = None
+) -> Operation[bytes | None]:
     """The JSON of a finished workflow's result; None if one of its last tasks is not kept.
 
     Beyond ``most_bytes`` it stops reading, and returns a part that is too long. Raises MessageError.
@@ -102,7 +104,7 @@ def read_result(namespace: Namespace, reading: Reading, most_bytes: int | None =
     for name in record.queues:
         left = [task.id for task in tasks if task.queue == name]
         while left:
-            found = yield from ask(read_results(namespace.queue(name), record.id, left[:BATCH], facts.notes))
+            found = yield from send(read_results(namespace.queue(name), record.id, left[:BATCH], facts.notes))
             for task_id, raw in zip(left, found, strict=False):
                 if raw is None:
                     return None
@@ -131,12 +133,12 @@ def count_members(queue: QueueKeys, root: str, ids: Sequence[str]) -> Command[li
 
 
 def _note(queue: QueueKeys, name: str, task: PlannedTask) -> Command[bytes | None]:
-    return plain("HGET", queue.workflow(task.id[:36]), f"{name} {task.id[36:]}")
+    return redis_command("HGET", queue.workflow(task.id[:36]), f"{name} {task.id[36:]}")
 
 
-def _run(reads: Iterable[_Read]) -> Steps[None]:
+def _run(reads: Iterable[_Read]) -> Operation[None]:
     reads = list(reads)
-    replies = yield from ask_all([command for command, _ in reads])
+    replies = yield from send_all([command for command, _ in reads])
     for (_, add), reply in zip(reads, replies, strict=True):
         add(reply)
 
@@ -153,25 +155,25 @@ class _Reader:
     def tasks_and_notes(self) -> Iterator[_Read]:
         root, queues = self._record.id, self._queues.values()
         for queue in queues if spans_nodes(root) else ():
-            yield plain("HKEYS", queue.workflow(root)), self._add_arrivals
+            yield redis_command("HKEYS", queue.workflow(root)), self._add_arrivals
         for index, stage in enumerate(self._record.stages):
             yield from self._stage(index, stage)
         for queue in queues:
-            yield plain("HKEYS", queue.workflow(root)), self._add_notes
-            yield plain("EXISTS", queue.stopped(root)), self._add_stop
+            yield redis_command("HKEYS", queue.workflow(root)), self._add_notes
+            yield redis_command("EXISTS", queue.stopped(root)), self._add_stop
             if spans_nodes(root):
-                yield plain("XLEN", queue.follow_ups), self._add_follow_ups
+                yield redis_command("XLEN", queue.follow_ups), self._add_follow_ups
 
     def _stage(self, index: int, stage: Stage) -> Iterator[_Read]:
-        if self._is_brief and len(stage.lanes) > _MOST_LISTED:
+        if self._is_brief and len(stage.lanes) > _MAX_LISTED:
             yield from self._counts(index, stage)
         else:
             for task in stage.tasks:
                 key = self._queues[task.queue].task(task.id)
-                yield plain("HGET", key, Field.STATE), partial(self._add_state, task.id)
+                yield redis_command("HGET", key, Field.STATE), partial(self._add_state, task.id)
         if stage.callback:
             members = self._queues[stage.callback.queue].group(stage.group_id)
-            yield plain("EXISTS", members), partial(self._add_group, stage.group_id)
+            yield redis_command("EXISTS", members), partial(self._add_group, stage.group_id)
 
     def _counts(self, index: int, stage: Stage) -> Iterator[_Read]:
         layers: dict[tuple[int, str], list[str]] = {}  # by the rest of the lane's length, and the queue
@@ -197,18 +199,18 @@ class _Reader:
             for name, all_ids in failed.items():
                 queue = self._queues[name]
                 for ids in in_parts(all_ids, _COUNTED_AT_ONCE):  # in the order in which a report travels
-                    yield plain("SMISMEMBER", queue.failed, *ids), partial(self._add_unreported, ids)
+                    yield redis_command("SMISMEMBER", queue.failed, *ids), partial(self._add_unreported, ids)
                     if spans_nodes(self._record.id):
-                        yield plain("XLEN", queue.follow_ups), partial(self._add_reports, stage, ids)
+                        yield redis_command("XLEN", queue.follow_ups), partial(self._add_reports, stage, ids)
                     slots = [group_of(task_id)[1] for task_id in ids]
-                    yield plain("SMISMEMBER", members, *slots), partial(self._add_awaited, ids)
+                    yield redis_command("SMISMEMBER", members, *slots), partial(self._add_awaited, ids)
 
     def errors(self, tasks: Iterable[PlannedTask]) -> Iterator[_Read]:
         for task in tasks:
             queue = self._queues[task.queue]
             if self.facts.states.get(task.id) in (State.RETRY, State.ARCHIVED):
                 key = queue.task(task.id)
-                yield plain("HMGET", key, Field.ERROR, Field.MSG), partial(self._add_error, task.id)
+                yield redis_command("HMGET", key, Field.ERROR, Field.MSG), partial(self._add_error, task.id)
             elif self.facts.notes.get(task.id) == "discarded":
                 yield _note(queue, "discarded", task), partial(self._add_noted_error, task.id)
 

@@ -11,7 +11,17 @@ from contextlib import suppress
 from typing import Any, Final
 
 from chronosd.broker.admin.inspect import queue_names, valid_names
-from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_all, call, in_parts, plain, text
+from chronosd.broker.commands import (
+    BATCH,
+    Command,
+    Operation,
+    call,
+    in_parts,
+    redis_command,
+    send,
+    send_all,
+    text,
+)
 from chronosd.broker.keys import Namespace, QueueKeys, delivery_mark, queue_of_key
 from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.enqueue import STATES
@@ -36,15 +46,15 @@ def find_workflow(queue: QueueKeys, root: str, links: int = 0, record: str = "+"
     return call("find_workflow", (queue.stream, *queue.sets), [queue.task_prefix, root, links, record])
 
 
-def scan_keys(namespace: Namespace, any_id: str) -> Steps[Search]:
+def scan_keys(namespace: Namespace, any_id: str) -> Operation[Search]:
     """Scans all keys for its tasks, and then searches again for those that were enqueued meanwhile."""
     root, cursor, tasks = workflow_id(any_id), "0", {}
     pattern = f"{namespace.prefix}:{{*}}:t:{root}:*".replace("\\", "\\\\")
     while True:
-        reply: Any = yield from ask(plain("SCAN", cursor, "MATCH", pattern, "COUNT", BATCH))
+        reply: Any = yield from send(redis_command("SCAN", cursor, "MATCH", pattern, "COUNT", BATCH))
         cursor, keys = text(reply[0]), reply[1]
         queues = {key[key.rindex(root) :]: queue_of_key(key) for key in map(text, keys)}
-        stored = yield from ask_all([read_task(namespace.queue(q), id_, 0) for id_, q in queues.items()])
+        stored = yield from send_all([read_task(namespace.queue(q), id_, 0) for id_, q in queues.items()])
         for (task_id, queue), (_, state) in zip(queues.items(), stored, strict=True):
             if state and workflow_id(task_id):
                 tasks[task_id] = FoundTask(queue, state, None)
@@ -54,7 +64,7 @@ def scan_keys(namespace: Namespace, any_id: str) -> Steps[Search]:
 
 def search_queues(
     namespace: Namespace, any_id: str, links: int = 0, scanned: dict[str, FoundTask] | None = None
-) -> Steps[Search]:
+) -> Operation[Search]:
     """``links``: at how many links short queues are probed for groups, beside those that tasks name."""
     for _ in range(_TRIES):
         search = Search(namespace, checked_workflow_id(any_id))
@@ -90,17 +100,17 @@ class Search:
         names |= {queue.name for queue in (*self.homes.values(), *others)}
         return set(valid_names(self._namespace, names))
 
-    def list_queues(self, links: int, *, all_records: bool) -> Steps[None]:
+    def list_queues(self, links: int, *, all_records: bool) -> Operation[None]:
         found = self.found
         queues = self._queues = [*map(self._namespace.queue, (yield from queue_names(self._namespace)))]
-        replies = yield from ask_all([find_workflow(queue, found.id, links) for queue in queues])
+        replies = yield from send_all([find_workflow(queue, found.id, links) for queue in queues])
         if not links and any(is_long for *_, is_long in replies):
-            replies = yield from ask_all([find_workflow(queue, found.id, LINKS) for queue in queues])
+            replies = yield from send_all([find_workflow(queue, found.id, LINKS) for queue in queues])
         records: dict[str, list[Any]] = {}
         for queue, reply in zip(queues, replies, strict=True):
             tasks, groups, follow_ups, unread, is_long = reply
             while unread and all_records:
-                _, _, older, unread, *_ = yield from ask(find_workflow(queue, found.id, record=text(unread)))
+                _, _, older, unread, *_ = yield from send(find_workflow(queue, found.id, record=text(unread)))
                 follow_ups += older
             self._has_backlog |= bool(is_long or unread)
             self._add(queue, tasks)
@@ -108,7 +118,7 @@ class Search:
             records |= {delivery_mark(text(key), queue, text(id_)): task for id_, key, *task in follow_ups}
         found.open_slots = dict.fromkeys(self.homes, ())
         marks = [*records, *(queue.stopped(found.id) for queue in queues)]
-        exist = yield from ask_all([plain("EXISTS", mark, parse=bool) for mark in marks])
+        exist = yield from send_all([redis_command("EXISTS", mark, parse=bool) for mark in marks])
         found.is_cancelled = any(exist[len(records) :])
         for (mark, (task_id, msg)), is_delivered in zip(records.items(), exist, strict=False):
             if is_delivered:
@@ -118,7 +128,7 @@ class Search:
                 task = FoundTask(queue_of_key(mark), State.PENDING, _decoded(msg), is_stored=False)
                 found.tasks.setdefault(text(task_id), task)
 
-    def read_details(self) -> Steps[None]:
+    def read_details(self) -> Operation[None]:
         """Reads the messages for which the replies had no room, and the members of the open groups."""
         tasks, namespace = self.found.tasks, self._namespace
         unread = {task_id: task.queue for task_id, task in tasks.items() if task.message is None}
@@ -132,7 +142,7 @@ class Search:
                 with suppress(InvalidTask):
                     self.homes[group_of(task_id)[0]] = namespace.queue(task.message.workflow["group_queue"])
         keys = [home.group(group_id) for group_id, home in self.homes.items()]
-        members: list[Any] = yield from ask_all([plain("SMEMBERS", key) for key in keys])
+        members: list[Any] = yield from send_all([redis_command("SMEMBERS", key) for key in keys])
         for group_id, slots in zip(self.homes, members, strict=True):
             if slots:
                 self.found.open_slots[group_id] = set(map(text, slots))

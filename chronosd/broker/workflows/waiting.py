@@ -11,7 +11,7 @@ from binascii import a2b_base64
 from enum import Enum, auto
 from typing import Any, Final
 
-from chronosd.broker.commands import Command, Steps, ask_all, call, plain, text
+from chronosd.broker.commands import Command, Operation, call, redis_command, send_all, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys, signal_field
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
@@ -20,11 +20,11 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.workflows.record import Parent, Record
 from chronosd.task import State
 
-MOST_SIGNAL_BYTES: Final = 1 << 20
+MAX_SIGNAL_BYTES: Final = 1 << 20
 """Of all signals of one task, with their names."""
 
 
-class Interest(Enum):
+class ParentWait(Enum):
     """What a parent still wants from its child."""
 
     ASLEEP = auto()
@@ -35,18 +35,18 @@ class Interest(Enum):
     """It has the result, or it is gone, completed or restarted."""
 
 
-def read_interest(namespace: Namespace, parent: Parent, root: str) -> Command[Interest]:
+def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command[ParentWait]:
     """Asks the parent of the workflow ``root``."""
 
-    def parse(reply: Any) -> Interest:
+    def parse(reply: Any) -> ParentWait:
         state, step, is_awaited = reply
         wait = Wait.of(step or b"")
         if wait is None or wait.child != root or STATES.get(text(state)) is State.COMPLETED:
-            return Interest.NONE
-        return Interest.ASLEEP if is_awaited else Interest.LATER
+            return ParentWait.NONE
+        return ParentWait.ASLEEP if is_awaited else ParentWait.LATER
 
     key = namespace.queue(parent.queue).task(parent.task_id)
-    return call("read_interest", (key,), [Field.STEP + parent.step, root], parse)
+    return call("read_parent_wait", (key,), [Field.STEP + parent.step, root], parse)
 
 
 def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None]:
@@ -59,7 +59,7 @@ def send_signal(
     queue: QueueKeys, task_id: str, name: str, value: bytes, *, append: bool = False
 ) -> Command[str]:
     """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies."""
-    args = [queue.task_prefix, task_id, signal_field(name), value, MOST_SIGNAL_BYTES, "1" if append else ""]
+    args = [queue.task_prefix, task_id, signal_field(name), value, MAX_SIGNAL_BYTES, "1" if append else ""]
     return call_once("send_signal", queue, (queue.stream, queue.retry), args, text)
 
 
@@ -90,14 +90,14 @@ def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
         last_task, result = reply
         return a2b_base64(result) or b"null" if last_task == b":0" and result is not None else None
 
-    return plain("HMGET", queue.workflow(root), "finished", "result :0", parse=parse)
+    return redis_command("HMGET", queue.workflow(root), "finished", "result :0", parse=parse)
 
 
-def read_end(namespace: Namespace, record: Record) -> Steps[float | None]:
+def read_end(namespace: Namespace, record: Record) -> Operation[float | None]:
     """When the last task of a child that has ended did so, in unix seconds by the server's clock.
 
     None if no task has noted it: chronos-go and release 0.4 do not.
     """
     keys = [namespace.queue(name).workflow(record.id) for name in record.queues]
-    times: list[bytes | None] = yield from ask_all([plain("HGET", key, "ended") for key in keys])
+    times: list[bytes | None] = yield from send_all([redis_command("HGET", key, "ended") for key in keys])
     return max((float(at) for at in times if at), default=None)

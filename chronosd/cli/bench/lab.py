@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import psutil
 
-from chronosd.broker.commands import plain, text
+from chronosd.broker.commands import redis_command, text
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace, QueueKeys
@@ -87,7 +87,7 @@ class Lab:
 
     def info(self) -> dict[str, str]:
         """The server's INFO, by field."""
-        reply: str = self.runner.run(plain("INFO", parse=text))
+        reply: str = self.runner.run(redis_command("INFO", parse=text))
         return {
             name: value
             for name, colon, value in (line.partition(":") for line in reply.splitlines())
@@ -134,7 +134,7 @@ class Lab:
     def wait_empty(self, daemon: subprocess.Popen[bytes]) -> None:
         """Waits until every task of the queue is acknowledged. Raises ChronosError as ``wait_done`` does."""
         until = time.monotonic() + LIMIT_S
-        while self.runner.run(plain("XLEN", self.queue.stream)):
+        while self.runner.run(redis_command("XLEN", self.queue.stream)):
             if time.monotonic() >= until or daemon.poll() is not None:
                 raise ChronosError(f"the daemon did not finish its tasks; {self._last_log_line()}")
             time.sleep(0.005)

@@ -21,7 +21,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from chronosd.broker.commands import Command, pack, plain
+from chronosd.broker.commands import Command, pack, redis_command
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.finish import Completed
 from chronosd.cli.bench.lab import LIMIT_S, NAMESPACE, QUEUE, Lab, Load, cpu_s, payload, worker_pids
@@ -138,7 +138,7 @@ def ceiling(lab: Lab, count: int) -> float:
         began = perf_counter()
         drive(line, cycles, DEPTH)
         took_s = perf_counter() - began
-    left: int = lab.runner.run(plain("XLEN", lab.queue.stream))
+    left: int = lab.runner.run(redis_command("XLEN", lab.queue.stream))
     if left:
         raise ChronosError(f"{left} of {count} tasks were not completed while measuring the ceiling")
     return count / took_s
@@ -149,7 +149,7 @@ def _entries(lab: Lab) -> list[tuple[bytes, str]]:
     found: list[tuple[bytes, str]] = []
     after = b"-"
     while True:
-        page: list[Any] = lab.runner.run(plain("XRANGE", lab.queue.stream, after, "+", "COUNT", 5000))
+        page: list[Any] = lab.runner.run(redis_command("XRANGE", lab.queue.stream, after, "+", "COUNT", 5000))
         if not page:
             return found
         found += [(entry, fields[1].decode()) for entry, fields in page]
@@ -167,7 +167,7 @@ def encode(lab: Lab, entries: Sequence[tuple[bytes, str]]) -> Iterator[bytes]:
         if before:
             commands.append(consume.fetch(lab.queue, _CONSUMER, CYCLE))
         if commands:
-            commands.append(plain("ECHO", _MARK))
+            commands.append(redis_command("ECHO", _MARK))
             yield b"".join([pack(command.words) for command in commands])
 
 

@@ -32,7 +32,7 @@ class Figure:
 
 
 @dataclass(slots=True)
-class Row:
+class FigureValues:
     """The values of one figure in all repeats."""
 
     name: str
@@ -54,18 +54,18 @@ class Report:
     """All figures of a bench in the order of measurement."""
 
     def __init__(self) -> None:
-        self._rows: dict[str, Row] = {}
+        self._rows: dict[str, FigureValues] = {}
 
     def add(self, figures: Iterable[Figure]) -> None:
         """Adds the figures of a measurement."""
         for figure in figures:
-            row = self._rows.setdefault(figure.name, Row(figure.name, figure.unit))
+            row = self._rows.setdefault(figure.name, FigureValues(figure.name, figure.unit))
             row.values.append(figure.value)
             if figure.ceiling:
                 row.ratios.append(figure.value / figure.ceiling)
 
     @property
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[FigureValues]:
         return list(self._rows.values())
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
@@ -110,7 +110,7 @@ def progress(total: int) -> Iterator[Callable[..., None]]:
         yield partial(bar.update, bar.add_task("starting", total=total))
 
 
-def show(rows: Sequence[Row], title: str, repeat: int) -> None:
+def show(rows: Sequence[FigureValues], title: str, repeat: int) -> None:
     """Prints the table."""
     click.echo(f"{title}\n")
     spread = ["range"] if repeat > 1 else []

@@ -25,7 +25,7 @@ from chronosd.config.durations import span
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class Suite:
     """A group of measurements, as ``--only`` selects them."""
 
     measure: Callable[[Lab, Load], Iterator[Figure]]
@@ -34,13 +34,13 @@ class Group:
 
 
 GROUPS = {
-    "enqueue": Group(rates.enqueue, lambda load: 3),
-    "throughput": Group(rates.throughput, lambda load: load.throughput_figures),
-    "ceiling": Group(rates.only_ceiling, lambda load: 1),
-    "latency": Group(latency.latency, lambda load: 12),
-    "mixed": Group(latency.mixed, lambda load: 1),
-    "workflow": Group(latency.workflow, lambda load: 6),
-    "idle": Group(latency.idle, lambda load: 4),
+    "enqueue": Suite(rates.enqueue, lambda load: 3),
+    "throughput": Suite(rates.throughput, lambda load: load.throughput_figures),
+    "ceiling": Suite(rates.only_ceiling, lambda load: 1),
+    "latency": Suite(latency.latency, lambda load: 12),
+    "mixed": Suite(latency.mixed, lambda load: 1),
+    "workflow": Suite(latency.workflow, lambda load: 6),
+    "idle": Suite(latency.idle, lambda load: 4),
 }
 
 

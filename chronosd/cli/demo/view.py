@@ -21,7 +21,7 @@ from chronosd.config.durations import span
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class BatchOutcomes:
     """The outcomes of a batch, in numbers of tasks."""
 
     title: str
@@ -82,7 +82,9 @@ def screen(total: int) -> Iterator[Screen]:
         yield Screen(total, live)
 
 
-def summary(outcomes: Sequence[Outcome], ledger: Ledger, killed: KilledWorker | None, took_s: float) -> None:
+def summary(
+    outcomes: Sequence[BatchOutcomes], ledger: Ledger, killed: KilledWorker | None, took_s: float
+) -> None:
     """Prints the outcomes as a table and a few sentences."""
     numbers = ("tasks", "succeeded", "archived", "discarded", "lost")
     counts = [[getattr(one, name) for name in numbers] for one in outcomes]
@@ -94,7 +96,7 @@ def summary(outcomes: Sequence[Outcome], ledger: Ledger, killed: KilledWorker | 
 
 
 def _sentences(
-    outcomes: Sequence[Outcome], ledger: Ledger, killed: KilledWorker | None, took_s: float
+    outcomes: Sequence[BatchOutcomes], ledger: Ledger, killed: KilledWorker | None, took_s: float
 ) -> Iterator[str]:
     retried = sum(one.retried for one in outcomes)
     yield f"retried: {ledger.failures.total()} attempts failed; {retried} tasks succeeded on a retry"

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 _WINDOW_S = 10.0
 """Rates and waits cover this many seconds."""
 _ANSWER_S = 2.0
-_MOST_NAMES = 2000
-_MOST_QUEUES = 500
-_MOST_TASKS = 20
+_MAX_NAMES = 2000
+_MAX_QUEUES = 500
+_MAX_TASKS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ def running_tasks(daemon: DaemonStatus) -> list[RunningTask]:
             seconds.setdefault(blocking, None)
         found += [RunningTask(worker["index"], one, s, one == blocking) for one, s in seconds.items()]
     found.sort(key=lambda one: (not one.is_blocking, -(one.seconds or 0)))
-    return found[:_MOST_TASKS]
+    return found[:_MAX_TASKS]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class Collector:
         try:
             served = set(self._config.queues) if self._config is not None else set()
             others = sorted({*self._inspector.queue_names()} - served)
-            names = others[: max(_MOST_QUEUES - len(served), 0)]
+            names = others[: max(_MAX_QUEUES - len(served), 0)]
             queues = without_empty_levels(self._config, self._inspector.stats_of({*names, *served}))
             schedules = self._inspector.schedules(self._config)
             progress = self._look_up(daemon)
@@ -135,7 +135,7 @@ class Collector:
         missing = [one.entry for one in running if one.entry not in self._names]
         if missing:
             self._names |= self._inspector.name_entries(missing)
-        while len(self._names) > _MOST_NAMES:
+        while len(self._names) > _MAX_NAMES:
             del self._names[next(iter(self._names))]
         entries = [one.entry for one in running if one.entry in self._names]
         return self._inspector.progress_of((entry[0], self._names[entry][0]) for entry in entries)

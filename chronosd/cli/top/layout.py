@@ -21,9 +21,9 @@ ORDERS = (
 )
 """How queues can be sorted."""
 
-_LEAST_NAME = 16
+_MIN_NAME = 16
 """A long name is cut to this width before columns on the right are left out."""
-_LEAST_ROWS = 2
+_MIN_ROWS = 2
 """Of a table that is not selected."""
 
 
@@ -127,7 +127,7 @@ def _share(wanted: dict[str, int], selected: str, height: int) -> dict[str, int]
     left = height - 1 - shares[selected]
     for name, count in wanted.items():
         if name != selected and left > 1:
-            shares[name] = min(count, _LEAST_ROWS, left - 1)
+            shares[name] = min(count, _MIN_ROWS, left - 1)
             left -= 1 + shares[name]
     for name in shares:
         more = min(wanted[name] - shares[name], max(left, 0))
@@ -150,7 +150,7 @@ def _draw(table: Table, visible: range, width: int, header_style: str) -> list[T
                 max(widths[index], -kind) if kind < 0 else min(widths[index], kind * max(width // 80, 1))
             )
     excess = sum(widths) + len(widths) - 1 - width
-    widths[flexible] -= max(min(excess, widths[flexible] - _LEAST_NAME), 0)
+    widths[flexible] -= max(min(excess, widths[flexible] - _MIN_NAME), 0)
     while len(widths) > 1 and kinds[len(widths) - 1] and sum(widths) + len(widths) - 1 > width:
         widths.pop()  # a number that is cut off would mislead
 

@@ -8,7 +8,7 @@ from chronosd.client.outbox_table import TABLE
 
 
 class OutboxTask(models.Model):  # type: ignore[misc] # Django has no types
-    """A task that waits in the outbox; see :class:`chronosd.client.outbox.Row`."""
+    """A task that waits in the outbox; see :class:`chronosd.client.outbox.OutboxRow`."""
 
     seq = models.BigAutoField(primary_key=True)
     created_at = models.FloatField()

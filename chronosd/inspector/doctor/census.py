@@ -23,12 +23,12 @@ from chronosd.broker.commands import (
     BATCH,
     BATCH_BYTES,
     Command,
-    Steps,
-    ask,
+    Operation,
     by_name,
     call,
     in_parts,
-    plain,
+    redis_command,
+    send,
     text,
 )
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
@@ -326,7 +326,7 @@ class Census:
         deleted = [finding for entry, finding in self._deleted_entries.items() if f" {entry} " not in known]
         return self._found + deleted + unknown
 
-    def walk(self) -> Steps[None]:
+    def walk(self) -> Operation[None]:
         """Reads every place and every hash, a page at a time. Raises BrokerError."""
         for queue in list(self._queues.values()):
             yield from self._walk_stream(queue)
@@ -337,7 +337,7 @@ class Census:
             for state in SET_STATES:
                 yield from self._walk_set(queue, state)
 
-    def verify(self) -> Steps[None]:
+    def verify(self) -> Operation[None]:
         """Looks at every suspect again, and keeps what is wrong. Raises BrokerError."""
         suspects, self._suspects = self._suspects, {}
         for name, entries in suspects.items():
@@ -350,7 +350,7 @@ class Census:
             for facts in (yield from self._facts(queue, again, after=last)):
                 self._found += misplaced(queue, facts)
 
-    def _walk_stream(self, queue: QueueKeys) -> Steps[None]:
+    def _walk_stream(self, queue: QueueKeys) -> Operation[None]:
         known = self._entries.setdefault(queue.name, {})
 
         def note(entry: bytes, task_id: bytes) -> None:
@@ -361,17 +361,17 @@ class Census:
 
         yield from _read_stream(queue, note)
 
-    def _walk_pending(self, queue: QueueKeys) -> Steps[None]:
+    def _walk_pending(self, queue: QueueKeys) -> Operation[None]:
         """Finds pending entries that are no longer in the stream."""
         start = "-"
         while True:
-            (page,) = yield [plain("XPENDING", queue.stream, GROUP, start, "+", BATCH)]
+            (page,) = yield [redis_command("XPENDING", queue.stream, GROUP, start, "+", BATCH)]
             if isinstance(page, BrokerError):
                 return  # no stream or no group, which is a finding of the queue's
-            there = yield [plain("XRANGE", queue.stream, row[0], row[0]) for row in page]
+            there = yield [redis_command("XRANGE", queue.stream, row[0], row[0]) for row in page]
             gone = [row[0] for row, found in zip(page, there, strict=True) if found == []]
             # In this order: an entry that was deleted before it was found pending does not come back.
-            for rows in (yield [plain("XPENDING", queue.stream, GROUP, e, e, 1) for e in gone]):
+            for rows in (yield [redis_command("XPENDING", queue.stream, GROUP, e, e, 1) for e in gone]):
                 if isinstance(rows, list) and rows:
                     entry, owner = text(rows[0][0]), text(rows[0][1])
                     self._deleted_entries[entry] = _deleted_entry(queue, entry, owner)
@@ -379,11 +379,11 @@ class Census:
                 return
             start = "(" + text(page[-1][0])
 
-    def _walk_set(self, queue: QueueKeys, state: State) -> Steps[None]:
+    def _walk_set(self, queue: QueueKeys, state: State) -> Operation[None]:
         read = self._read.get(queue.name, set())
         cursor = "0"
         while True:
-            (reply,) = yield [plain("ZSCAN", queue.set_of(state), cursor, "COUNT", BATCH)]
+            (reply,) = yield [redis_command("ZSCAN", queue.set_of(state), cursor, "COUNT", BATCH)]
             if isinstance(reply, BrokerError):
                 return  # no sorted set, which is a finding of the queue's
             cursor, pairs = text(reply[0]), reply[1]
@@ -391,13 +391,15 @@ class Census:
             if cursor == "0":
                 return
 
-    def _walk_hashes(self) -> Steps[None]:
+    def _walk_hashes(self) -> Operation[None]:
         prefix = self._namespace.prefix
         shape = re.compile(re.escape(prefix).encode() + rb":\{([^{}]+)\}:t:(.*)", re.DOTALL)
         cursor = "0"
         by_queue: dict[str, Entries] = {}  # over several pages: one may have a single task of each queue
         while True:
-            reply: Any = yield from ask(plain("SCAN", cursor, "MATCH", f"{prefix}:{{*}}:t:*", "COUNT", BATCH))
+            reply: Any = yield from send(
+                redis_command("SCAN", cursor, "MATCH", f"{prefix}:{{*}}:t:*", "COUNT", BATCH)
+            )
             cursor = text(reply[0])
             for key in reply[1]:
                 match = shape.fullmatch(key)
@@ -423,7 +425,7 @@ class Census:
                 return None
         return name
 
-    def _look(self, queue: QueueKeys, ids: Entries, *, with_messages: bool = False) -> Steps[None]:
+    def _look(self, queue: QueueKeys, ids: Entries, *, with_messages: bool = False) -> Operation[None]:
         for facts in (yield from self._facts(queue, ids, with_messages=with_messages)):
             if misplaced(queue, facts):
                 self._suspects.setdefault(queue.name, {})[facts.task_id] = ids[facts.task_id]
@@ -432,13 +434,13 @@ class Census:
 
     def _facts(
         self, queue: QueueKeys, ids: Entries, *, with_messages: bool = False, after: str = ""
-    ) -> Steps[list[Facts]]:
+    ) -> Operation[list[Facts]]:
         facts: list[Facts] = []
         for part in in_parts(list(ids.items())):
-            facts += yield from ask(places(queue, dict(part), with_messages=with_messages, after=after))
+            facts += yield from send(places(queue, dict(part), with_messages=with_messages, after=after))
         return facts
 
-    def _read_message(self, queue: QueueKeys, facts: Facts) -> Steps[None]:
+    def _read_message(self, queue: QueueKeys, facts: Facts) -> Operation[None]:
         """Checks the message. It stays the same while the task moves, so this needs no second look."""
         if facts.state in (State.ARCHIVED, State.COMPLETED):
             return  # no worker will read it
@@ -465,7 +467,7 @@ class Census:
         self._found.append(Finding(code, problem, remedy, queue.name, facts.name, is_error=False))
 
 
-def _search(queue: QueueKeys, wanted: Entries) -> Steps[str]:
+def _search(queue: QueueKeys, wanted: Entries) -> Operation[str]:
     """Reads the stream for entries that name a wanted task; returns the last entry that it read."""
 
     def note(entry: bytes, task_id: bytes) -> None:
@@ -475,11 +477,11 @@ def _search(queue: QueueKeys, wanted: Entries) -> Steps[str]:
     return _read_stream(queue, note)
 
 
-def _read_stream(queue: QueueKeys, note: Callable[[bytes, bytes], None]) -> Steps[str]:
+def _read_stream(queue: QueueKeys, note: Callable[[bytes, bytes], None]) -> Operation[str]:
     """Calls ``note`` with each entry and the id that it names, empty for none. Returns the last entry."""
     last = "0-0"
     while True:
-        (page,) = yield [plain("XRANGE", queue.stream, "(" + last, "+", "COUNT", BATCH)]
+        (page,) = yield [redis_command("XRANGE", queue.stream, "(" + last, "+", "COUNT", BATCH)]
         if isinstance(page, BrokerError):
             return ""  # no stream, which is a finding of the queue's
         entries = [(entry, fields) for entry, fields in page if fields]

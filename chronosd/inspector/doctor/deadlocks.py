@@ -7,7 +7,7 @@ from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple
 
-from chronosd.broker.commands import Steps, ask, ask_all, in_parts, plain, text
+from chronosd.broker.commands import Operation, in_parts, redis_command, send, send_all, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.steps import awaited_events
 from chronosd.broker.workflows.reader import find_record, read_record
@@ -17,7 +17,7 @@ from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import Index, list_keys
 from chronosd.task import State
 
-_MOST_CHILDREN = 200
+_MAX_CHILDREN = 200
 """How many children of waiting tasks are followed from one queue."""
 
 
@@ -26,14 +26,14 @@ class _Task(NamedTuple):
     id: str
 
 
-def check_deadlocks(queue: QueueKeys, index: Index) -> Steps[list[Finding]]:
+def check_deadlocks(queue: QueueKeys, index: Index) -> Operation[list[Finding]]:
     """Follows the waits of the sleeping tasks that block ordered keys. Raises BrokerUnavailable."""
     to_follow = [_Task(queue.name, id_) for id_ in _sleeping_holders(index)]
     waits_for: dict[_Task, list[_Task]] = {}
     followed = set[str]()
     with suppress(BrokerRefused):  # a key of another type, which is a finding of its own
         children = yield from _children(queue.namespace, to_follow)
-        while children and len(followed) < _MOST_CHILDREN:
+        while children and len(followed) < _MAX_CHILDREN:
             root, parent = children.popitem()
             followed.add(root)
             blockers = yield from _blockers(queue.namespace, root, parent.queue)
@@ -55,16 +55,16 @@ def _sleeping_holders(index: Index | None) -> list[str]:
     return [stats.blocked_by for stats in keys if stats.pending and stats.blocked_by_state == "retry"]
 
 
-def _field(namespace: Namespace, tasks: Sequence[_Task], name: str) -> Steps[list[str]]:
+def _field(namespace: Namespace, tasks: Sequence[_Task], name: str) -> Operation[list[str]]:
     keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
-    return ask_all([plain("HGET", key, name, parse=text) for key in keys])
+    return send_all([redis_command("HGET", key, name, parse=text) for key in keys])
 
 
-def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Steps[dict[str, _Task]]:
+def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Operation[dict[str, _Task]]:
     """The ids of all children that the tasks wait for, each with its parent."""
     names = (Field.AWAITS, Field.AWAITS_ANY)
     keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
-    rows: list[list[bytes]] = yield from ask_all([plain("HMGET", key, *names) for key in keys])
+    rows: list[list[bytes]] = yield from send_all([redis_command("HMGET", key, *names) for key in keys])
     return {
         event: task
         for task, row in zip(tasks, rows, strict=True)
@@ -73,7 +73,7 @@ def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Steps[dict[str, _
     }
 
 
-def _blockers(namespace: Namespace, root: str, near: str) -> Steps[list[_Task]]:
+def _blockers(namespace: Namespace, root: str, near: str) -> Operation[list[_Task]]:
     """The sleeping tasks of a child, and those that hold the ordered keys of its pending tasks."""
     if (record := (yield from find_record(namespace, root, [near]))) is None:
         return []
@@ -83,7 +83,7 @@ def _blockers(namespace: Namespace, root: str, near: str) -> Steps[list[_Task]]:
     for name in record.queues:
         pending = [task for task in tasks if task.queue == name and states.get(task.id) is State.PENDING]
         for keys in in_parts([*{*(yield from _field(namespace, pending, Field.KEY))} - {""}]):
-            index = yield from ask(list_keys(namespace.queue(name), keys))
+            index = yield from send(list_keys(namespace.queue(name), keys))
             blockers += [_Task(name, id_) for id_ in _sleeping_holders(index)]
     return blockers
 

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
 
-LONGEST_ERROR = 200
+MAX_ERROR = 200
 """Characters of a task's error: more would fill the terminal."""
-MOST_ERRORS = 5
+MAX_ERRORS = 5
 """The most errors of a queue or kind that get a finding each."""
 
 _MANY = 3
@@ -210,7 +210,7 @@ class Problem:
         if self.pattern is None:
             return f"{first.what}; the same in {counted(len(queues) - 1, 'more queue')}: {listed(queues[1:])}"
         where = f"queue {queues[0]}" if len(queues) == 1 else counted(len(queues), "queue")
-        error = shortened(self.pattern.text, LONGEST_ERROR)
+        error = shortened(self.pattern.text, MAX_ERROR)
         return f"{where}: {self.failures} ({listed(self.kinds)}): {error}"
 
     @property

@@ -10,16 +10,16 @@ from dataclasses import dataclass, replace
 from chronosd.broker.admin.daemons import RECENT_S, Daemon, DaemonKind
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
-from chronosd.inspector.doctor.finding import LONGEST_ERROR, Finding, listed
+from chronosd.inspector.doctor.finding import MAX_ERROR, Finding, listed
 from chronosd.wording import counted, shortened
 
-_MOST_NAMED = 5
+_MAX_NAMED = 5
 """Further daemons with the same problem share one finding."""
 _MISSING_S = 4.0
 """Workers must be missing in two successive reports: in a large fleet, some worker is always starting."""
-_FEWEST = 10
+_MIN_COUNT = 10
 """Failures on the daemon, and attempts on the others, below which nothing is compared."""
-_LEAST_EXCESS = 0.25
+_MIN_EXCESS = 0.25
 _CHANCE = 1e-6
 """Small enough for a thousand daemons with many kinds each."""
 
@@ -42,13 +42,13 @@ def check_hosts(daemons: Sequence[Daemon], now: float, local: Collection[str] = 
 
 
 def _folded(alike: list[Finding]) -> list[Finding]:
-    if len(alike) <= _MOST_NAMED + 1:
+    if len(alike) <= _MAX_NAMED + 1:
         return alike
-    last, *rest = alike[_MOST_NAMED:]
+    last, *rest = alike[_MAX_NAMED:]
     names = listed([finding.daemon for finding in rest])
     problem = f"{last.problem}; likewise {counted(len(rest), 'more daemon')}: {names}"
     return [
-        *alike[:_MOST_NAMED],
+        *alike[:_MAX_NAMED],
         replace(last, problem=problem, remedy="to list them: " + command("daemons")),
     ]
 
@@ -74,7 +74,7 @@ def _of_state(daemon: Daemon, now: float) -> Iterator[Finding]:
         remedy = "check its log for why the other workers exited; the daemon restarts them automatically"
         yield Finding("workers-missing", problem, remedy)
     if daemon.reload_error:
-        error = shortened(daemon.reload_error, LONGEST_ERROR)
+        error = shortened(daemon.reload_error, MAX_ERROR)
         problem = f"still uses its previous configuration, because its last reload failed: {error}"
         remedy = "fix the error, then reload the daemon on that host"
         yield Finding("reload-failed", problem, remedy, is_error=False)
@@ -104,11 +104,11 @@ class _Peers:
 
     def is_outlier(self, kind: DaemonKind) -> bool:
         others = self.attempts - kind.attempts
-        if min(kind.failures, others) < _FEWEST:
+        if min(kind.failures, others) < _MIN_COUNT:
             return False
         own = kind.failures / kind.attempts
         usual = (self.share_without(kind) * others + 1) / (others + 2)  # Laplace's rule of succession
-        if own - usual < _LEAST_EXCESS:
+        if own - usual < _MIN_EXCESS:
             return False
         # the Chernoff bound on the chance of so many failures at the usual share
         divergence = sum(p * math.log(p / q) for p, q in ((own, usual), (1 - own, 1 - usual)) if p)

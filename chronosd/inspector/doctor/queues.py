@@ -16,7 +16,7 @@ from chronosd.broker.admin.action_log import KEPT, Action, read_actions
 from chronosd.broker.admin.consumers import SILENT_S, Consumer, maps, queue_details
 from chronosd.broker.admin.inspect import QueueStats
 from chronosd.broker.admin.partial import ask_reachable
-from chronosd.broker.commands import BATCH, Command, Steps, ask, ask_all, ask_each, plain, text
+from chronosd.broker.commands import BATCH, Command, Operation, redis_command, send, send_all, send_each, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.follow_ups import KEPT_S, FollowUp, read_follow_ups
 from chronosd.config.command_line import command, shell_line
@@ -54,17 +54,20 @@ _FOLLOW_UP_LATE_S = 3 * KEPT_S
 """A daemon that keeps up has deleted a record long before."""
 
 
-def check_queue(queue: QueueKeys, expected: Expected) -> Steps[list[Finding]]:
+def check_queue(queue: QueueKeys, expected: Expected) -> Operation[list[Finding]]:
     """Checks one queue as a whole. Raises BrokerError."""
     namespace = queue.namespace
     types = {queue.stream: "stream", **dict.fromkeys(queue.sets, "zset")}
     types |= {queue.rate: "string", queue.cancelled: "zset", queue.follow_ups: "stream"}
     commands: list[Command[Any]] = [
-        *(plain("TYPE", key, parse=text) for key in types),
+        *(redis_command("TYPE", key, parse=text) for key in types),
         server.time(),
     ]
-    *kinds, now = yield from ask_all(commands)
-    shared = [plain("SISMEMBER", key, queue.name, parse=bool) for key in (namespace.queues, namespace.paused)]
+    *kinds, now = yield from send_all(commands)
+    shared = [
+        redis_command("SISMEMBER", key, queue.name, parse=bool)
+        for key in (namespace.queues, namespace.paused)
+    ]
     is_registered, is_paused = yield from ask_reachable(namespace, shared)
     found = wrong_types(types, kinds)
     if kinds[0] != "none" and is_registered is False:
@@ -84,11 +87,11 @@ def check_queue(queue: QueueKeys, expected: Expected) -> Steps[list[Finding]]:
     return found + (yield from _sets(queue, states, now))
 
 
-def _completed_limit(queue: QueueKeys, expected: Expected, now: float) -> Steps[list[Finding]]:
+def _completed_limit(queue: QueueKeys, expected: Expected, now: float) -> Operation[list[Finding]]:
     limit = expected.config.janitor.max_completed if expected.config else 0
     if not limit or queue.name not in (expected.queues or ()):
         return []
-    if (yield from ask(plain("ZCOUNT", queue.completed, f"({now:.6f}", "+inf", parse=int))) < limit:
+    if (yield from send(redis_command("ZCOUNT", queue.completed, f"({now:.6f}", "+inf", parse=int))) < limit:
         return []
     return [
         Finding(
@@ -102,9 +105,9 @@ def _completed_limit(queue: QueueKeys, expected: Expected, now: float) -> Steps[
     ]
 
 
-def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Steps[list[Finding]]:
-    groups = yield from ask(plain("XINFO", "GROUPS", queue.stream, parse=maps))
-    length = yield from ask(plain("XLEN", queue.stream, parse=int))
+def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Operation[list[Finding]]:
+    groups = yield from send(redis_command("XINFO", "GROUPS", queue.stream, parse=maps))
+    length = yield from send(redis_command("XLEN", queue.stream, parse=int))
     group = next((group for group in groups if text(group["name"]) == GROUP), None)
     if group is None:
         return [_no_group(queue, length, expected)] if length else []
@@ -120,7 +123,7 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Steps[list
                 + redis_cli("DEL", queue.stream),
             )
         )
-    consumers = yield from ask(plain("XINFO", "CONSUMERS", queue.stream, GROUP, parse=maps))
+    consumers = yield from send(redis_command("XINFO", "CONSUMERS", queue.stream, GROUP, parse=maps))
     found += yield from _stuck(queue, consumers, expected.stuck_s)
     silent = [text(one["name"]) for one in consumers if not one["pending"] and one["idle"] > _GONE_S * 1000]
     # a running daemon deletes those of its dead workers itself; one that drains may run for hours
@@ -161,7 +164,9 @@ def _no_group(queue: QueueKeys, length: int, expected: Expected) -> Finding:
     )
 
 
-def _stuck(queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: float) -> Steps[list[Finding]]:
+def _stuck(
+    queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: float
+) -> Operation[list[Finding]]:
     """Entries whose lease is older than ``stuck_s``: among the oldest, and among those of silent consumers.
 
     XPENDING is not asked for them by IDLE: a server that has to find a few such entries among a hundred
@@ -169,10 +174,10 @@ def _stuck(queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: fl
     """
     stuck_ms = round(stuck_s * 1000)
     silent = [one["name"] for one in consumers if one["pending"] and one["idle"] > stuck_ms]
-    commands: list[Command[Any]] = [plain("XPENDING", queue.stream, GROUP, "-", "+", BATCH)]
+    commands: list[Command[Any]] = [redis_command("XPENDING", queue.stream, GROUP, "-", "+", BATCH)]
     for name in silent[:_SILENT]:
-        commands.append(plain("XPENDING", queue.stream, GROUP, "-", "+", _OF_ONE, name))
-    pages = yield from ask_all(commands)
+        commands.append(redis_command("XPENDING", queue.stream, GROUP, "-", "+", _OF_ONE, name))
+    pages = yield from send_all(commands)
     stuck = {row[0]: row for page in pages for row in page if row[2] > stuck_ms}
     remedy = "start a daemon that serves this queue; it will recover the task"
     found = [
@@ -191,14 +196,14 @@ def _stuck(queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: fl
     return found
 
 
-def _sets(queue: QueueKeys, states: Sequence[State], now: float) -> Steps[list[Finding]]:
+def _sets(queue: QueueKeys, states: Sequence[State], now: float) -> Operation[list[Finding]]:
     commands: list[Command[Any]] = []
     for state in states:
         late_s = {State.ARCHIVED: None, State.COMPLETED: _EXPIRED_S}.get(state, _LATE_S)
         until = "(-inf" if late_s is None else f"({now - late_s:.6f}"
-        commands.append(plain("ZCOUNT", queue.set_of(state), "-inf", until))
-        commands.append(plain("ZCOUNT", queue.set_of(state), f"({now + _FAR_S:.0f}", "+inf"))
-    counts = yield from ask_all(commands)
+        commands.append(redis_command("ZCOUNT", queue.set_of(state), "-inf", until))
+        commands.append(redis_command("ZCOUNT", queue.set_of(state), f"({now + _FAR_S:.0f}", "+inf"))
+    counts = yield from send_all(commands)
     found: list[Finding] = []
     for state, late, far in zip(states, counts[::2], counts[1::2], strict=True):
         found += _in_set(queue, state, late, far)
@@ -233,7 +238,7 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Fin
 
 def check_service(
     queue: QueueKeys, expected: Expected, pauses: PauseLog | None = None
-) -> Steps[list[Finding]]:
+) -> Operation[list[Finding]]:
     """Compares the waiting tasks of a queue with the workers that it has. Raises BrokerError."""
     details = yield from queue_details(queue, expected.recover_min_idle_s or SILENT_S)
     stats, consumers = details.stats, details.consumers
@@ -301,7 +306,7 @@ class PauseLog:
     def __init__(self) -> None:
         self._newest: dict[str, Action] | None = None
 
-    def describe(self, queue: QueueKeys) -> Steps[str]:
+    def describe(self, queue: QueueKeys) -> Operation[str]:
         """``18h ago by anna@web1``; empty if that is not among the newest actions."""
         if self._newest is None:
             (actions,) = yield [read_actions(queue.namespace, KEPT)]
@@ -374,25 +379,25 @@ def _silent(one: Consumer, expected: Expected) -> Finding:
     )
 
 
-def check_follow_ups(queue: QueueKeys) -> Steps[list[Finding]]:
+def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     """Samples the late records: an error if some are not delivered, else a warning. Raises BrokerError."""
     try:
-        page = yield from ask(read_follow_ups(queue, "0"))
+        page = yield from send(read_follow_ups(queue, "0"))
     except BrokerRefused:
         return []  # a key of another type, which is a finding of its own
     if not page.new:
         return []
-    now = yield from ask(server.time())
+    now = yield from send(server.time())
     late = [one for one in page.new if _age_s(one, now) > _FOLLOW_UP_LATE_S]
     if not late:
         return []
     # The oldest ones of a daemon that has stopped are delivered, and only wait to be deleted.
-    newest: Any = yield from ask(
-        plain("XREVRANGE", queue.follow_ups, int((now - _FOLLOW_UP_LATE_S) * 1000), "-", "COUNT", 1)
+    newest: Any = yield from send(
+        redis_command("XREVRANGE", queue.follow_ups, int((now - _FOLLOW_UP_LATE_S) * 1000), "-", "COUNT", 1)
     )
     for id_, _ in newest:
-        late += filter(None, (yield from ask(read_follow_ups(queue, text(id_), [text(id_)]))).again.values())
-    marks = yield from ask_each([plain("EXISTS", one.mark, parse=int) for one in late])
+        late += filter(None, (yield from send(read_follow_ups(queue, text(id_), [text(id_)]))).again.values())
+    marks = yield from send_each([redis_command("EXISTS", one.mark, parse=int) for one in late])
     targets = sorted({one.target for one, mark in zip(late, marks, strict=True) if mark != 1})
     effect = f": tasks of chains or groups have not reached {', '.join(targets[:5])}" if targets else ""
     return [

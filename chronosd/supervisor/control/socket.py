@@ -43,8 +43,8 @@ _CHECK_S = 1.0
 _CREDENTIALS = struct.Struct("3i")
 
 Answer = dict[str, Any]
-Reply = Callable[[Answer], None]
-Handle = Callable[[dict[str, Any], Reply], None]
+AnswerCallback = Callable[[Answer], None]
+Handle = Callable[[dict[str, Any], AnswerCallback], None]
 """Carries out a request and replies once, now or later."""
 
 

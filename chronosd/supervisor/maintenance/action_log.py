@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from chronosd.broker.admin.action_log import KEPT, Action, write_action
-from chronosd.broker.commands import Steps, checked
+from chronosd.broker.commands import Operation, checked
 from chronosd.broker.keys import Namespace
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 
 
 class ActionLog:
@@ -31,8 +31,8 @@ class ActionLog:
         self._unwritten.append(replace(action, daemon=self._daemon))
         self.wake()
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         while self._unwritten:
             checked((yield [write_action(self._namespace, self._unwritten[0])]))
             self._unwritten.popleft()
-        return Done()
+        return PassResult()

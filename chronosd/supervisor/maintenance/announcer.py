@@ -20,9 +20,9 @@ from typing import Any
 
 from chronosd.broker import server
 from chronosd.broker.admin import on_dead_letter, renamed
-from chronosd.broker.admin.daemons import MOST_KINDS, Daemon, publish_daemon
+from chronosd.broker.admin.daemons import MAX_KINDS, Daemon, publish_daemon
 from chronosd.broker.admin.history import Counts, add_history
-from chronosd.broker.commands import Command, Steps, checked
+from chronosd.broker.commands import Command, Operation, checked
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import Announced
 from chronosd.broker.tasks.dead_letter import DeadLetters
@@ -31,14 +31,14 @@ from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Values
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.recent_attempts import RecentAttempts
-from chronosd.supervisor.processes.worker import Worker
+from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.wording import printable
 
-_MOST_QUEUES = 50
+_MAX_QUEUES = 50
 """How many queues are counted by name, over all reloads."""
-_MOST_UNSENT = 60
+_MAX_UNSENT = 60
 _RATE_S = 60.0
 
 
@@ -67,8 +67,8 @@ class Announcer:
     ) -> None:
         """From now on publishes this ``on_dead_letter`` and the renamed kinds.
 
-        If there are neither, the previous publication is withdrawn once. A guest passes the keys that its
-        user has ``chosen``, and withdraws nothing else: a daemon may have published it.
+        If there are neither, the previous publication is withdrawn once. An in-process worker passes the keys
+        that its user has ``chosen``, and withdraws nothing else: a daemon may have published it.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
@@ -86,13 +86,13 @@ class Announcer:
         """Stops announcing before the daemon exits; later passes only write its last state."""
         self._is_leaving = True
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         if self._is_leaving:
             self._console.confirm((yield self._console.last_commands()))
-            return Done()
+            return PassResult()
         if self._is_draining and not self._console.is_wanted:
             checked((yield self._console.state_commands(self._console.now())))
-            return Done()
+            return PassResult()
         publication = self._publication  # it may be replaced before the reply
         announced, *published = yield [self.announcement, *publication]
         (found,) = checked([announced])
@@ -107,7 +107,7 @@ class Announcer:
             (written,) = yield self._console.state_commands(found.at)
             if isinstance(written, BrokerError):  # on a cluster, only that key's node may be down
                 errors[""] = written
-        return Done(has_progress=True, errors=errors)
+        return PassResult(has_progress=True, errors=errors)
 
 
 class ConsoleData:
@@ -122,7 +122,11 @@ class ConsoleData:
     """
 
     def __init__(
-        self, namespace: Namespace, daemon: str, values: Callable[[], Values], workers: Iterable[Worker] = ()
+        self,
+        namespace: Namespace,
+        daemon: str,
+        values: Callable[[], Values],
+        workers: Iterable[SupervisedWorker] = (),
     ) -> None:
         self._workers = workers
         self._hostname = printable(socket.gethostname()) or "host"
@@ -200,7 +204,7 @@ class ConsoleData:
 
     def _take(self, minute: int, counts: Counts) -> None:
         new = counts.since(self._written or counts)
-        self._unsent = [*self._unsent, (minute, new)][-_MOST_UNSENT:]
+        self._unsent = [*self._unsent, (minute, new)][-_MAX_UNSENT:]
         self._written = counts
 
     def _write(self, daemon: Daemon) -> list[Command[None]]:
@@ -224,7 +228,7 @@ class ConsoleData:
             workers_missing_s=0.0 if self._missing_since is None else round(at - self._missing_since, 1),
             attempts=sum(kind.attempts for kind in kinds),
             failures=sum(kind.failures for kind in kinds),
-            kinds=tuple(kinds[:MOST_KINDS]),
+            kinds=tuple(kinds[:MAX_KINDS]),
             last_order=self._last_order,
         )
 
@@ -255,7 +259,7 @@ class ConsoleData:
         return counts
 
     def _named(self, queue: str) -> str:
-        if queue not in self._names and len(self._names) >= _MOST_QUEUES:
+        if queue not in self._names and len(self._names) >= _MAX_QUEUES:
             return ""
         self._names.add(queue)
         return queue

@@ -23,20 +23,28 @@ from chronosd.ipc.metrics import (
     OTHER,
     PROCESSED,
     RECOVERED,
-    End,
+    CountedOutcome,
     bucket_of,
 )
 from chronosd.ipc.tally import Histogram
 
-_MOST_PAIRS = 2000
+_MAX_PAIRS = 2000
 """Pairs of queue and kind that are counted by name, over all reloads; later ones count as other."""
 
-ENDED = {end.label for end in End} - {End.POSTPONED.label, End.LOST.label}
+ENDED = {end.label for end in CountedOutcome} - {CountedOutcome.POSTPONED.label, CountedOutcome.LOST.label}
 """The outcomes that the console counts. A postponed task has not run, and a lost one is counted elsewhere."""
-FAILED = {end.label for end in (End.RETRIED, End.ARCHIVED, End.DISCARDED, End.CRASHED)}
+FAILED = {
+    end.label
+    for end in (
+        CountedOutcome.RETRIED,
+        CountedOutcome.ARCHIVED,
+        CountedOutcome.DISCARDED,
+        CountedOutcome.CRASHED,
+    )
+}
 
 Labels = tuple[str, ...]
-Unconfirmed = dict[tuple[str, str], tuple[str, End]]
+Unconfirmed = dict[tuple[str, str], tuple[str, CountedOutcome]]
 """By queue and entry: kind and end of each task that a dead worker had ended without a reply from Redis."""
 
 
@@ -107,7 +115,7 @@ class Totals:
         reading = tally.read(board)
         for (queue, kind), counts in reading.outcomes.items():
             known = self._bounded(queue, kind)
-            for end in End:
+            for end in CountedOutcome:
                 values.add(PROCESSED, queue, known, end.label, n=counts[end])
             values.merge(DURATION, queue, known, other=reading.durations[queue, kind])
         for queue, waits in reading.latencies.items():
@@ -116,7 +124,7 @@ class Totals:
 
     def _bounded(self, queue: str, kind: str) -> str:
         if (queue, kind) not in self._pairs and kind != OTHER:
-            if len(self._pairs) >= _MOST_PAIRS:
+            if len(self._pairs) >= _MAX_PAIRS:
                 return OTHER
             self._pairs.add((queue, kind))
         return kind

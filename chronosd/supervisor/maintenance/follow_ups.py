@@ -10,7 +10,7 @@ from itertools import islice
 from math import inf
 
 from chronosd.broker.admin.inspect import queue_names
-from chronosd.broker.commands import Steps, ask_each
+from chronosd.broker.commands import Operation, send_each
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.follow_ups import (
     KEPT_S,
@@ -24,7 +24,7 @@ from chronosd.broker.tasks.follow_ups import (
     read_follow_ups,
 )
 from chronosd.errors import BrokerError, BrokerRefused
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.polling import STANDBY_S, IsStandby, no_standby
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
@@ -117,11 +117,11 @@ class FollowUps:
         self._all_at = self._others_at = self._names_at = -inf
         self._clock = clock
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         now = self._clock()
         queues = self._behind
         if not queues and self._is_standby() and now < self._all_at + STANDBY_S:
-            return Done(True, self._all_at + STANDBY_S - now, dict(self._errors))
+            return PassResult(True, self._all_at + STANDBY_S - now, dict(self._errors))
         is_all = not queues or now >= self._all_at
         if is_all:
             self._errors = {}
@@ -138,9 +138,9 @@ class FollowUps:
             self._all_at = self._clock() + self.interval_s
         is_idle = is_all and not any(page.total for _, page in pages)
         wait_s = 0.0 if self._behind else max(_IDLE_S, self.interval_s) if is_idle else None
-        return Done(has_progress=bool(pages), next_in_s=wait_s, errors=dict(self._errors))
+        return PassResult(has_progress=bool(pages), next_in_s=wait_s, errors=dict(self._errors))
 
-    def _find_others(self, now: float) -> Steps[None]:
+    def _find_others(self, now: float) -> Operation[None]:
         """Now and then, looks for records in the queues that are not served here."""
         if now < self._others_at:
             return
@@ -153,7 +153,7 @@ class FollowUps:
             self._names_at = now + _NAMES_KEPT_S
         names = self._names
         others = [self._namespace.queue(name) for name in names if name not in self._served]
-        counts = yield from ask_each([count_follow_ups(queue) for queue in others])
+        counts = yield from send_each([count_follow_ups(queue) for queue in others])
         self._others = {
             queue.name: self._others.get(queue.name) or _Progress(queue)
             for queue, count in zip(others, counts, strict=True)
@@ -161,13 +161,13 @@ class FollowUps:
         }
         self._others_at = now + min(max(len(names) / _OTHERS_PER_S, _IDLE_S / 2), self._others_every_s)
 
-    def _deliver(self, pages: Sequence[tuple[_Progress, Page]]) -> Steps[None]:
+    def _deliver(self, pages: Sequence[tuple[_Progress, Page]]) -> Operation[None]:
         """Delivers the records that are due, and deletes those that were delivered twice.
 
         Progress is noted only after the replies: a pass may be dropped at any round trip.
         """
         due = [progress.to_deliver(page) for progress, page in pages]
-        replies = iter((yield from ask_each([deliver_follow_up(one) for some in due for one in some])))
+        replies = iter((yield from send_each([deliver_follow_up(one) for some in due for one in some])))
         now = self._clock()
         finished: list[FollowUp] = []
         self._behind = []
@@ -194,7 +194,7 @@ class FollowUps:
             yield from self._delete(finished)
 
     @staticmethod
-    def _delete(records: Sequence[FollowUp]) -> Steps[None]:
+    def _delete(records: Sequence[FollowUp]) -> Operation[None]:
         """Deletes records, and then lets their marks expire. What fails is done again in a later pass."""
         ids: dict[QueueKeys, list[str]] = {}
         for one in records:
@@ -203,4 +203,4 @@ class FollowUps:
         deleted = {
             queue for queue, reply in zip(ids, replies, strict=True) if not isinstance(reply, BrokerError)
         }
-        yield from ask_each([forget_delivery(one) for one in records if one.queue in deleted])
+        yield from send_each([forget_delivery(one) for one in records if one.queue in deleted])

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from chronosd.broker import server
 from chronosd.broker.admin.inspect import queue_names
-from chronosd.broker.commands import Steps, ask
+from chronosd.broker.commands import Operation, send
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.waiting_members import hold_groups, list_waiting
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import never
 from chronosd.task import WAITING_SETS, State
 
@@ -45,21 +45,21 @@ class GroupKeeper:
         self._errors: dict[str, BrokerError] = {}
         """By queue, in the newest round."""
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         if not self._left and self._clock() >= self._round_at:
-            self._server_time = yield from ask(server.time())
+            self._server_time = yield from send(server.time())
             names = yield from queue_names(self._namespace)
             queues = [self._namespace.queue(name) for name in names if not self._is_empty(name)]
             self._left = [(queue, state, "") for queue in queues for state in (State.PENDING, *WAITING_SETS)]
             self._round_at, self._errors = self._clock() + _EVERY_S, {}
         if self._left:
             yield from self._read_page()
-        return Done(has_progress=True, next_in_s=_PAUSE_S if self._left else None, errors=self._errors)
+        return PassResult(has_progress=True, next_in_s=_PAUSE_S if self._left else None, errors=self._errors)
 
-    def _read_page(self) -> Steps[None]:
+    def _read_page(self) -> Operation[None]:
         queue, state, cursor = self._left.pop()
         try:
-            page = yield from ask(list_waiting(queue, state, cursor, self._server_time))
+            page = yield from send(list_waiting(queue, state, cursor, self._server_time))
             if page.cursor:
                 self._left.append((queue, state, page.cursor))
             yield from hold_groups(queue, page.ids)

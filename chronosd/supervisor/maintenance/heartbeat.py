@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
 
-from chronosd.broker.commands import Steps, in_parts, text
+from chronosd.broker.commands import Operation, in_parts, text
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks import sweep
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import SlotState
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.recoverer import GracePeriod
-from chronosd.supervisor.processes.worker import Worker
+from chronosd.supervisor.processes.worker import SupervisedWorker
 
 log = get_logger("chronosd.supervisor")
 
@@ -33,7 +33,7 @@ Lease = tuple[str, str, str]
 """Consumer, queue, entry."""
 
 
-def leases_of(workers: Iterable[Worker]) -> Iterator[tuple[Lease, SlotState]]:
+def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, SlotState]]:
     """What the workers have, as it stands on their boards."""
     for worker in workers:
         for slot in worker.board.read():
@@ -49,7 +49,7 @@ class Heartbeat:
     def __init__(
         self,
         namespace: Namespace,
-        workers: Iterable[Worker],
+        workers: Iterable[SupervisedWorker],
         interval_s: float,
         grace: GracePeriod,
         clock: Callable[[], float] = time.monotonic,
@@ -62,7 +62,7 @@ class Heartbeat:
         self._missing: dict[Lease, bool] = {}
         """Entries that were not pending in the last pass, and whether their lease was fresh then."""
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         began_at = self._clock()
         errors: dict[str, BrokerError] = {}
         renewed = 0
@@ -93,7 +93,7 @@ class Heartbeat:
         self._missing = dict.fromkeys(missing - lost.keys(), is_fresh)
         if lost:
             self._notify_workers(lost)
-        return Done(
+        return PassResult(
             has_progress=renewed > 0, next_in_s=_CHECK_AGAIN_S if self._missing else None, errors=errors
         )
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chronosd.broker.commands import BATCH, Command, Steps
+from chronosd.broker.commands import BATCH, Command, Operation
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.index import Checked, Maintained, maintain_index, store_key_limits
@@ -29,7 +29,7 @@ from chronosd.broker.tasks.limits import Limit
 from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerError
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.polling import IsStandby, OfferPace, no_standby
 from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 
@@ -43,7 +43,7 @@ HEAD_START_S = 3.0
 _POLL_S = 0.1
 _ASLEEP_S = 10.0
 """How often a sleeping queue is visited, and its limits are renewed."""
-_MOST_BEHIND = 4
+_MAX_BEHIND = 4
 """How many queues index a full batch in one round trip."""
 
 
@@ -144,18 +144,18 @@ class Indexes:
         is_behind = any(queue.is_behind for queue in self._queues.values())
         return is_behind and self._clock() < self._head_start_until
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         now = self._clock()
         indexed = [queue for queue in self._queues.values() if queue.is_indexed]
         if not indexed:
-            return Done()
-        behind = [queue for queue in indexed if queue.is_behind][:_MOST_BEHIND]
+            return PassResult()
+        behind = [queue for queue in indexed if queue.is_behind][:_MAX_BEHIND]
         is_serving = self._is_serving()
         is_first = is_serving and self._head_start_until is None
         is_poll = is_first or not behind or now >= self._poll_at
         polled = indexed if is_first else [queue for queue in indexed if self._needs_visit(queue, now)]
         if not polled:
-            return Done(next_in_s=idle_s(now))
+            return PassResult(next_in_s=idle_s(now))
         visited, most = (polled, max(BATCH // len(polled), 1)) if is_poll else (behind, BATCH)
         storing = [queue for queue in visited if _must_store(queue, now, is_serving=is_serving)]
         commands: list[Command[Any]] = [
@@ -173,7 +173,7 @@ class Indexes:
                 log.info("limits stored", queue=_name(queue), limits=_text(queue.limits) or None)
         has_progress = self._note(visited, replies[len(storing) :], now, is_poll=is_poll)
         is_behind = any(queue.is_behind for queue in indexed)
-        return Done(has_progress, 0.0 if is_behind else _POLL_S, dict(self._errors))
+        return PassResult(has_progress, 0.0 if is_behind else _POLL_S, dict(self._errors))
 
     def _needs_visit(self, queue: _Queue, now: float) -> bool:
         is_missing = queue.limits is not None and not queue.is_in_effect and not queue.foreign

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from chronosd.broker.admin.actions import trim_members
-from chronosd.broker.commands import BATCH, Steps
+from chronosd.broker.commands import BATCH, Operation
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks import sweep
 from chronosd.broker.tasks.dead_letter import DeadLetters
@@ -16,7 +16,7 @@ from chronosd.errors import BrokerError
 from chronosd.ipc.metrics import TRIMMED
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 from chronosd.task import State
 
@@ -71,7 +71,7 @@ class Janitor:
             self._sets.append((queue, State.COMPLETED, 0.0, limits.max_completed))
         self._checks = [sweep.count_trimmable(*item) for item in self._sets]
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         began_at = self._clock()
         sets = self._sets
         is_early = began_at < self._trim_at
@@ -81,7 +81,7 @@ class Janitor:
             # An error, as of a key of the wrong type, is reported when all sets are trimmed.
             sets = [sets[i] for i, n in zip(awake, replies, strict=True) if isinstance(n, int) and n >= BATCH]
             if not sets:
-                return Done()
+                return PassResult()
         else:
             sets = [one for one in sets if not self._is_empty(one[0].name)]
         has_progress = len(sets) < len(self._sets) and not is_early
@@ -99,9 +99,11 @@ class Janitor:
             self._trim_at = began_at  # the rest follows at once
         elif has_progress and not is_early:
             self._trim_at = began_at + self._trim_every_s
-        return Done(has_progress, 0.0 if sets else None, errors)
+        return PassResult(has_progress, 0.0 if sets else None, errors)
 
-    def _trim(self, sets: Sequence[_Set], errors: dict[str, BrokerError]) -> Steps[tuple[bool, list[_Set]]]:
+    def _trim(
+        self, sets: Sequence[_Set], errors: dict[str, BrokerError]
+    ) -> Operation[tuple[bool, list[_Set]]]:
         """Deletes a batch; returns whether any set could be trimmed, and those that may have more."""
         limit = max(1, BATCH // len(sets))
         replies = yield [sweep.trim(queue, state, age_s, keep, limit) for queue, state, age_s, keep in sets]

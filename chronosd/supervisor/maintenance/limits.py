@@ -13,15 +13,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks import limits
 from chronosd.broker.tasks.limits import Limit
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.polling import IsStandby, OfferPace, no_standby
 from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 _ASK_S = 0.05
 _IDLE_S = 0.1
@@ -40,7 +40,7 @@ class Limits:
     def __init__(
         self,
         queues: Mapping[QueueKeys, Limit],
-        workers: Iterable[Worker],
+        workers: Iterable[SupervisedWorker],
         paused: Callable[[], frozenset[str]],
         clock: Callable[[], float] = time.monotonic,
         sleeps: Sleeps = never,
@@ -54,12 +54,12 @@ class Limits:
         self._clock = clock
         self.interval_s = _IDLE_S if queues else _NEVER_S
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         now, paused = self._clock(), self._paused()
         due = [q for q in self._queues if not self._sleeps(q.name) and self._pace.is_due(q.name, now)]
         asked = {queue.name: (queue, self._queues[queue]) for queue in due if queue.name not in paused}
         if not asked:
-            return Done(next_in_s=idle_s(now) if self._queues and not due else None)
+            return PassResult(next_in_s=idle_s(now) if self._queues and not due else None)
         replies = yield [limits.count_startable(queue, limit) for queue, limit in asked.values()]
         errors: dict[str, BrokerError] = {}
         offers = {}
@@ -69,17 +69,17 @@ class Limits:
                 offers[name] = room
         if offers:
             offer(self._workers, offers, self._clock())
-        return Done(
+        return PassResult(
             has_progress=len(errors) < len(asked), next_in_s=_ASK_S if offers else None, errors=errors
         )
 
 
-def responsive(workers: Iterable[Worker], now: float) -> list[Worker]:
+def responsive(workers: Iterable[SupervisedWorker], now: float) -> list[SupervisedWorker]:
     """The running workers that read their links."""
     return [w for w in workers if w.phase is Phase.RUNNING and w.beat_age_s(now) < _BLOCKED_S]
 
 
-def offer(workers: Iterable[Worker], offers: Mapping[str, int], now: float) -> None:
+def offer(workers: Iterable[SupervisedWorker], offers: Mapping[str, int], now: float) -> None:
     """Divides the tasks that may start, by queue, among the workers that fetch from each queue."""
     fetching = [w for w in responsive(workers, now) if w.last_tasks is None]  # a spent one fetches no more
     random.shuffle(fetching)  # so that no worker is always first

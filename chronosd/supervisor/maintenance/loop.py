@@ -1,7 +1,7 @@
 """How maintenance runs: each kind of work in a loop of its own, one bounded round trip to Redis at a time.
 
 A kind of work (moving due tasks, renewing leases ...) is an object with a method ``run_once``: a generator of
-commands that returns a :class:`Done`. :class:`MaintenanceLoop` drives it. Every
+commands that returns a :class:`PassResult`. :class:`MaintenanceLoop` drives it. Every
 :meth:`MaintenanceLoop.advance` is one round trip, after which the supervisor looks at its signals and workers
 again. An error ends the pass, never the loop: it is logged when it begins and when it is over, and the work
 is tried again after a delay.
@@ -15,8 +15,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
-from chronosd.broker.commands import Command, Steps
-from chronosd.errors import BrokerError, Trouble
+from chronosd.broker.commands import Command, Operation
+from chronosd.errors import BrokerError, ErrorClass
 from chronosd.log import get_logger
 from chronosd.supervisor.backoff import Backoff
 from chronosd.supervisor.selector import align_to_tick
@@ -35,7 +35,7 @@ class Runner(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class PassResult:
     """The result of one pass."""
 
     has_progress: bool = False
@@ -61,7 +61,7 @@ class Work(Protocol):
 
     @property
     def interval_s(self) -> float: ...
-    def run_once(self) -> Steps[Done]: ...
+    def run_once(self) -> Operation[PassResult]: ...
 
 
 class MaintenanceLoop:
@@ -76,7 +76,7 @@ class MaintenanceLoop:
         """By queue, as of the last pass."""
         self.lost_group = False
         """Whether the last pass found a queue without its consumer group."""
-        self._pass: Steps[Done] | None = None
+        self._pass: Operation[PassResult] | None = None
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)
         self._asked_at = math.inf
@@ -131,10 +131,10 @@ class MaintenanceLoop:
         except StopIteration as end:
             self._end_pass(end.value, now)
         except BrokerError as error:
-            if error.trouble is Trouble.RECONNECT:
+            if error.trouble is ErrorClass.RECONNECT:
                 self.wait_for_redis(now)
                 return error
-            self._end_pass(Done(errors={"": error}), now)
+            self._end_pass(PassResult(errors={"": error}), now)
         except Exception:
             # A bug. The loop goes on: one task that triggers it must not stop all delayed tasks for ever.
             # It does not count as progress, so a loop that always fails like this withholds the watchdog.
@@ -145,7 +145,7 @@ class MaintenanceLoop:
             self.due_at = min(self.due_at, self._asked_at)
         return None
 
-    def _end_pass(self, done: Done, now: float) -> None:
+    def _end_pass(self, done: PassResult, now: float) -> None:
         self._pass = None
         self.returned_at = now
         self._log_changes(done.errors)
@@ -160,19 +160,19 @@ class MaintenanceLoop:
 
     def _log_changes(self, errors: Mapping[str, BrokerError]) -> None:
         """Logs errors that are new since the last pass, and those that are over."""
-        self.lost_group = any(error.trouble is Trouble.RECREATE for error in errors.values())
+        self.lost_group = any(error.trouble is ErrorClass.RECREATE for error in errors.values())
         failure, recovery = f"cannot {self.work.action}", f"can {self.work.action} again"
         for queue, error in errors.items():
-            if error.trouble is not Trouble.RECREATE and self.errors.get(queue) != str(error):
+            if error.trouble is not ErrorClass.RECREATE and self.errors.get(queue) != str(error):
                 log.warning(failure, loop=self.name, queue=queue or None, error=str(error))
         for queue in self.errors.keys() - errors.keys():
             log.info(recovery, loop=self.name, queue=queue or None)
-        self.errors = {q: str(e) for q, e in errors.items() if e.trouble is not Trouble.RECREATE}
+        self.errors = {q: str(e) for q, e in errors.items() if e.trouble is not ErrorClass.RECREATE}
 
 
 def _raise_lost_connection(replies: Iterable[Any]) -> None:
     for reply in replies:
-        if isinstance(reply, BrokerError) and reply.trouble is Trouble.RECONNECT:
+        if isinstance(reply, BrokerError) and reply.trouble is ErrorClass.RECONNECT:
             raise reply
 
 
@@ -195,7 +195,7 @@ def succeeded(
             yield item, reply
 
 
-def run_together(works: Mapping[K, Steps[T]]) -> Steps[tuple[dict[K, T], dict[K, BrokerError]]]:
+def run_together(works: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
     """Runs generators of commands side by side, so that they share their round trips.
 
     Returns their results, and the errors of those that failed: one queue whose key has the wrong type does

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from chronosd.broker import server
-from chronosd.broker.admin.guests import announce_guest, daemons_without_guests
-from chronosd.broker.commands import Steps, checked
+from chronosd.broker.admin.in_process import announce_in_process, daemons_without_in_process
+from chronosd.broker.commands import Operation, checked
 from chronosd.broker.keys import Namespace
 from chronosd.config.schema import Config
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 
 log = get_logger("chronosd.supervisor")
 
@@ -59,10 +59,10 @@ class Neighbours:
             update={key: fitting[key] for key in fitting.keys() - config.model_fields_set}
         )
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         namespace = self._namespace
         now, daemons = checked(
-            (yield [announce_guest(namespace, self._own_name), daemons_without_guests(namespace)])
+            (yield [announce_in_process(namespace, self._own_name), daemons_without_in_process(namespace)])
         )
         daemons = [daemon for daemon in daemons if daemon.queues & self._queues]
         leases_s = {daemon.lease_s for daemon in daemons}
@@ -79,4 +79,4 @@ class Neighbours:
         if (leases_s, recoverable) != (self._leases_s, self.recoverable):
             self._leases_s, self.recoverable = leases_s, recoverable
             self._on_change()
-        return Done()
+        return PassResult()

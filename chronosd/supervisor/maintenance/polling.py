@@ -16,12 +16,12 @@ import math
 import time
 from collections.abc import Callable
 
-from chronosd.broker.commands import Steps, ask
+from chronosd.broker.commands import Operation, send
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.polling import is_leased, lease_polling, release_polling
 from chronosd.config.schema import Config
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 
 STANDBY_S = 5.0
@@ -59,7 +59,7 @@ class PollingLease:
         *,
         is_fit: Callable[[], bool],
         on_change: Callable[[], None],
-        is_guest: bool = False,
+        is_in_process: bool = False,
         sleeps: Sleeps = never,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -67,7 +67,7 @@ class PollingLease:
         self._owner = owner
         self._is_fit = is_fit
         self._on_change = on_change
-        self._is_guest = is_guest
+        self._is_in_process = is_in_process
         self._sleeps = sleeps
         self._clock = clock
         self._is_standby = False
@@ -81,7 +81,7 @@ class PollingLease:
     def apply(self, config: Config) -> None:
         """From the next pass on, this configuration decides with which daemons the lease is shared."""
         self._queues = sorted(config.queues)
-        settings = (self._queues, config.forward_interval, config.janitor.model_dump(), self._is_guest)
+        settings = (self._queues, config.forward_interval, config.janitor.model_dump(), self._is_in_process)
         digest = hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
         self.key = self._namespace.queue(self._queues[0]).poller(digest)
 
@@ -93,7 +93,7 @@ class PollingLease:
         """The `Sleeps` of work that a daemon on standby leaves to the holder."""
         return self._is_standby or self._sleeps(name, since)
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         now, is_fit = self._clock(), self._is_fit()
         self.is_idle = all(map(self._sleeps, self._queues))
         if self._held and (self._held != self.key or not is_fit):
@@ -104,16 +104,16 @@ class PollingLease:
         except BrokerError:
             self._set_standby(False)
             raise
-        return Done(next_in_s=idle_s(now) if self.is_idle else None)
+        return PassResult(next_in_s=idle_s(now) if self.is_idle else None)
 
-    def _is_held_elsewhere(self, now: float, *, is_fit: bool) -> Steps[bool]:
+    def _is_held_elsewhere(self, now: float, *, is_fit: bool) -> Operation[bool]:
         """Takes the lease if it is free, and renews this daemon's own."""
-        if not self._held and (yield from ask(is_leased(self.key))):
+        if not self._held and (yield from send(is_leased(self.key))):
             return True
         if not is_fit or (self._held and now < self._renew_at):
             return False
         self._held, self._renew_at = self.key, now
-        if not (yield from ask(lease_polling(self.key, self._owner))):
+        if not (yield from send(lease_polling(self.key, self._owner))):
             self._held = ""
             return True
         self._renew_at = now + _RENEW_S

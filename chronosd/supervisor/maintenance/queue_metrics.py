@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from chronosd.broker import server
 from chronosd.broker.admin.consumers import consumers
 from chronosd.broker.admin.inspect import QueueStats, queue_names, stats_of
-from chronosd.broker.commands import Steps, ask, ask_each, plain
+from chronosd.broker.commands import Operation, redis_command, send, send_each
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 log = get_logger("chronosd.supervisor")
@@ -26,7 +26,7 @@ log = get_logger("chronosd.supervisor")
 EVERY_S = 5.0
 _UNSERVED_EVERY_S = 15.0
 """Without a web process."""
-_MOST_QUEUES = 200
+_MAX_QUEUES = 200
 """Queues beyond those that are served here; there may be thousands, and each is several time series."""
 _FETCHED_FROM_S = 60.0
 """Workers of chronos-go announce no queues, but ask for tasks every second."""
@@ -83,22 +83,24 @@ class QueueMetrics:
         self.read_at: float | None = None
         """Monotonic instant of the last complete reading; None before the first."""
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         ns = self._namespace
         names = yield from queue_names(ns)
         others = [name for name in names if name not in self._served]
         announced = (yield from _announced(ns)) if others else frozenset()
         if self._is_wanted:
-            names = (*self._served, *others[:_MOST_QUEUES])
+            names = (*self._served, *others[:_MAX_QUEUES])
         else:
-            names = tuple(name for name in others if name not in announced)[:_MOST_QUEUES]
+            names = tuple(name for name in others if name not in announced)[:_MAX_QUEUES]
         stats = yield from self._count(names)
         known = announced.union(self._served)
         waits = {one.queue: one.pending + one.scheduled + one.retry for one in stats if not one.paused}
         unserved = {name: tasks for name, tasks in waits.items() if tasks and name not in known}
         asked = [ns.queue(one.queue) for one in stats if one.active or one.queue in unserved]
-        oldest = yield from ask_each([plain("XPENDING", q.stream, GROUP, "-", "+", 1) for q in asked])
-        members = yield from ask_each([consumers(queue) for queue in asked])
+        oldest = yield from send_each(
+            [redis_command("XPENDING", q.stream, GROUP, "-", "+", 1) for q in asked]
+        )
+        members = yield from send_each([consumers(queue) for queue in asked])
         idle: dict[str, float] = {}
         for queue, entries, some in zip(asked, oldest, members, strict=True):
             if not isinstance(entries, BrokerError) and entries:
@@ -111,9 +113,9 @@ class QueueMetrics:
         )
         self.read_at = self._clock()
         self._unserved.note(unserved, self.read_at)
-        return Done()
+        return PassResult()
 
-    def _count(self, names: Sequence[str]) -> Steps[list[QueueStats]]:
+    def _count(self, names: Sequence[str]) -> Operation[list[QueueStats]]:
         began_at, paused = self._clock(), self._paused()
         counts = {
             name: stats if stats.paused == (name in paused) else replace(stats, paused=name in paused)
@@ -131,9 +133,9 @@ class QueueMetrics:
         return [counts[name] for name in names if name in counts]
 
 
-def _announced(namespace: Namespace) -> Steps[frozenset[str]]:
+def _announced(namespace: Namespace) -> Operation[frozenset[str]]:
     """The queues that daemons say they serve. Raises BrokerError."""
-    now = yield from ask(server.time())
+    now = yield from send(server.time())
     (served,) = yield [server.served_queues(namespace, now - 3 * server.ANNOUNCED_EVERY_S)]
     return frozenset() if isinstance(served, BrokerError) else served  # an error: a key of another type
 

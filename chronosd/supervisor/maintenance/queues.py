@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Any
 
 from chronosd.broker import server
-from chronosd.broker.commands import Command, Steps, ask_each
+from chronosd.broker.commands import Command, Operation, send_each
 from chronosd.broker.connection.replies import refuses_writes
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import consume, enqueue, limits
-from chronosd.errors import BrokerError, Trouble
+from chronosd.errors import BrokerError, ErrorClass
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done, MaintenanceLoop, succeeded
+from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult, succeeded
 from chronosd.supervisor.maintenance.recoverer import GracePeriod
 from chronosd.supervisor.maintenance.sleep import Sleep, Sleeps, never
 from chronosd.supervisor.processes.fleet import Fleet
@@ -159,7 +159,7 @@ class QueueSetup:
         self._queues = tuple(queues)
         self.ready &= {queue.name for queue in queues}
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         served = [queue.name for queue in self._queues]  # they may change while the replies are on their way
         # A queue falls asleep only if it has its group.
         names = [name for name in served if name not in self.ready or not self._sleeps(name)]
@@ -196,7 +196,7 @@ class QueueSetup:
             refuses_writes(str(registered)) or not is_any_ready
         )
         self.write_error = str(registered) if is_refused else ""
-        return Done(has_progress=is_any_ready, errors=errors)
+        return PassResult(has_progress=is_any_ready, errors=errors)
 
     def _check_clock(self, server_time: float, sent_at: float) -> None:
         now = self._clock()
@@ -259,32 +259,32 @@ class Pauses:
         self.known.intersection_update(self._queues)
         self._copies.clear()
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         queues = self._queues  # they may change while the reply is on its way
         (paused,) = yield [limits.paused_of(self._namespace, queues)]
         if isinstance(paused, BrokerError):
             # A key of the wrong type must not keep the daemon from starting: no pause can be in it.
-            if paused.trouble is Trouble.OPERATOR:
+            if paused.trouble is ErrorClass.OPERATOR:
                 self.known.update(queues)
             elif self._namespace.is_cluster:
                 yield from self._read_copies(queues)
-            return Done(errors={"": paused})
+            return PassResult(errors={"": paused})
         self._apply(queues, paused)
         if self._namespace.is_cluster:
             yield from self._write_copies(queues)
-        return Done()
+        return PassResult()
 
-    def _read_copies(self, queues: Sequence[str]) -> Steps[None]:
+    def _read_copies(self, queues: Sequence[str]) -> Operation[None]:
         unread = [name for name in queues if name not in self.known or name in self._withheld - self.paused]
         copies = [limits.has_copied_pause(self._namespace.queue(name)) for name in unread]
-        if read := dict(succeeded(unread, (yield from ask_each(copies)), {})):
+        if read := dict(succeeded(unread, (yield from send_each(copies)), {})):
             paused = self.paused.union(name for name in read if read[name])
             self._apply(queues, paused, frozenset(unread) - read.keys())
 
-    def _write_copies(self, queues: Sequence[str]) -> Steps[None]:
+    def _write_copies(self, queues: Sequence[str]) -> Operation[None]:
         old = [name for name in queues if self._copies.get(name) != (name in self.paused)]
         copies = [limits.copy_pause(self._namespace.queue(name), name in self.paused) for name in old]
-        for name, _ in succeeded(old, (yield from ask_each(copies)), {}):
+        for name, _ in succeeded(old, (yield from send_each(copies)), {}):
             self._copies[name] = name in self.paused
 
     def _apply(self, queues: Iterable[str], paused: frozenset[str], unknown: Set[str] = frozenset()) -> None:

@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.recover import hold_locks, recover
@@ -19,7 +19,7 @@ from chronosd.errors import BrokerError
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import log_outcomes
-from chronosd.supervisor.maintenance.loop import Done, run_together
+from chronosd.supervisor.maintenance.loop import PassResult, run_together
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 log = get_logger("chronosd.supervisor")
@@ -131,10 +131,10 @@ class Recoverer:
         self._own_entries = own_entries
         self._clock = clock
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         now = self._clock()
         if not self._grace.is_over(now):
-            return Done(next_in_s=min(max(self._grace.left_s(now), 0.5), self.interval_s))
+            return PassResult(next_in_s=min(max(self._grace.left_s(now), 0.5), self.interval_s))
         if not self._unfinished or now >= self._all_at:
             names = [name for name, at in self._visited_at.items() if not self._sleeps(name, at)]
             self._unfinished, self._errors = [name for name in names if not self._is_empty(name)], {}
@@ -176,6 +176,6 @@ class Recoverer:
         shared = {name: self._queues[name] for name, result in results.items() if result.is_shared_with_go}
         _, lock_errors = yield from run_together({name: hold_locks(queue) for name, queue in shared.items()})
         self._errors |= errors | lock_errors
-        return Done(
+        return PassResult(
             has_progress=bool(results), next_in_s=0.0 if self._unfinished else None, errors=dict(self._errors)
         )

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.credentials import Password
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -78,7 +78,7 @@ class RedisConnection:
             self._url, self._password, timeout_s=_CALL_LIMIT_S, client_name="chronosd-supervisor"
         )
         try:
-            runner.run(plain("PING"))
+            runner.run(redis_command("PING"))
         except ChronosError as error:
             runner.close()
             self._failed(str(error), time.monotonic())

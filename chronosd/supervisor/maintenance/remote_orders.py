@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.orders import READ_EVERY_S, read_order, time_left
-from chronosd.broker.commands import Steps, ask, checked
+from chronosd.broker.commands import Operation, checked, send
 from chronosd.broker.keys import Namespace
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 
 log = get_logger("chronosd.supervisor")
 
@@ -36,11 +36,11 @@ class RemoteOrders:
         self.obeyed = ""
         """The id of the last order that took effect."""
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         read = read_order(self._namespace, self._daemon)
-        order = yield from ask(read)
+        order = yield from send(read)
         if order is None or order.id == self.obeyed:
-            return Done()
+            return PassResult()
         asked_at = time.monotonic()  # the process may be frozen, or the reply delayed, from here on
         left_s, current = checked((yield [time_left(self._namespace, self._daemon), read]))
         if current == order and time.monotonic() < asked_at + left_s:
@@ -48,4 +48,4 @@ class RemoteOrders:
             self.obeyed = order.id
             log.info("command received", command=order.command, user=order.user, through="redis")
             self._log_action(Action(order.command, "", user=order.user, source=order.source))
-        return Done()
+        return PassResult()

@@ -43,7 +43,7 @@ _CHECK_S = 0.5
 _CONNECT_S = 1.0
 _JUMP_S = 0.25
 _TELL_SOONEST_S, _TELL_LATEST_S = 0.05, 1.0
-_MOST_TOLD = 200
+_MAX_TOLD = 200
 """With more queues awake, workers are told that all are: long orders would fill their links."""
 _QUEUES_PER_TRIP = 100
 _QUEUES_PER_SCRIPT = 10
@@ -242,7 +242,7 @@ class Sleep:
     def _tell(self, now: float) -> None:
         self._orders += 1
         names = self._untold.union(self._woke_at)
-        awake = [*names] if self._asleep and len(names) <= _MOST_TOLD else None
+        awake = [*names] if self._asleep and len(names) <= _MAX_TOLD else None
         self._tell_workers({"t": "awake", "number": self._orders, "queues": awake})
         self._untold.clear()
         self._told_at = now

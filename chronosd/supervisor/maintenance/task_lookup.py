@@ -12,11 +12,11 @@ from typing import Any
 import orjson
 
 from chronosd.broker.admin.consumers import names_by_queue
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.broker.keys import Field, Namespace
 from chronosd.broker.tasks import sweep
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.loop import Done, succeeded
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.processes.blame import Entry
 
 LOOKUP_S = 1.0
@@ -62,7 +62,7 @@ class TaskLookup:
         """``kind id`` of each; queue and entry of those that are not known."""
         return [" ".join(reversed(self._known.get(e) or (e[1], e[0]))).strip() for e in sorted(entries)]
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         asked, self._asked = self._asked, set()
         commands = names_by_queue(self._namespace, asked)
         replies = yield list(commands.values())
@@ -80,4 +80,4 @@ class TaskLookup:
         if noted:
             yield noted
         # more may have been asked for between the two round trips
-        return Done(next_in_s=0.0 if self._asked or self._reports else None, errors=errors)
+        return PassResult(next_in_s=0.0 if self._asked or self._reports else None, errors=errors)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from chronosd.broker.commands import Steps, ask_each
+from chronosd.broker.commands import Operation, send_each
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.sweep import count_trimmable
 from chronosd.config.schema import JanitorConfig
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.task import State
 
 log = get_logger("chronosd.supervisor")
@@ -37,7 +37,7 @@ class UnsetLimits:
         self._given = limits.model_fields_set
         self._warned = warned
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         # The janitor reports errors of these sets.
         if self._is_watched("max_completed"):
             over = yield from self._count(State.COMPLETED, None, _DEFAULTS.max_completed)
@@ -50,13 +50,13 @@ class UnsetLimits:
             self._warn(
                 "archived_retention", "archived", queues, f"{_DEFAULTS.archived_retention / 86_400:g}d"
             )
-        return Done()
+        return PassResult()
 
     def _is_watched(self, key: str) -> bool:
         return key not in self._given and key not in self._warned
 
-    def _count(self, state: State, age_s: float | None, keep: int) -> Steps[dict[str, int]]:
-        counts = yield from ask_each([count_trimmable(queue, state, age_s, keep) for queue in self._queues])
+    def _count(self, state: State, age_s: float | None, keep: int) -> Operation[dict[str, int]]:
+        counts = yield from send_each([count_trimmable(queue, state, age_s, keep) for queue in self._queues])
         return {queue.name: n for queue, n in zip(self._queues, counts, strict=True) if isinstance(n, int)}
 
     def _warn(self, key: str, state: str, queues: Sequence[str], default: str) -> None:

@@ -10,20 +10,20 @@ import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from chronosd.config.fields import MOST_WORKERS
+from chronosd.config.fields import MAX_WORKERS
 from chronosd.config.pools import Pool, pools_of
 from chronosd.config.schema import Config
 from chronosd.supervisor.backoff import Backoff
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class WorkerPlace:
     """The place of one worker after the other."""
 
     index: int
     pool: Pool
-    worker: Worker | None = None
+    worker: SupervisedWorker | None = None
     backoff: Backoff = field(default_factory=Backoff)
     spawn_at: float | None = 0.0
     """When the next worker is due here; None while there is one."""
@@ -44,7 +44,7 @@ class Layout:
 
     def __init__(self, config: Config, previous: Layout | None = None) -> None:
         self.pools: Mapping[str, Pool] = pools_of(config)
-        self.places: list[Place] = []
+        self.places: list[WorkerPlace] = []
         # Worker 0 should live long, because each of its successors connects to the database again.
         for name, pool in sorted(self.pools.items(), key=lambda item: item[1].recycle.max_tasks > 0):
             if previous and name in previous.pools and previous.pools[name].workers == pool.workers:
@@ -57,16 +57,16 @@ class Layout:
         """The pool that is scaled if none is named: ``default``, or else the first."""
         return next(iter(self.pools))
 
-    def places_of(self, pool: str) -> list[Place]:
+    def places_of(self, pool: str) -> list[WorkerPlace]:
         return [place for place in self.places if place.pool.name == pool]
 
-    def scale(self, pool: str, *, count: int | None = None, change: int = 0) -> list[Worker]:
+    def scale(self, pool: str, *, count: int | None = None, change: int = 0) -> list[SupervisedWorker]:
         """Changes the size of a pool to ``count`` or by ``change``; returns the workers that lose a place."""
         own = self.places_of(pool)
-        size = max(1, min(len(own) + change if count is None else count, MOST_WORKERS))
+        size = max(1, min(len(own) + change if count is None else count, MAX_WORKERS))
         taken = {place.index for place in self.places}
         free = (index for index in itertools.count() if index not in taken)
-        self.places += [Place(next(free), self.pools[pool]) for _ in range(size - len(own))]
+        self.places += [WorkerPlace(next(free), self.pools[pool]) for _ in range(size - len(own))]
         for place in own[size:]:
             self.places.remove(place)
         return [place.worker for place in own[size:] if place.worker is not None]

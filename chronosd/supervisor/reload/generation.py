@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from chronosd.config.schema import Config
 from chronosd.supervisor.processes.blame import Reason
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.places import Layout, Place
+from chronosd.supervisor.processes.places import Layout, WorkerPlace
 from chronosd.supervisor.processes.release import Release
 from chronosd.supervisor.processes.stacks import innermost
-from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, EXIT_RUNTIME, Phase, Worker
+from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, EXIT_RUNTIME, Phase, SupervisedWorker
 
 STACKS_BEFORE_S = 0.2
 """How long before the time limit processes that hang are asked for their stacks."""
@@ -42,7 +42,7 @@ class Generation:
         self._release = release
         self._limit_at = limit_at
         self._has_asked_stacks = False
-        self._late: Worker | None = None
+        self._late: SupervisedWorker | None = None
         """A worker that was still loading at the time limit."""
 
     @property
@@ -51,7 +51,7 @@ class Generation:
         return len(self.layout.places)
 
     @property
-    def workers(self) -> list[Worker]:
+    def workers(self) -> list[SupervisedWorker]:
         """Those that have been forked."""
         return [place.worker for place in self.layout.places if place.worker is not None]
 
@@ -80,7 +80,7 @@ class Generation:
         elif vacant := [place for place in self.layout.places if place.worker is None]:
             self._fork(vacant[0], now)
 
-    def _fork(self, place: Place, now: float) -> None:
+    def _fork(self, place: WorkerPlace, now: float) -> None:
         try:
             worker = self._fleet.fork(place, now, self.config, self._release)
         except OSError as error:
@@ -88,7 +88,7 @@ class Generation:
         worker.kill_at = None  # the reload's limit applies
         place.worker, place.spawn_at = worker, None
 
-    def _loading(self) -> list[Worker]:
+    def _loading(self) -> list[SupervisedWorker]:
         return [worker for worker in self.workers if worker.phase is Phase.STARTING]
 
     def _ask_stacks(self) -> None:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from chronosd.config.schema import Config
-from chronosd.ipc.board import WorkerState
+from chronosd.ipc.board import WorkerStatus
 from chronosd.ipc.metrics import RELOADS
 from chronosd.log import get_logger, is_watched
 from chronosd.supervisor import recycle
@@ -79,7 +79,7 @@ class Result:
         return not self.problems
 
 
-Reply = Callable[[Result], None]
+ReloadCallback = Callable[[Result], None]
 _Stages = Generator[None, None, None]
 """Goes on after every ``yield`` at the next tick, and raises ReloadFailed."""
 
@@ -107,8 +107,8 @@ class Reload:
         """How the last one ended."""
         self.is_asked = False
         """Whether a reload has been requested that has not begun."""
-        self._replies: list[Reply] = []
-        self._next_replies: list[Reply] = []
+        self._replies: list[ReloadCallback] = []
+        self._next_replies: list[ReloadCallback] = []
         self._stages: _Stages | None = None
         self._preflight: Preflight | None = None
         self._next: Generation | None = None
@@ -122,7 +122,7 @@ class Reload:
             maintenance.totals.add(RELOADS, result, n=0)  # a counter is there from the start
         selector.on_fork(self._close_in_child)
 
-    def ask(self, reply: Reply | None = None) -> None:
+    def ask(self, reply: ReloadCallback | None = None) -> None:
         """Reloads as soon as that is possible; ``reply`` is called with the result."""
         self.is_asked = True
         if reply is not None:
@@ -227,7 +227,7 @@ class Reload:
             self._next = None
         self.stage = Stage.SWITCHING
         until = time.monotonic() + _SWITCH_S
-        states = (WorkerState.DRAINING, WorkerState.STOPPED)  # in which no worker starts a task any more
+        states = (WorkerStatus.DRAINING, WorkerStatus.STOPPED)  # in which no worker starts a task any more
         while time.monotonic() < until and any(w.exit is None and w.board.state not in states for w in old):
             yield
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from functools import partial
 from itertools import compress
 
-from chronosd.broker.admin.stale_schedules import SCAN_S, Flaw, find_flaws, no_handler, wrong_arguments
-from chronosd.broker.commands import Steps, ask_all, plain
+from chronosd.broker.admin.stale_schedules import SCAN_S, Defect, find_defects, no_handler, wrong_arguments
+from chronosd.broker.commands import Operation, redis_command, send_all
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.schedule import Schedule
 from chronosd.config.command_line import command
@@ -19,23 +19,25 @@ from chronosd.handlers.handler import Handler
 from chronosd.handlers.outcome import UnknownArguments
 
 
-def stored_warnings(config: Config, handlers: Mapping[str, Handler]) -> Steps[list[str]]:
-    """One line for each queue, kind and type of flaw. Raises BrokerError."""
+def stored_warnings(config: Config, handlers: Mapping[str, Handler]) -> Operation[list[str]]:
+    """One line for each queue, kind and type of defect. Raises BrokerError."""
     queues = [Namespace(config.namespace).queue(name) for name in config.queues]
-    have_schedules = yield from ask_all([plain("EXISTS", queue.listed, parse=bool) for queue in queues])
+    have_schedules = yield from send_all(
+        [redis_command("EXISTS", queue.listed, parse=bool) for queue in queues]
+    )
     lines: list[str] = []
     until = time.monotonic() + SCAN_S
     for index, queue in enumerate(compress(queues, have_schedules)):
         is_complete = False
         if index == 0 or time.monotonic() < until:
-            found, is_complete = yield from find_flaws(queue, partial(_flaw, handlers), until)
-            lines += [f"{affected.problem}; {affected.flaw.remedy}" for affected in found]
+            found, is_complete = yield from find_defects(queue, partial(_defect, handlers), until)
+            lines += [f"{affected.problem}; {affected.defect.remedy}" for affected in found]
         if not is_complete:
             return [*lines, f"not all stored schedules were checked; run {command('doctor', deep=True)}"]
     return lines
 
 
-def _flaw(handlers: Mapping[str, Handler], schedule: Schedule) -> Flaw | None:
+def _defect(handlers: Mapping[str, Handler], schedule: Schedule) -> Defect | None:
     if schedule.kind not in handlers:
         return no_handler(schedule.kind)
     try:
@@ -43,4 +45,4 @@ def _flaw(handlers: Mapping[str, Handler], schedule: Schedule) -> Flaw | None:
     except (InvalidPayload, UnknownArguments) as error:
         return wrong_arguments(schedule.kind, str(error))
     warning = zone_warning(schedule.rule)
-    return Flaw("", warning, "then store it again") if warning else None
+    return Defect("", warning, "then store it again") if warning else None

@@ -15,7 +15,7 @@ from chronosd.ipc.control_client import BLOCKED_S
 from chronosd.web.console.listing import for_page
 from chronosd.web.console.sources import Sources
 
-_MOST = 100
+_MAX_READ = 100
 """Tasks that are read of each queue."""
 _NEARLY = 0.8
 """A task that has used this share of its timeout is highlighted."""
@@ -42,7 +42,7 @@ class Active:
 
 
 @dataclass(slots=True)
-class Worker:
+class WorkerView:
     """A worker and its tasks, the longest first."""
 
     number: str
@@ -63,7 +63,7 @@ class Host:
     facts: Daemon
     is_own: bool
     """Whether it serves this console, which can scale and restart no other daemon."""
-    workers: dict[str, Worker]
+    workers: dict[str, WorkerView]
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
@@ -71,7 +71,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     stats = [one for one in await sources.queues.get() or () if one.active]
     names, daemons = [one.queue for one in stats], await sources.daemons.get() or ()
     tasks = await sources.ask(lambda inspector: _read(inspector, names))
-    more = sum(max(one.active - _MOST, 0) for one in stats)
+    more = sum(max(one.active - _MAX_READ, 0) for one in stats)
     own = sources.status()
     return {
         "hosts": _hosts(tasks, daemons, sources.config, own.get("name", ""), sources.now()),
@@ -84,7 +84,7 @@ def _read(inspector: Inspector, queues: Iterable[str]) -> list[ListedTask]:
     return [
         for_page(task)
         for name in queues
-        for task in inspector.list_tasks(name, "active", limit=_MOST, brief=True).tasks
+        for task in inspector.list_tasks(name, "active", limit=_MAX_READ, brief=True).tasks
     ]
 
 
@@ -97,7 +97,7 @@ def _hosts(
             one,
             one.name == own,
             {
-                str(worker.pid): Worker(str(worker.index), worker)
+                str(worker.pid): WorkerView(str(worker.index), worker)
                 for worker in one.workers
                 if worker.role == "running"
             },
@@ -111,7 +111,7 @@ def _hosts(
         active = _active(task, known.get((task.queue, task.entry)), config, now)
         facts = _holder(task, host.facts)
         key = task.consumer if facts is None else str(facts.pid)
-        host.workers.setdefault(key, Worker(number, facts)).tasks.append(active)
+        host.workers.setdefault(key, WorkerView(number, facts)).tasks.append(active)
     for host in hosts.values():
         for one in host.workers.values():
             one.tasks.sort(key=lambda active: -(active.running_s or 0.0))

@@ -11,7 +11,7 @@ from chronosd.inspector.doctor.diagnosis import combined
 from chronosd.inspector.doctor.finding import Problem, listed, problems
 from chronosd.inspector.doctor.tasks import RECENT_S, Failures, dead_letter_findings
 from chronosd.inspector.inspector import Finding, QueueStats
-from chronosd.web.console.dead_letters import Group
+from chronosd.web.console.dead_letters import DeadLetterGroup
 from chronosd.web.console.remedies import Button, buttons_for
 from chronosd.web.console.render import encode, url_of_task
 from chronosd.wording import counted, shortened
@@ -22,8 +22,8 @@ _QUOTING_ERRORS = {"behind", "outbox-failed"}
 """Findings that name no task or kind, but may quote an error of the application."""
 _STEP_S = 60
 """The start of the last 24 hours is rounded to this, so that the page does not change with every request."""
-_MOST_PARTS = 100
-_MOST_CAUSES = 5
+_MAX_PARTS = 100
+_MAX_CAUSES = 5
 """Further rows that only have dead letters are folded into one, so that they do not hide warnings."""
 
 
@@ -57,7 +57,7 @@ class Item:
 def items(
     findings: Sequence[Finding],
     queues: Sequence[QueueStats],
-    letters: Sequence[Group] | None,
+    letters: Sequence[DeadLetterGroup] | None,
     of_daemons: Sequence[Finding],
     now: float,
 ) -> tuple[list[Item], list[Item]]:
@@ -89,14 +89,14 @@ def items(
         item = _of_problem(problem, since, is_of_daemon=is_of_daemon)
         if not first.is_error and first.code == "new-dead-letters":
             causes += 1
-            if causes <= _MOST_CAUSES:
+            if causes <= _MAX_CAUSES:
                 urgent.append(item)
         elif first.is_error or is_of_daemon or not _is_remark(first):
             urgent.append(item)
         else:
             remarks.append(item)
-    if causes > _MOST_CAUSES:
-        rarer = f"{counted(causes - _MOST_CAUSES, 'rarer error')} in the last 24 hours"
+    if causes > _MAX_CAUSES:
+        rarer = f"{counted(causes - _MAX_CAUSES, 'rarer error')} in the last 24 hours"
         urgent.append(Item("Dead letters", rarer, "", "red", "dead", key="rarer"))
     return urgent, remarks
 
@@ -112,7 +112,7 @@ def _is_remark(warning: Finding) -> bool:
 
 
 def _of_letters(
-    letters: Iterable[Group], since: float, crashing: Collection[tuple[str, str]]
+    letters: Iterable[DeadLetterGroup], since: float, crashing: Collection[tuple[str, str]]
 ) -> Iterator[Finding]:
     by_queue: dict[str, list[Failures]] = {}
     for one in letters:
@@ -136,7 +136,7 @@ def _of_problem(problem: Problem, since: float, *, is_of_daemon: bool) -> Item:
             "dead" if problem.count_of("new-dead-letters") else "",
             key=f"{first.code} {' '.join(first.kinds)}",
             stack=first.stack,
-            parts=tuple(islice(_parts(problem), _MOST_PARTS)),
+            parts=tuple(islice(_parts(problem), _MAX_PARTS)),
             is_verbatim=item.is_verbatim,
         )
     if problem.pattern is None:

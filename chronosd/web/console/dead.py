@@ -7,7 +7,7 @@ from typing import Any
 
 from starlette.requests import Request
 
-from chronosd.web.console.dead_letters import Group
+from chronosd.web.console.dead_letters import DeadLetterGroup
 from chronosd.web.console.history import Bars, count_over_time, draw
 from chronosd.web.console.sources import Sources
 
@@ -39,5 +39,5 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     }
 
 
-def _last_day(group: Group, now: float) -> Bars:
+def _last_day(group: DeadLetterGroup, now: float) -> Bars:
     return draw(count_over_time(group.times, now - _DAY_S, now, _PARTS))

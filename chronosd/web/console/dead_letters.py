@@ -15,7 +15,7 @@ from chronosd.inspector.selection import Selection
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class DeadLetterGroup:
     """The dead letters of one reason or cause, as they were when they were read."""
 
     key: str
@@ -63,9 +63,9 @@ class Group:
 class DeadLetters:
     """All groups, and how far the dead letters have been read."""
 
-    groups: tuple[Group, ...]
+    groups: tuple[DeadLetterGroup, ...]
     """By queue, kind and error; those with the most dead letters first."""
-    causes: tuple[Group, ...]
+    causes: tuple[DeadLetterGroup, ...]
     """The same dead letters by error alone."""
     seen: int
     total: int
@@ -73,7 +73,7 @@ class DeadLetters:
     """When they were read, by the server's clock. Later ones are not among them."""
     _read: dict[str, Reasons] = field(repr=False)
 
-    def group_of(self, selection: Selection) -> Group | None:
+    def group_of(self, selection: Selection) -> DeadLetterGroup | None:
         """The group whose buttons select these tasks, if there is one."""
         for one in (*self.causes, *self.groups):
             if one.reason == selection.reason and selection.queues in (None, one.queues):
@@ -88,7 +88,7 @@ def read_dead_letters(inspector: Inspector, previous: DeadLetters | None) -> Dea
     read = read_newest_dead_letters(inspector, inspector.queue_names(), previous=known)
     alike: Counter[str] = Counter()
     reasons: list[Reason] = []
-    groups: dict[int, Group] = {}  # by the identity of the reason
+    groups: dict[int, DeadLetterGroup] = {}  # by the identity of the reason
     for part in read.values():
         oldest_first = sorted(part.all, key=lambda reason: reason.times[0])
         unread_until = oldest_first[0].times[0] if part.unread and oldest_first else 0.0
@@ -107,8 +107,8 @@ def read_dead_letters(inspector: Inspector, previous: DeadLetters | None) -> Dea
     )
 
 
-def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> Group:
-    return Group(
+def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> DeadLetterGroup:
+    return DeadLetterGroup(
         _key(f"{reason.queue} {reason.kind} {reason.pattern.shape}", alike),
         (reason.queue,),
         (reason.kind,),
@@ -121,14 +121,14 @@ def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> Grou
     )
 
 
-def _of_cause(cause: Cause, alike: Counter[str]) -> Group:
+def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
     samples = [sample for reason in cause.reasons for sample in reversed(reason.samples)]
     kinds: Counter[str] = Counter()
     queues: Counter[str] = Counter()
     for reason in cause.reasons:
         kinds[reason.kind] += reason.count
         queues[reason.queue] += reason.count
-    return Group(
+    return DeadLetterGroup(
         _key(str(cause.pattern.shape), alike),
         tuple(queues),
         tuple(kinds),

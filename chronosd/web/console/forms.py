@@ -13,7 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from chronosd.errors import InvalidTask
 
 _SLOWEST_S = 10.0
-_MOST_FIELDS = 1000
+_MAX_FIELDS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ async def read_form(request: Request, most: int) -> Form:
                 if len(data) > most:
                     raise BadForm("the form is too large")
         fields = parse_qsl(
-            data.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=_MOST_FIELDS
+            data.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=_MAX_FIELDS
         )
     except TimeoutError:
         raise BadForm("the form took too long to arrive") from None

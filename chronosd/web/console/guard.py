@@ -37,7 +37,7 @@ from chronosd.web.console.sessions import (
 
 _log = get_logger("chronosd.web")
 
-_LONGEST_FORM = 1 << 20
+_MAX_FORM = 1 << 20
 """200 ids of 512 bytes, percent-encoded, fit."""
 _FOR_PROBES = ("/livez", "/readyz")
 HEADERS = {
@@ -105,7 +105,7 @@ class Guard:
         status, problem = 403, "the request does not come from a page of this console"
         if is_from_us(caller.headers, self._url):
             try:
-                form = await read_form(request, _LONGEST_FORM)
+                form = await read_form(request, _MAX_FORM)
             except BadForm as error:
                 status, problem = 400, str(error)
             else:

@@ -15,12 +15,12 @@ from chronosd.ipc.metrics import BOUNDS_S
 from chronosd.web.filters import clock, number
 
 _WIDTH = 0.72
-_LEAST = 3.0
+_MIN_BAR_HEIGHT = 3.0
 """The height of the smallest bar that is not zero: it has to be seen."""
 
-_MOST_BARS = 100
+_MAX_BARS = 100
 _SPARK_BARS = 30
-_LONGEST_S = 2 * BOUNDS_S[-1]
+_MAX_S = 2 * BOUNDS_S[-1]
 """Longer waits have no bound in the counters."""
 
 
@@ -56,7 +56,7 @@ def draw(values: Sequence[float], top: float = 0.0) -> Bars:
     """Bars without a scale. ``top`` is the value of the full height; by default the highest."""
     top = top or max(values, default=0) or 1
     path = "".join(
-        f"M{place} 100V{100 - max(_LEAST, 100 * min(value / top, 1)):.1f}h{_WIDTH}V100z"
+        f"M{place} 100V{100 - max(_MIN_BAR_HEIGHT, 100 * min(value / top, 1)):.1f}h{_WIDTH}V100z"
         for place, value in enumerate(values)
         if value > 0
     )
@@ -100,7 +100,7 @@ class Part:
 
     def wait(self, share: float) -> float:
         """The seconds within which this share of the tasks has started; 0 if none has."""
-        return min(self.total.wait_s(share) or 0.0, _LONGEST_S)
+        return min(self.total.wait_s(share) or 0.0, _MAX_S)
 
 
 def charts(points: Sequence[HistoryPoint], now: float) -> list[Chart]:
@@ -108,7 +108,7 @@ def charts(points: Sequence[HistoryPoint], now: float) -> list[Chart]:
     known = [place for place, one in enumerate(points) if one.is_known]
     if not known:
         return []
-    parts = _together(points, -(-len(points) // _MOST_BARS))
+    parts = _together(points, -(-len(points) // _MAX_BARS))
     times, newest = [one.at for one in parts], _part(points[known[-1] : known[-1] + 1])
     begin = clock(times[0], now)
 

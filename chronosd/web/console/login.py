@@ -26,8 +26,8 @@ _REMEMBERED = 10_000
 
 _log = get_logger("chronosd.web")
 
-_LONGEST_FORM = 16_384
-_MOST_WAITING = 20
+_MAX_FORM = 16_384
+_MAX_WAITING = 20
 """How many logins may wait for their check. Each takes a fraction of a second."""
 
 
@@ -114,12 +114,12 @@ class Login:
             log_refusal("the request does not come from a page of this console", caller, None, do="login")
             return self._show(request, caller, "", "Please log in on this page.", 403)
         try:
-            form = await read_form(request, _LONGEST_FORM)
+            form = await read_form(request, _MAX_FORM)
         except BadForm as error:
             return self._show(request, caller, "", f"Please try again: {error}.", 400)
         name, back = form.get("name").strip()[:100], form.get("back")
         keys = f"name {name}", f"from {network_of(caller.address)}"
-        wait_s = self._attempts.begin(*keys) if self._waiting < _MOST_WAITING else 1.0
+        wait_s = self._attempts.begin(*keys) if self._waiting < _MAX_WAITING else 1.0
         if wait_s > 0:
             log_refusal("too many attempts", caller, None, do="login", name=name)
             problem = f"Too many attempts. Try again in {span(max(round(wait_s), 1))}."

@@ -15,9 +15,9 @@ from chronosd.web.console.attention import items
 from chronosd.web.console.sorting import Columns, table
 from chronosd.web.console.sources import Hosts, Sources, hours_in
 
-_MOST_QUEUES = 500
-_MOST_DAEMONS = 200
-_MOST_SPARKS = 50
+_MAX_QUEUES = 500
+_MAX_DAEMONS = 200
+_MAX_SPARKS = 50
 """With more queues their small charts are left out: they would make most of the page."""
 
 _COLUMNS: Columns[QueueStats] = {
@@ -54,7 +54,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         [*(local.findings if local else ()), *hosts.findings],
         sources.now(),
     )
-    rates = history.of_queues(points) if len(queues) <= _MOST_SPARKS else {}
+    rates = history.of_queues(points) if len(queues) <= _MAX_SPARKS else {}
     columns = dict(_COLUMNS)
     if rates:
         columns["rate"] = "Per minute", lambda queue: rates.get(queue.queue, (0.0,))[0]
@@ -66,8 +66,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "charts": history.charts(points, time.time()),
         "queues": table(queues, lambda queue: queue.queue, columns, request.query_params),
         "has_retries": any(one.retry for one in queues),
-        "most": _MOST_QUEUES,
+        "most": _MAX_QUEUES,
         "rates": rates,
         "daemons": sorted(hosts.daemons, key=lambda daemon: daemon.name not in troubled),
-        "most_daemons": _MOST_DAEMONS,
+        "most_daemons": _MAX_DAEMONS,
     }

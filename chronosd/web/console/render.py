@@ -20,7 +20,7 @@ from starlette.responses import Response
 from chronosd.web.filters import cut, templates
 from chronosd.wording import json_text
 
-_LONGEST_VALUE = 100_000
+_MAX_VALUE = 100_000
 
 _TOKEN = f"token-{secrets.token_hex(16)}"
 """Stands for the token while a page is made: its tag must not change with each token."""
@@ -88,7 +88,7 @@ def url_of_task(queue: str, task_id: str) -> str:
 
 def pretty(value: Any) -> str:
     """Arguments or a result over several lines; only the command line shows very long ones as a whole."""
-    return cut(json_text(value, pretty=True), _LONGEST_VALUE)
+    return cut(json_text(value, pretty=True), _MAX_VALUE)
 
 
 templates.filters["encode"] = encode

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 from urllib.parse import urlencode
 
-Row = TypeVar("Row")
+Sortable = TypeVar("Sortable")
 
-Columns = Mapping[str, tuple[str, Callable[[Row], float]]]
+Columns = Mapping[str, tuple[str, Callable[[Sortable], float]]]
 """The numeric columns by their name in the URL: the heading, and the value of a row."""
 
 
 @dataclass(frozen=True, slots=True)
-class Table(Generic[Row]):
+class Table(Generic[Sortable]):
     """The rows that match the filter, in order."""
 
-    rows: list[Row]
+    rows: list[Sortable]
     headings: dict[str, str]
     """Of the numeric columns, by name."""
     sort: str
@@ -32,12 +32,12 @@ class Table(Generic[Row]):
 
 
 def table(
-    rows: Iterable[Row],
-    name_of: Callable[[Row], str],
-    columns: Columns[Row],
+    rows: Iterable[Sortable],
+    name_of: Callable[[Sortable], str],
+    columns: Columns[Sortable],
     asked: Mapping[str, str],
     default: str = "name",
-) -> Table[Row]:
+) -> Table[Sortable]:
     """Keeps the rows whose name contains the filter, ignoring case. Rows with equal values sort by name."""
     text, sort = asked.get("filter", "").strip(), asked.get("sort", "")
     sort = sort if sort == "name" or sort in columns else default

@@ -19,7 +19,7 @@ from functools import cache
 from typing import Any
 
 from chronosd import log
-from chronosd.broker.tasks.task_log import LONGEST_LINE, MOST_LINES, LogLine, encode_log
+from chronosd.broker.tasks.task_log import MAX_LINE, MAX_LINES, LogLine, encode_log
 from chronosd.config.passwords import mask
 from chronosd.handlers.frames import clean
 from chronosd.handlers.outcome import describe
@@ -27,8 +27,8 @@ from chronosd.task import running_task
 from chronosd.wording import shortened
 from chronosd.worker.execution.run import Run
 
-_HELD = 2 * LONGEST_LINE  # a longer text is masked before it is cut, which could hide a password's URL
-_LONGEST_NAME = 100
+_HELD = 2 * MAX_LINE  # a longer text is masked before it is cut, which could hide a password's URL
+_MAX_NAME = 100
 _PLAIN_RECORD = len(vars(logging.makeLogRecord({}))) + 1  # with `message`
 _MAKE_RECORDS = (logging.Logger, logging.LoggerAdapter)
 _SCALARS = (str, int, float, bool)
@@ -41,7 +41,7 @@ def stored_log(run: Run) -> bytes:
     if run.log_lines is None:
         return b""
     lines = [
-        LogLine(at, _shown(level, 20).lower(), _shown(name, _LONGEST_NAME), _shown(text, LONGEST_LINE))
+        LogLine(at, _shown(level, 20).lower(), _shown(name, _MAX_NAME), _shown(text, MAX_LINE))
         for at, level, name, text in run.log_lines.copy()  # a thread may still be logging
     ]
     return encode_log(run.attempt, lines, run.log_count)
@@ -55,7 +55,7 @@ def _add(run: Run, at: float, level: str, name: str, text: str) -> None:
     if len(text) > _HELD:
         text = mask(text)[:_HELD]
     if run.log_lines is None:
-        run.log_lines = deque(maxlen=MOST_LINES)
+        run.log_lines = deque(maxlen=MAX_LINES)
     run.log_lines.append((at, level, name, text))
     run.log_count += 1
 

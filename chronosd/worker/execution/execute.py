@@ -50,7 +50,7 @@ from chronosd.handlers.outcome import (
     stack_of,
 )
 from chronosd.handlers.steps import Steps
-from chronosd.ipc.board import MOST_THREADS, Board, Cell
+from chronosd.ipc.board import MAX_THREADS, Board, Cell
 from chronosd.task import Task, running_task
 from chronosd.worker.execution import attempt_log, cancellation, flask_context, forks, termination
 from chronosd.worker.execution.default_pool import DefaultPool
@@ -71,7 +71,7 @@ CANCELLED = Rejected(cancel.CANCELLED)
 """The outcome of a run whose task was cancelled, unless it has succeeded by then."""
 
 hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
-"""Collects the tasks of a guest, which has to end them itself."""
+"""Collects the tasks of an in-process worker, which has to end them itself."""
 
 _log = log.get_logger("chronosd.worker")
 _GAP_NS = int(GAP_S * 1e9)
@@ -113,7 +113,7 @@ class Executor:
         unstarted: Callable[[Run], None],
         main_thread: MainThread | None = None,
         *,
-        is_guest: bool = False,
+        is_in_process: bool = False,
     ) -> None:
         self._board = board
         self._finished = finished
@@ -122,10 +122,10 @@ class Executor:
         self._main_thread = main_thread
         if main_thread is not None:
             main_thread.collect = self._sync_ended
-        self.threads = main_thread or Threads(limit, self._sync_ended, is_guest=is_guest)
-        self._host_pid = os.getpid() if is_guest else 0
+        self.threads = main_thread or Threads(limit, self._sync_ended, is_in_process=is_in_process)
+        self._host_pid = os.getpid() if is_in_process else 0
         self.default_pool = DefaultPool(limit)
-        if not is_guest:
+        if not is_in_process:
             self._loop.set_default_executor(self.default_pool)
         self.new_context = context_factory()
         """Returns the context in which an attempt begins."""
@@ -309,7 +309,7 @@ class Executor:
         self._async_ended(run, outcome)
 
     def _exit_if_forked(self, error: BaseException | None) -> None:
-        """Ends a child that a handler has forked. A guest has no fork hook that would tell it so."""
+        """Ends a child that a handler has forked. An in-process worker has no fork hook to detect it."""
         if forks.is_child or (self._host_pid and self._host_pid != os.getpid()):
             forks.exit_child(error)
 
@@ -385,7 +385,7 @@ class Executor:
             if run.is_measured:
                 run.thread_began_s = time.thread_time()
             run.thread = thread
-            if thread <= MOST_THREADS:
+            if thread <= MAX_THREADS:
                 self._board.cells[_THREADS_AT + thread] = run.slot + 1
             value = self._main_thread.call(run, task) if self._main_thread else run.handler.func(task)
             if task.stored is not run and isinstance(task.stored, Steps):
@@ -420,7 +420,7 @@ class Executor:
             self.unverify()
         cells[_LOOP_BEAT] = now_ns
         self.expiry_log.write_if_due()
-        if self._keeps_logs:  # a guest has no import hook that would report a late import
+        if self._keeps_logs:  # an in-process worker has no import hook that would report a late import
             attempt_log.watch_structlog()
         for run in self.running:  # also while Redis is away, and no cycle ends
             self.arm_timeout(run)

@@ -17,7 +17,7 @@ from typing import Any
 from chronosd import log
 from chronosd.broker.message import Message
 from chronosd.ipc.board import Board, Cell
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.worker.execution.error_reports import report_failure
 from chronosd.worker.execution.run import Run
 
@@ -31,12 +31,12 @@ def has_expired(run: Run, board: Board, delay_s: float = 0.0) -> bool:
     return time.monotonic_ns() + board.cells[Cell.SERVER_CLOCK] + delay_s * 1e9 >= run.expires_at * 1_000_000
 
 
-def report_expired_failure(message: Message, facts: Mapping[str, Any]) -> End:
+def report_expired_failure(message: Message, facts: Mapping[str, Any]) -> CountedOutcome:
     """Logs and reports a task that has expired after a failure; returns what it counts as."""
     event = "task discarded" if message.no_archive else "task archived"
     _log.error(event, **facts, error=message.last_err, expired=True)
     report_failure(facts, f"{message.last_err} (expired before its next attempt)")
-    return End.DISCARDED if message.no_archive else End.ARCHIVED
+    return CountedOutcome.DISCARDED if message.no_archive else CountedOutcome.ARCHIVED
 
 
 class ExpiryLog:

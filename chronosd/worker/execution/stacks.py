@@ -15,8 +15,8 @@ from typing import Any
 from chronosd.worker.execution.run import Run
 from chronosd.worker.execution.stepping import stepped
 
-_MOST_PARTS = 150
-_MOST_FRAMES = 50
+_MAX_PARTS = 150
+_MAX_FRAMES = 50
 
 
 def stacks(runs: Iterable[Run], entries: Collection[tuple[str, str]]) -> str:
@@ -27,9 +27,9 @@ def stacks(runs: Iterable[Run], entries: Collection[tuple[str, str]]) -> str:
     for run in runs:
         if run.aio is None or (entries and (run.message.queue, run.entry.decode()) not in entries):
             continue
-        frames = list(_frames(run.aio.get_coro()))[:_MOST_FRAMES]
+        frames = list(_frames(run.aio.get_coro()))[:_MAX_FRAMES]
         parts.append(_part(f"Task {run.message.id} of kind {run.message.kind}, waiting", frames[::-1]))
-        if len(parts) >= _MOST_PARTS:
+        if len(parts) >= _MAX_PARTS:
             break
     return "".join(parts)
 
@@ -41,7 +41,7 @@ def _threads() -> Iterator[str]:
             continue
         frames: list[FrameType] = []
         frame: FrameType | None = innermost
-        while frame is not None and len(frames) < _MOST_FRAMES:
+        while frame is not None and len(frames) < _MAX_FRAMES:
             frames.append(frame)
             frame = frame.f_back
         yield _part(f"Thread {names.get(ident, ident)}", frames)

@@ -36,11 +36,11 @@ class Threads:
     """A pool of at most ``limit`` threads, started as they are needed.
 
     Not daemon threads: a thread that a handler starts would inherit that, and not be joined at exit.
-    A guest's threads are daemon threads, because a stuck handler must not hold up the application's exit.
+    An in-process worker's threads are daemon threads, so that a stuck handler cannot block the exit.
     """
 
     def __init__(
-        self, limit: int, collect: Callable[[Run, Outcome | None], None], *, is_guest: bool = False
+        self, limit: int, collect: Callable[[Run, Outcome | None], None], *, is_in_process: bool = False
     ) -> None:
         self._limit = limit
         self._collect = collect
@@ -49,9 +49,9 @@ class Threads:
         self._done: deque[tuple[Run, Outcome | None]] = deque()
         self._active = 0
         self.started: list[threading.Thread] = []
-        self.is_guest = is_guest
+        self.is_in_process = is_in_process
         self._woken = False
-        if not is_guest:
+        if not is_in_process:
             # called before threads are joined, unlike atexit; ThreadPoolExecutor does the same
             threading._register_atexit(self.end)  # type: ignore[attr-defined]
 
@@ -68,7 +68,9 @@ class Threads:
             name = f"handler-{number}"
             try:
                 _refuse_greenlets()
-                thread = threading.Thread(target=work, args=(self, number), name=name, daemon=self.is_guest)
+                thread = threading.Thread(
+                    target=work, args=(self, number), name=name, daemon=self.is_in_process
+                )
                 thread.start()
                 self.started.append(thread)
             except RuntimeError:  # such as a limit of the system: fewer threads have to do

@@ -3,7 +3,7 @@
 ::
 
     main          the process, from the fork to the exit
-    guest         a worker in the application's process, in place of ``main``
+    in_process    a worker in the application's process, in place of ``main``
     preload       prepares a template process, and resets the workers that it forks
     lifecycle     the lifespan, the gate and the drain
     orders        the supervisor's orders to a worker

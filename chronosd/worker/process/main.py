@@ -23,7 +23,7 @@ from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.green_threads import check_threads
 from chronosd.handlers.load import Registry
 from chronosd.handlers.outcome import Sleeping, describe, from_exception
-from chronosd.ipc.board import Cell, WorkerState
+from chronosd.ipc.board import Cell, WorkerStatus
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
 from chronosd.worker.execution import error_reports, forks, termination
@@ -32,7 +32,7 @@ from chronosd.worker.execution.main_thread import MainThread
 from chronosd.worker.finish import finish, save_logs_of_overruns, take_back
 from chronosd.worker.process import exit_hooks
 from chronosd.worker.process.lifecycle import LAST_WORDS_S, Lifecycle, new_client, report_load_error
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 FLUSH_S = 2.0
 """How long a drained worker waits until its last spans are sent. If their collector is down, exporters go on
@@ -56,7 +56,7 @@ def run(spec: WorkerSpec, registry: Registry | None = None) -> int:
         if registry is None:
             log.configure(config.log.level, config.log.format, worker=spec.index)
             registry = import_application(config, spec.redis_url)
-        worker = Worker(config, spec.board, registry.handlers, spec.redis_url)
+        worker = WorkerState(config, spec.board, registry.handlers, spec.redis_url)
     except (ConfigError, HandlerImportError) as error:
         return report_load_error(spec.link, error)
     code = _Process(spec, registry, worker).run()
@@ -87,7 +87,7 @@ def import_application(config: Config, redis_url: str) -> Registry:
 class _Process(Lifecycle):
     """A worker that has its process to itself: it owns the event loop and the signals, and can exit."""
 
-    def __init__(self, spec: WorkerSpec, registry: Registry, worker: Worker) -> None:
+    def __init__(self, spec: WorkerSpec, registry: Registry, worker: WorkerState) -> None:
         super().__init__(spec, registry, worker, _client)
         self._main_thread: MainThread | None = None
         self._has_asked_for_successor = False
@@ -114,7 +114,7 @@ class _Process(Lifecycle):
 
     async def _main(self) -> int:
         code = await super()._main()
-        if self._cells[Cell.STATE] == WorkerState.STOPPED:
+        if self._cells[Cell.STATE] == WorkerStatus.STOPPED:
             await exit_hooks.cancel_background_tasks(LAST_WORDS_S)
         return code
 
@@ -143,7 +143,7 @@ class _Process(Lifecycle):
 
     def _end_late_handlers(self) -> None:
         _log.warning("shutdown_timeout exceeded", running=self._worker.capacity.active)
-        self._cells[Cell.STATE] = WorkerState.STOPPED
+        self._cells[Cell.STATE] = WorkerStatus.STOPPED
         self._abort(0)
 
     def _check_overruns(self) -> None:

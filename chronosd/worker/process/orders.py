@@ -15,10 +15,10 @@ from chronosd.worker.intake import admit, requeue_reading, stop_reading
 from chronosd.worker.ownership import lose_known
 from chronosd.worker.start import requeue_buffered
 from chronosd.worker.state.entries import EntryKey
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 
-def quiet(worker: Worker) -> None:
+def quiet(worker: WorkerState) -> None:
     """Stops fetching. What has not started is requeued, what runs goes on."""
     worker.mode.quiet()
     admit(worker)
@@ -26,40 +26,40 @@ def quiet(worker: Worker) -> None:
     worker.end_backoff.set()
 
 
-def resume(worker: Worker) -> None:
+def resume(worker: WorkerState) -> None:
     """Fetches again, unless the worker drains."""
     worker.mode.resume()
     worker.wake.set()
 
 
-def drain(worker: Worker) -> None:
+def drain(worker: WorkerState) -> None:
     """Stops fetching for good. The loop ends once every task has ended and Redis has been told."""
     worker.mode.drain()
     quiet(worker)
 
 
-def pause(worker: Worker, names: Collection[str]) -> None:
+def pause(worker: WorkerState, names: Collection[str]) -> None:
     """These queues are paused, and no others: what has not started of them is requeued, what runs goes on."""
     paused = frozenset(i for i, queue in enumerate(worker.queues) if queue.name in names)
     for index in worker.mode.pause_only(paused):
-        worker.picker.stocked(index)
+        worker.picker.note_non_empty(index)
     requeue_buffered(worker, paused)
     requeue_reading(worker, paused)
     worker.wake.set()
 
 
-def offer(worker: Worker, counts: Mapping[str, int]) -> None:
+def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
     """So many tasks of these queues, which have limits or an index, may start."""
     for index, queue in enumerate(worker.queues):
         if queue.name in counts:
             worker.picker.offer(index, counts[queue.name])
-            worker.picker.stocked(index)
+            worker.picker.note_non_empty(index)
     if any(worker.queues[index].name in counts for index in worker.connections.being_read):
         end_reads(worker)
     worker.wake.set()
 
 
-def note_awake(worker: Worker, names: Collection[str] | None, number: int) -> None:
+def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) -> None:
     """These queues are awake, and the others sleep; with None all are awake."""
     awake = set(names or ())
     asleep = {i for i, queue in enumerate(worker.queues) if names is not None and queue.name not in awake}
@@ -67,7 +67,7 @@ def note_awake(worker: Worker, names: Collection[str] | None, number: int) -> No
         worker.wake.set()
 
 
-def lose_entries(worker: Worker, entries: NamedEntries, *, was_fresh: bool) -> None:
+def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool) -> None:
     """The supervisor found that leases are lost: async handlers are cancelled, outcomes are not written.
 
     ``was_fresh``: no other worker can have taken over the tasks, so Redis is asked about those that run.
@@ -85,7 +85,7 @@ def lose_entries(worker: Worker, entries: NamedEntries, *, was_fresh: bool) -> N
         hide(asyncio.get_running_loop().create_task(lose_known(worker, running)))
 
 
-def cancel_entries(worker: Worker, entries: NamedEntries) -> None:
+def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
     """These tasks were cancelled. Those that have ended meanwhile have ended."""
     for key, run in _find(worker, entries):
         if run is not None:
@@ -96,7 +96,7 @@ def cancel_entries(worker: Worker, entries: NamedEntries) -> None:
             )  # which finds that it is cancelled, and ends it
 
 
-def _find(worker: Worker, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
+def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
     """Those of the entries that are still here: with their runs, or None while their bodies are read."""
     admit(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}

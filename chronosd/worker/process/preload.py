@@ -32,7 +32,7 @@ from chronosd.worker.process.lifecycle import report_load_error
 
 _log = log.get_logger("chronosd.template")
 
-_LEAST_ENTROPY = 1 << 64
+_MIN_ENTROPY = 1 << 64
 """NumPy takes 128 bits from the system; a smaller seed was chosen by the application."""
 
 
@@ -177,4 +177,4 @@ class _Generators:
 
 def _is_unseeded(bits: Any) -> bool:
     entropy = getattr(bits._seed_seq, "entropy", None)
-    return isinstance(entropy, int) and entropy >= _LEAST_ENTROPY
+    return isinstance(entropy, int) and entropy >= _MIN_ENTROPY

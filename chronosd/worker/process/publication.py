@@ -8,12 +8,12 @@ from chronosd.broker.admin.kinds import RENEWED_S, Publication, redact_kinds
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.log import get_logger
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 _log = get_logger("chronosd.worker")
 
 
-async def keep_published(worker: Worker) -> None:
+async def keep_published(worker: WorkerState) -> None:
     """Runs until it is cancelled. All workers of a daemon have the same handlers, so only one does this."""
     kinds = {kind: describe(handler.declaration) for kind, handler in worker.handlers.items()}
     namespace = worker.queues[0].namespace

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from chronosd.ipc.board import Board
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.tally import Tally
 from chronosd.worker.execution.run import Run
 
@@ -69,7 +69,7 @@ class Entries:
             self.free(run.slot)
             run.slot = -1
 
-    def add_unrunnable(self, key: EntryKey, kind: str, end: End) -> None:
+    def add_unrunnable(self, key: EntryKey, kind: str, end: CountedOutcome) -> None:
         """Holds an entry that ends without a run.
 
         It takes a slot like a run, so that the supervisor can count it if the worker dies. If no slot is
@@ -81,7 +81,7 @@ class Entries:
             self._board.finish(slot, counter)
         self.unrunnable[key] = UnrunnableEntry(slot, counter)
 
-    def recount(self, keys: Iterable[EntryKey], end: End) -> None:
+    def recount(self, keys: Iterable[EntryKey], end: CountedOutcome) -> None:
         """Changes the outcome as which these entries will be counted."""
         for key in keys:
             unrunnable = self.unrunnable.get(key)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from chronosd.errors import Trouble
+from chronosd.errors import ErrorClass
 
 
 class Recovery:
     """Repairs that are due, and the queues whose replies were lost."""
 
     def __init__(self) -> None:
-        self.repairs: set[Trouble] = set()
+        self.repairs: set[ErrorClass] = set()
         """RECREATE the consumer groups, or RECONNECT, before the next cycle."""
         self.lost_replies: set[int] = set()
         """Queues for which a fetch got no reply. It may have delivered entries, which ``XPENDING`` finds."""
@@ -22,7 +22,7 @@ class Recovery:
         """Redis has replied to a cycle."""
         self.answered_at = now
 
-    def require(self, repair: Trouble) -> None:
+    def require(self, repair: ErrorClass) -> None:
         """Has the loop make a repair before the next cycle."""
         self.repairs.add(repair)
 

@@ -1,4 +1,4 @@
-"""`Worker`, which the functions of :mod:`chronosd.worker` share."""
+"""`WorkerState`, which the functions of :mod:`chronosd.worker` share."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from chronosd.worker.steps import StepWriter
 from chronosd.worker.watch import Watcher
 
 
-class Worker:
+class WorkerState:
     """The parts of a worker's state. Queues are known by their index, as on the board.
 
     Args:
@@ -162,11 +162,11 @@ class Worker:
 
     def cpu_rooms(self, governor: Governor) -> dict[int, int]:
         """For each queue that has work, how many more of its tasks there is CPU time for."""
-        stocked, unstarted = self.picker.stocked_queues(), self.unstarted
+        non_empty, unstarted = self.picker.non_empty_queues(), self.unstarted
         if not governor.budget.is_spent:
-            return {queue: governor.room(queue, unstarted) for queue in stocked}
+            return {queue: governor.room(queue, unstarted) for queue in non_empty}
         held, coming = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
-        return {queue: governor.room(queue, coming + held[queue]) for queue in stocked}
+        return {queue: governor.room(queue, coming + held[queue]) for queue in non_empty}
 
     def closed_queues(self) -> set[int]:
         """The queues whose tasks are left in Redis for lack of CPU time."""

@@ -11,7 +11,7 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.message import Message
 from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.tasks.dead_letter import DeadLetters
-from chronosd.broker.tasks.finish import Move, Requeued
+from chronosd.broker.tasks.finish import Requeued, Transition
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.worker.state.entries import EntryKey
 from chronosd.worker.steps import StepWriter, Storing
@@ -46,9 +46,9 @@ class PendingWrites:
         self.unsent: list[Batch] = []
         """Batches for the next cycle, most of them to be resent."""
 
-    def add(self, queue: int, move: Move) -> None:
+    def add(self, queue: int, transition: Transition) -> None:
         """Has the next cycle write a transition."""
-        self.completions[queue].add(move)
+        self.completions[queue].add(transition)
 
     def complete(self, queue: int, entry: bytes, task_id: str, lock: str) -> None:
         """`add` for the most common transition, `Completed`, without building that object."""

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from chronosd import Inspector
 from chronosd.broker.admin import inspect
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.cli.task import ls
 from chronosd.task import State
 from tests.support.bench import Bench
@@ -20,10 +20,10 @@ from tests.support.views import get, visitor
 LONG = b'{"to":"m\xc3\xa4ra","text":"%s","last":"needle"}' % ("ä".encode() * 100_000)
 
 
-def with_bytes_received(bench: Bench, steps: Steps[inspect.TaskPage]) -> tuple[inspect.TaskPage, int]:
+def with_bytes_received(bench: Bench, steps: Operation[inspect.TaskPage]) -> tuple[inspect.TaskPage, int]:
     received = 0
 
-    def watched() -> Steps[inspect.TaskPage]:
+    def watched() -> Operation[inspect.TaskPage]:
         nonlocal received
         replies = None
         while True:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chronosd import Client, PayloadTooLarge, TaskActive
-from chronosd.broker.message import LONGEST
+from chronosd.broker.message import MAX_MESSAGE_BYTES
 from chronosd.broker.tasks import settle
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.inspector.inspector import Inspector
@@ -15,7 +15,7 @@ from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.waiting import LONG_S
 
-TOO_LONG = b" " * (LONGEST + 1)
+TOO_LONG = b" " * (MAX_MESSAGE_BYTES + 1)
 
 
 def put(bench: Bench, task_id: str) -> None:

@@ -107,7 +107,7 @@ def test_the_current_sleep_of_an_earlier_version_is_recognized(bench: Bench, ins
 def test_the_links_of_a_search_lead_through_all_queues_and_states(
     bencher, bench_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(find, "_LONGEST_S", 0.0)
+    monkeypatch.setattr(find, "_MAX_S", 0.0)
     monkeypatch.setattr(find, "_EXTRA_S", 0.0)
     for name in ("a", "b"):
         bench = bencher(name)

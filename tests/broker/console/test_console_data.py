@@ -21,7 +21,7 @@ from chronosd.broker.admin.daemons import (
 from chronosd.broker.admin.history import Counts, Finished, HistoryPoint, add_history, read_history
 from chronosd.broker.keys import Namespace
 from chronosd.ipc.board import Cell
-from chronosd.ipc.metrics import PROCESSED, End
+from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from tests.support.bench import Bench
@@ -165,7 +165,7 @@ class Supervised:
         self.totals = Totals()
         self.data = ConsoleData(bench.namespace, "a-1", lambda: self.totals.values(()))
 
-    def end(self, queue: str, how: End = End.SUCCEEDED, n: int = 1) -> None:
+    def end(self, queue: str, how: CountedOutcome = CountedOutcome.SUCCEEDED, n: int = 1) -> None:
         self.totals.add(PROCESSED, queue, "k", how.label, n=n)
 
     def announce(self, minute: float, *, is_answered: bool = True) -> None:
@@ -189,9 +189,9 @@ def supervised(bench: Bench) -> Supervised:
 def test_each_minute_has_what_ended_since_the_last_one(supervised: Supervised) -> None:
     supervised.end("mail", n=3)
     supervised.announce(10)
-    supervised.end("mail", End.RETRIED)
-    supervised.end("mail", End.POSTPONED)
-    supervised.end("mail", End.LOST)
+    supervised.end("mail", CountedOutcome.RETRIED)
+    supervised.end("mail", CountedOutcome.POSTPONED)
+    supervised.end("mail", CountedOutcome.LOST)
     supervised.announce(10.9)
     assert supervised.written() == {}
     supervised.announce(11)

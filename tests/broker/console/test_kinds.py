@@ -8,7 +8,7 @@ from collections import Counter
 from chronosd import Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, KindCounts, add_history
-from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, End
+from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.web.console.kinds import KindRow, kind_rows
@@ -25,7 +25,12 @@ class Reporter:
         self.report()
 
     def run(
-        self, kind: str, seconds: float, times: int = 1, end: End = End.SUCCEEDED, queue: str = "mail"
+        self,
+        kind: str,
+        seconds: float,
+        times: int = 1,
+        end: CountedOutcome = CountedOutcome.SUCCEEDED,
+        queue: str = "mail",
     ) -> None:
         for _ in range(times):
             self.totals.add(PROCESSED, queue, kind, end.label)
@@ -49,10 +54,10 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     first, second = Reporter(bench, "a-1", minute), Reporter(bench, "b-1", minute)
     first.run("send", 0.2, 50)
     second.run("send", 0.2, 40, queue="bulk")
-    second.run("send", 4.0, 5, End.RETRIED)
+    second.run("send", 4.0, 5, CountedOutcome.RETRIED)
     second.report(times=2)
     first.report()
-    first.run("send", 4.0, 5, End.ARCHIVED)
+    first.run("send", 4.0, 5, CountedOutcome.ARCHIVED)
     first.report()
     assert kind_rows(inspector.history()) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
 
@@ -93,7 +98,7 @@ def test_the_page_sorts_filters_and_says_what_older_daemons_leave_out(bench: Ben
     minute = recently(bench)
     daemon = Reporter(bench, "a-1", minute)
     daemon.run("send", 0.2, 9)
-    daemon.run("<b>", 100_000.0, 1, End.RETRIED)
+    daemon.run("<b>", 100_000.0, 1, CountedOutcome.RETRIED)
     daemon.report()
     bench.runner.run_many(add_history(bench.namespace, "old-1", minute, Counts(Counter(mail=12))))
     assert kinds("") == kinds("?sort=nonsense") == ["send", "&lt;b&gt;"]

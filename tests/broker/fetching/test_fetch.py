@@ -12,7 +12,7 @@ from chronosd.broker.commands import BATCH, BATCH_BYTES
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.read import read_task
-from chronosd.errors import BrokerRefused, Trouble
+from chronosd.errors import BrokerRefused, ErrorClass
 from chronosd.task import State
 from tests.support.bench import Bench
 
@@ -40,7 +40,7 @@ def test_a_group_on_a_key_that_is_no_stream_is_an_error(bench: Bench) -> None:
     bench.redis.set(bench.queue.stream, "x")
     with pytest.raises(BrokerRefused, match="WRONGTYPE") as caught:
         bench.group()
-    assert caught.value.trouble is Trouble.OPERATOR
+    assert caught.value.trouble is ErrorClass.OPERATOR
 
 
 def test_fetch_delivers_the_oldest_and_marks_them_active_with_their_entry(bench: Bench) -> None:
@@ -337,4 +337,4 @@ def test_without_its_group_a_queue_asks_to_be_recreated(bench: Bench) -> None:
     ):
         with pytest.raises(BrokerRefused) as caught:
             bench.run(command)
-        assert caught.value.trouble is Trouble.RECREATE
+        assert caught.value.trouble is ErrorClass.RECREATE

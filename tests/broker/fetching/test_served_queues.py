@@ -17,17 +17,17 @@ from chronosd.broker.tasks.cancel import Cancellation, mark_cancelled
 from chronosd.broker.tasks.consume import create_group, fetch
 from chronosd.broker.tasks.limits import Limit
 from chronosd.config.load import parse
-from chronosd.errors import Trouble
+from chronosd.errors import ErrorClass
 from chronosd.ipc.board import Board, Cell
 from chronosd.ipc.link import Link, WorkerSpec
 from chronosd.supervisor.maintenance.burst import Burst
 from chronosd.supervisor.maintenance.cancellations import Cancellations
 from chronosd.supervisor.maintenance.limits import Limits
-from chronosd.supervisor.maintenance.loop import Done, Work
+from chronosd.supervisor.maintenance.loop import PassResult, Work
 from chronosd.supervisor.maintenance.queues import Pauses
 from chronosd.supervisor.processes.fork import Child
 from chronosd.supervisor.processes.stacks import Stacks
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 CONFIG = "queues: [default]\nhandlers: {k: tests.support.jobs:noop}\n"
 
@@ -38,17 +38,17 @@ def client_url(redis_url: str) -> str:
 
 
 @pytest.fixture
-def worker(tmp_path: Path) -> Iterator[Callable[[], Worker]]:
+def worker(tmp_path: Path) -> Iterator[Callable[[], SupervisedWorker]]:
     """Makes the supervisor's side of workers; the process behind each is this one."""
-    made: list[Worker] = []
+    made: list[SupervisedWorker] = []
 
-    def make(queues: tuple[str, ...] = ("default", "ten", "one")) -> Worker:
+    def make(queues: tuple[str, ...] = ("default", "ten", "one")) -> SupervisedWorker:
         config = parse(CONFIG, source="chronos.yaml", base=tmp_path)
         board = Board.create(tmp_path / f"board{len(made)}", 8, consumer="w", queues=queues)
         board.cells[Cell.LOOP_BEAT] = time.monotonic_ns()
         ours, theirs = Link.pair()
         spec = WorkerSpec(len(made), 1, config, board, theirs, "")
-        one = Worker(
+        one = SupervisedWorker(
             spec, Child(os.getpid(), -1), ours, Stacks.create("test"), started_at=0.0, phase=Phase.RUNNING
         )
         made.append(one)
@@ -60,7 +60,7 @@ def worker(tmp_path: Path) -> Iterator[Callable[[], Worker]]:
         one.spec.link.close()
 
 
-def once(runner: SyncRunner, work: Work) -> Done:
+def once(runner: SyncRunner, work: Work) -> PassResult:
     return runner.drive(work.run_once())
 
 
@@ -95,7 +95,7 @@ def test_what_was_known_stays_so_while_redis_is_away_or_refuses(
     redis.delete(ns.paused)
     redis.set(ns.paused, "no set")
     done = once(runner, pauses)
-    assert [error.trouble for error in done.errors.values()] == [Trouble.OPERATOR]
+    assert [error.trouble for error in done.errors.values()] == [ErrorClass.OPERATOR]
     assert pauses.paused == {"mail"}
     assert told == [{"mail"}]
 
@@ -140,7 +140,11 @@ def test_a_burst_does_not_wait_for_what_is_paused(runner: SyncRunner, ns: Namesp
 
 
 def test_the_newest_cancellation_is_told_however_many_earlier_ones_go_on(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, client: Client, worker: Callable[[], Worker]
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    client: Client,
+    worker: Callable[[], SupervisedWorker],
 ) -> None:
     """Marks were read oldest first, up to 500 of them: a few hundred sync tasks that nothing but time could
     end hid each later one until enough of them had ended."""
@@ -166,7 +170,7 @@ def test_the_newest_cancellation_is_told_however_many_earlier_ones_go_on(
 # -- limits -------------------------------------------------------------------------------------------
 
 
-def limits(ns: Namespace, workers: list[Worker], paused: set[str] | None = None) -> Limits:
+def limits(ns: Namespace, workers: list[SupervisedWorker], paused: set[str] | None = None) -> Limits:
     queues = {ns.queue("ten"): Limit(max_in_flight=10), ns.queue("one"): Limit(interval_us=60e6)}
     return Limits(queues, workers, lambda: frozenset(paused or ()))
 
@@ -178,7 +182,7 @@ def groups(runner: SyncRunner, ns: Namespace) -> None:
 
 @pytest.mark.usefixtures("groups")
 def test_every_worker_is_told_its_part_of_what_may_start(
-    runner: SyncRunner, ns: Namespace, client: Client, worker: Callable[[], Worker]
+    runner: SyncRunner, ns: Namespace, client: Client, worker: Callable[[], SupervisedWorker]
 ) -> None:
     workers = [worker() for _ in range(3)]
     asked = limits(ns, workers)
@@ -205,7 +209,11 @@ def test_a_queue_is_divided_among_the_workers_that_fetch_from_it(runner, ns, cli
 
 @pytest.mark.usefixtures("groups")
 def test_a_full_queue_and_a_paused_one_are_not_offered(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, client: Client, worker: Callable[[], Worker]
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    client: Client,
+    worker: Callable[[], SupervisedWorker],
 ) -> None:
     one, paused = worker(), {"one"}
     asked = limits(ns, [one], paused)
@@ -221,7 +229,7 @@ def test_a_full_queue_and_a_paused_one_are_not_offered(
 
 @pytest.mark.usefixtures("groups")
 def test_a_worker_that_does_not_read_or_does_not_run_is_not_told(
-    runner: SyncRunner, ns: Namespace, client: Client, worker: Callable[[], Worker]
+    runner: SyncRunner, ns: Namespace, client: Client, worker: Callable[[], SupervisedWorker]
 ) -> None:
     """Its link would fill up, and what matters (a lost lease) would find no room."""
     stuck, draining, well = worker(), worker(), worker()
@@ -236,7 +244,11 @@ def test_a_worker_that_does_not_read_or_does_not_run_is_not_told(
 
 @pytest.mark.usefixtures("groups")
 def test_a_queue_that_cannot_be_asked_does_not_hold_up_the_others(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, client: Client, worker: Callable[[], Worker]
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    client: Client,
+    worker: Callable[[], SupervisedWorker],
 ) -> None:
     one = worker()
     redis.delete(ns.queue("one").stream)

@@ -14,7 +14,7 @@ from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.decide import decide as decide_entry
-from chronosd.broker.tasks.finish import Move, RequeueReply, Retried
+from chronosd.broker.tasks.finish import RequeueReply, Retried, Transition
 from chronosd.broker.tasks.steps import Stored, store_steps
 from chronosd.handlers.outcome import Failed, Postponed, Rejected, Sleeping
 from chronosd.task import State
@@ -49,7 +49,7 @@ def assert_expired(bench: Bench, *, discard: bool = False) -> None:
     assert not bench.redis.exists(lock(bench))
 
 
-def write(bench: Bench, move: Move) -> Any:
+def write(bench: Bench, move: Transition) -> Any:
     completions = Completions(bench.queue, DeadLetters("alarm", bench.queue))
     completions.add(move)
     ((command, _),) = completions.take()

@@ -14,7 +14,7 @@ from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Retried
 from chronosd.broker.tasks.limits import BURST_S, Limit
 from chronosd.config.schema import QueueConfig
-from chronosd.errors import BrokerRefused, Trouble
+from chronosd.errors import BrokerRefused, ErrorClass
 from tests.support.bench import Bench
 from tests.support.waiting import wait_until
 
@@ -209,7 +209,7 @@ def test_room_sees_a_task_that_waits_behind_entries_deleted_while_pending(bench:
 def test_a_missing_group_and_a_wrong_key_are_told_as_by_a_plain_fetch(bench: Bench) -> None:
     with pytest.raises(BrokerRefused) as missing:
         fetch(bench, at("1/s", 1))
-    assert missing.value.trouble is Trouble.RECREATE
+    assert missing.value.trouble is ErrorClass.RECREATE
     bench.redis.set(bench.queue.stream, "x")
     with pytest.raises(BrokerRefused, match="WRONGTYPE"):
         fetch(bench, at("1/s", 1))

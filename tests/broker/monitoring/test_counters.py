@@ -13,7 +13,15 @@ from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retried
 from chronosd.ipc.board import Board, Cell
-from chronosd.ipc.metrics import LATENCY, LEASES_LOST, OTHER, PROCESSED, RECOVERED, RECOVERY_LATENCY, End
+from chronosd.ipc.metrics import (
+    LATENCY,
+    LEASES_LOST,
+    OTHER,
+    PROCESSED,
+    RECOVERED,
+    RECOVERY_LATENCY,
+    CountedOutcome,
+)
 from chronosd.ipc.tally import Tally, cells_needed
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
@@ -51,10 +59,10 @@ class DeadWorker:
             self.board.claim(slot, run.entry, 0, time.monotonic_ns())
             self.board.start(slot, time.monotonic_ns(), 0)
 
-    def end(self, slot: int, how: End) -> None:
+    def end(self, slot: int, how: CountedOutcome) -> None:
         """The handler has ended; Redis does not know yet."""
         counter = self.tally.counter(0, KIND, how)
-        if how is End.SUCCEEDED:
+        if how is CountedOutcome.SUCCEEDED:
             self.board.succeed(slot, counter)
         else:
             self.board.finish(slot, counter)
@@ -90,7 +98,7 @@ def dead(bench: Bench, tmp_path: Path) -> DeadWorker:
 def test_what_it_had_ended_and_redis_had_taken_is_counted_for_it(dead: DeadWorker) -> None:
     """It died between the execution of its last cycle and the reply."""
     dead.hold(3)
-    for slot, how in enumerate((End.SUCCEEDED, End.RETRIED, End.ARCHIVED)):
+    for slot, how in enumerate((CountedOutcome.SUCCEEDED, CountedOutcome.RETRIED, CountedOutcome.ARCHIVED)):
         dead.end(slot, how)
     one, two, three = dead.runs
     queue, run = dead.bench.queue, dead.bench.run
@@ -105,9 +113,9 @@ def test_what_redis_had_not_taken_counts_as_what_becomes_of_it(dead: DeadWorker)
     """A success is acknowledged and counts, a running one has crashed, and what runs again for nothing that
     anybody is to blame for does not count: it will, when it has ended."""
     dead.hold(4)
-    dead.end(0, End.SUCCEEDED)
-    dead.end(1, End.RETRIED)
-    dead.end(2, End.POSTPONED)
+    dead.end(0, CountedOutcome.SUCCEEDED)
+    dead.end(1, CountedOutcome.RETRIED)
+    dead.end(2, CountedOutcome.POSTPONED)
     dead.die()
     assert dead.counted() == {"succeeded": 1, "crashed": 1}
     values = dead.totals.values([])
@@ -117,7 +125,7 @@ def test_what_redis_had_not_taken_counts_as_what_becomes_of_it(dead: DeadWorker)
 
 def test_what_it_had_counted_itself_is_counted_once(dead: DeadWorker) -> None:
     dead.hold(2)
-    dead.end(0, End.SUCCEEDED)
+    dead.end(0, CountedOutcome.SUCCEEDED)
     one = dead.runs[0]
     dead.bench.run(finish.complete(dead.bench.queue, [Completed(one.entry, one.task_id)]))
     dead.board.free(0)  # the reply has come
@@ -130,7 +138,7 @@ def test_what_it_had_counted_itself_is_counted_once(dead: DeadWorker) -> None:
 )
 def test_what_it_was_counting_when_it_died_is_counted_once(dead: DeadWorker, stores: int) -> None:
     dead.hold(3)
-    for slot, how in enumerate((End.SUCCEEDED, End.RETRIED, End.SUCCEEDED)):
+    for slot, how in enumerate((CountedOutcome.SUCCEEDED, CountedOutcome.RETRIED, CountedOutcome.SUCCEEDED)):
         dead.end(slot, how)
     one, two, _ = dead.runs
     dead.bench.run(finish.complete(dead.bench.queue, [Completed(one.entry, one.task_id)]))
@@ -150,7 +158,7 @@ def test_what_ended_without_a_run_is_counted_if_redis_has_it_and_else_goes_back(
     worker = make_worker(dead.board, [KIND], namespace=dead.bench.namespace.prefix)
     one, two = dead.bench.fetch("w", 2)
     for run in (one, two):
-        worker.entries.add_unrunnable((0, run.entry), KIND, End.POSTPONED)
+        worker.entries.add_unrunnable((0, run.entry), KIND, CountedOutcome.POSTPONED)
     dead.bench.run(
         finish.retry(dead.bench.queue, [Retried(one.entry, one.task_id, dead.bench.stored("t0"), 5.0)])
     )
@@ -172,7 +180,7 @@ def test_what_is_settled_while_something_else_is_refused_is_counted_by_what_beca
     (spent,) = dead.bench.fetch("w", 1)
     dead.board.claim(2, spent.entry, 0, time.monotonic_ns())
     dead.board.start(2, time.monotonic_ns(), 0)
-    dead.end(0, End.RETRIED)
+    dead.end(0, CountedOutcome.RETRIED)
     archived = dead.bench.queue.archived
     dead.bench.redis.set(archived, "no sorted set")
     dead.die(lambda: dead.bench.redis.delete(archived) if dead.loop.errors else None)
@@ -190,7 +198,7 @@ def test_the_total_is_the_living_and_the_dead(tmp_path: Path) -> None:
     for board in boards:
         one = Tally(board, [KIND])
         for _ in range(5):
-            one.count(one.counter(0, KIND, End.SUCCEEDED))
+            one.count(one.counter(0, KIND, CountedOutcome.SUCCEEDED))
         board.cells[Cell.LEASES_LOST] += 2
     seen = []
     while boards:
@@ -208,7 +216,7 @@ def test_kinds_are_bounded_over_all_reloads(tmp_path: Path) -> None:
         board = Board.create(tmp_path / f"{n}", 1, consumer="w", queues=["q"], tally_cells=cells_needed(1))
         one = Tally(board, kinds)
         for kind in kinds:
-            one.count(one.counter(0, kind, End.SUCCEEDED))
+            one.count(one.counter(0, kind, CountedOutcome.SUCCEEDED))
         totals.fold(board)
         board.close()
     ended = {

@@ -10,7 +10,7 @@ from chronosd import DaemonUnavailable
 from chronosd.broker.admin.daemons import Daemon, DaemonKind, publish_daemon
 from chronosd.broker.admin.orders import Order, write_order
 from chronosd.inspector.doctor.hosts import check_hosts
-from chronosd.ipc.metrics import PROCESSED, End
+from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Values
 from chronosd.supervisor.maintenance.remote_orders import RemoteOrders
@@ -87,7 +87,7 @@ def test_reports_show_lasting_lack_of_workers_and_only_recent_failures(report, r
     values = Values()
     data = ConsoleData(ns, "a-1", lambda: values)
     data.describe = lambda at: Daemon(state="running", ready=0, target=2, at=at)
-    values.add(PROCESSED, "mail", "send", End.RETRIED.label, n=7)
+    values.add(PROCESSED, "mail", "send", CountedOutcome.RETRIED.label, n=7)
     missing = {("workers-missing", "a-1")}
     for at, problems, failures in [(0, set(), 7), (5, missing, 7), (301, missing, 0)]:
         runner.run_many(data.state_commands(at))

@@ -9,7 +9,7 @@ import pytest
 
 from chronosd import Client
 from chronosd.broker.admin.actions import run_task
-from chronosd.broker.follow import NextTask, Place
+from chronosd.broker.follow import NextTask, TaskAddress
 from chronosd.broker.message import encode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.consume import Fetched
@@ -115,7 +115,7 @@ def test_it_is_kept_with_what_was_dead_lettered_or_completed(bench: Bench, fetch
 @pytest.mark.parametrize("end", ["success", "dead letter"])
 def test_what_follows_a_task_belongs_to_its_trace(bench: Bench, fetched: Fetched, end: str) -> None:
     message = bench.message("next")
-    place = Place(bench.queue, "next")
+    place = TaskAddress(bench.queue, "next")
     follow = [NextTask(place, encode(message, State.PENDING))]
     if end == "success":
         bench.run(finish.retain(bench.queue, [Retained(fetched.entry, bench.stored(), follow)]))
@@ -131,7 +131,7 @@ def test_the_trace_of_one_task_does_not_go_on_to_the_next_in_the_same_call(bench
     runs = {one.task_id: one for one in bench.fetch()}
     kept = []
     for task_id in ("a", "b"):
-        place = Place(bench.queue, f"after-{task_id}")
+        place = TaskAddress(bench.queue, f"after-{task_id}")
         follow = [NextTask(place, encode(bench.message(f"after-{task_id}"), State.PENDING))]
         kept.append(Retained(runs[task_id].entry, bench.stored(task_id), follow))
     bench.run(finish.retain(bench.queue, kept))
@@ -159,7 +159,7 @@ def test_nonsense_there_keeps_nothing_from_following(
 ) -> None:
     """The script had acknowledged the task when it failed: nobody had the task any more."""
     bench.redis.hset(bench.queue.task("a"), "traceparent", nonsense)
-    follow = [NextTask(Place(bench.queue, "next"), encode(bench.message("next"), State.PENDING))]
+    follow = [NextTask(TaskAddress(bench.queue, "next"), encode(bench.message("next"), State.PENDING))]
     if end == "success":
         bench.run(finish.retain(bench.queue, [Retained(fetched.entry, bench.stored(), follow)]))
     else:

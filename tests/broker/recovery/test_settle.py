@@ -18,7 +18,7 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.recover import Recovered
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
-from chronosd.errors import BrokerError, Trouble
+from chronosd.errors import BrokerError, ErrorClass
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.garbage import nested_groups
@@ -347,7 +347,7 @@ def test_a_queue_that_cannot_be_settled_is_named_and_the_others_are_settled(
     found = settled(bench, {run.entry: Action.CHARGE}, others=(other,))
     assert found.retried == 1
     assert found.errors.keys() == {"other"}
-    assert found.errors["other"].trouble is Trouble.RECREATE
+    assert found.errors["other"].trouble is ErrorClass.RECREATE
 
 
 def test_a_stale_snapshot_moves_nothing(bench: Bench) -> None:
@@ -440,7 +440,7 @@ def test_recovery_counts_and_clears_entries_that_were_deleted_while_pending(benc
 def test_recovery_of_a_queue_without_its_group_raises_and_the_cursor_stays_valid(bench: Bench) -> None:
     with pytest.raises(BrokerError) as caught:
         recover(bench, "5-1")
-    assert caught.value.trouble is Trouble.RECREATE
+    assert caught.value.trouble is ErrorClass.RECREATE
 
 
 def test_an_owner_that_lives_after_all_cannot_end_the_new_run(bench: Bench) -> None:

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from chronosd import ChronosError, DuplicateTask, InvalidTask, log
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.handlers.check import check_imports
 from chronosd.inspector.operations import run_schedule
 from chronosd.supervisor.maintenance.scheduler import LATE_S
@@ -105,7 +105,7 @@ def options(app, redeclared=None, **keys):
     at = app.fire(ago=30)
     message = app.inspector.find_task(app.tasks[0]).message
     task = app.namespace.queue("default").task(message.id)
-    key, priority, expires_at = app.runner.run(plain("HMGET", task, "key", "priority", "expires_at"))
+    key, priority, expires_at = app.runner.run(redis_command("HMGET", task, "key", "priority", "expires_at"))
     expires_s = expires_at and int(expires_at) // 1000 - at
     return message.max_retry, message.retention, message.no_archive, key, priority, expires_s
 
@@ -134,7 +134,7 @@ def tasks_and_warnings_of_overlap(app, declares):
     app.define(**HOURLY)
     app.fire(ago=600)
     if lock := app.inspector.find_task(app.tasks[0]).message.unique_key:
-        app.runner.run(plain("DEL", lock))  # as if it had expired
+        app.runner.run(redis_command("DEL", lock))  # as if it had expired
     with log.forwarded_to_logging():
         app.fire()
     return len(app.tasks), sum(
@@ -212,7 +212,7 @@ def remove_and_add(app):
 
 def survives_data_loss(app):
     app.define(**HOURLY)
-    app.runner.run(plain("DEL", *app.runner.run(plain("KEYS", f"{app.namespace.prefix}:*"))))
+    app.runner.run(redis_command("DEL", *app.runner.run(redis_command("KEYS", f"{app.namespace.prefix}:*"))))
     app.reload()
     return bool(app.inspector.list_schedules().schedules)
 

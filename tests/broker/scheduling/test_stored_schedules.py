@@ -20,7 +20,7 @@ import pytest
 from chronosd import AsyncClient, Client, Inspector, InvalidTask, Kind, PayloadTooLarge, UnknownSchedule
 from chronosd.broker import server
 from chronosd.broker.admin.kinds import PublishedKind
-from chronosd.broker.admin.stale_schedules import Deployed, find_flaws
+from chronosd.broker.admin.stale_schedules import Deployed, find_defects
 from chronosd.broker.admin.stored_schedules import (
     PAGE,
     UNREADABLE,
@@ -29,7 +29,7 @@ from chronosd.broker.admin.stored_schedules import (
     fire_stored,
     read_stored,
 )
-from chronosd.broker.commands import BATCH, Attempt, Command, Procedure, plain
+from chronosd.broker.commands import BATCH, Attempt, Command, Procedure, redis_command
 from chronosd.broker.tasks.schedule import fire, lease_schedules
 from chronosd.broker.tasks.sweep import forward
 from chronosd.inspector.inspector import ScheduleInfo
@@ -63,7 +63,9 @@ class Stage:
 
     def make_due(self, *names: str, ago: int = 0) -> int:
         at = int(self.run(server.time())) - ago
-        self.run(plain("ZADD", self.queue.due, "XX", *(word for name in names for word in (at, name))))
+        self.run(
+            redis_command("ZADD", self.queue.due, "XX", *(word for name in names for word in (at, name)))
+        )
         return at
 
     def fire(self) -> float | None:
@@ -93,7 +95,7 @@ class Stage:
 
     def keys(self) -> int:
         queue = self.queue
-        return int(self.run(plain("EXISTS", queue.timetable, queue.due, queue.listed, queue.fired)))
+        return int(self.run(redis_command("EXISTS", queue.timetable, queue.due, queue.listed, queue.fired)))
 
     def codes(self) -> list[str]:
         return [found.code for found in self.inspector.examine().findings if "schedule" in found.problem]
@@ -125,7 +127,9 @@ def test_an_occurrence_enqueues_a_task_with_the_options_of_the_call(client: Clie
     task = stage.inspector.find_task(f"digest:42#stored:{at}")
     assert task.message is not None
     assert (task.message.kind, task.message.payload, task.message.max_retry) == ("digest", b'{"user":42}', 2)
-    fields = stage.run(plain("HMGET", stage.queue.task(task.id), "key", "priority", "expires_at", "headers"))
+    fields = stage.run(
+        redis_command("HMGET", stage.queue.task(task.id), "key", "priority", "expires_at", "headers")
+    )
     assert fields == [b"42", b"3", b"%d000" % (at + 300), b'{"a":"b"}']
     info = stage.info("digest:42")
     assert (info.last_fired, info.next_times[:2], info.is_stored) == (at, (at + HOUR, at + 2 * HOUR), True)
@@ -153,7 +157,7 @@ def test_an_interval_with_a_start_returns_to_its_times(client: Client, stage: St
     assert listed() == ("Asia/Kolkata", (first, first + 72 * HOUR))
 
     client.schedule("s", "job", every="3d", start=start - timedelta(days=30, hours=6), misfire="fire_once")
-    stage.run(plain("ZADD", stage.queue.due, first - 150 * HOUR, "s"))  # no daemon ran for six days
+    stage.run(redis_command("ZADD", stage.queue.due, first - 150 * HOUR, "s"))  # no daemon ran for six days
     stage.fire()
     assert listed() == ("Asia/Kolkata", (first + 66 * HOUR, first + 138 * HOUR))
     fired = [task.id for task in stage.inspector.list_tasks("default", "pending").tasks]
@@ -199,10 +203,10 @@ def test_the_tail_of_a_backlog_is_not_missed(client: Client, stage: Stage) -> No
     stage.make_due(*names)
     stage.runner.drive(stage.chore.fire(stage.queue))
     stage.make_due(*names[PAGE:], ago=60)  # as if the first page had taken a minute
-    stage.run(plain("DECRBY", stage.queue.behind, 60))
+    stage.run(redis_command("DECRBY", stage.queue.behind, 60))
     stage.chore = StoredSchedules()  # another daemon
     stage.fire()
-    assert not stage.run(plain("EXISTS", stage.queue.behind))
+    assert not stage.run(redis_command("EXISTS", stage.queue.behind))
     assert [task_id.partition("#")[0] for task_id in stage.pending()] == names
 
 
@@ -217,7 +221,7 @@ def test_unique_skips_until_the_previous_task_has_ended(client: Client, stage: S
     stage.fire()
     message = stage.inspector.find_task(f"s#stored:{at}").message
     assert message is not None
-    assert stage.run(plain("DEL", message.unique_key)) == 1  # as if it had expired
+    assert stage.run(redis_command("DEL", message.unique_key)) == 1  # as if it had expired
     stage.make_due("s", ago=1)
     stage.fire()
     assert stage.pending() == [f"s#stored:{at}"]
@@ -258,7 +262,7 @@ def test_concurrent_moves_leave_one_copy_and_never_none(client: Client, stage: S
             if not next(move := rng.choice(moves), False):
                 moves.remove(move)
             keys = [stage.namespace.queue(queue).timetable for queue in ("a", "b", "default")]
-            assert any(stage.run(plain("HEXISTS", key, "s")) for key in keys)
+            assert any(stage.run(redis_command("HEXISTS", key, "s")) for key in keys)
         assert len(stage.queues_of("s")) == 1
 
 
@@ -318,7 +322,7 @@ def test_requests_that_are_sent_again_take_effect_once(client: Client, stage: St
 
 def test_firing_registers_a_queue_whose_name_was_lost(client: Client, stage: Stage) -> None:
     client.schedule("s", "k", every="1h")
-    stage.run(plain("DEL", stage.namespace.queues))
+    stage.run(redis_command("DEL", stage.namespace.queues))
     stage.make_due("s")
     stage.fire()
     assert client.unschedule("s")
@@ -333,7 +337,7 @@ def test_the_pause_of_a_declared_schedule_outlasts_a_change_of_its_queue(
         daemon.tune([schedule := make("@every 24h", queue=queue)])
         for _ in range(2):
             stage.runner.drive(daemon.run_once())
-        stage.run(plain("DEL", stage.namespace.schedule(schedule.id, queue).last))
+        stage.run(redis_command("DEL", stage.namespace.schedule(schedule.id, queue).last))
         return str(stage.run(fire(stage.namespace, schedule, at, 5)).word)
 
     assert fire_in("a", 10) == "fired"
@@ -403,7 +407,7 @@ def test_an_unreadable_schedule_stops_no_other_until_it_is_stored_again(
 ) -> None:
     for name in ("bad", "good"):
         client.schedule(name, "k", every="1h")
-    stage.run(plain("HSET", stage.queue.timetable, "bad", definition))
+    stage.run(redis_command("HSET", stage.queue.timetable, "bad", definition))
     at = stage.make_due("bad", "good")
     stage.fire()
     assert stage.pending() == [f"good#stored:{at}"]
@@ -419,11 +423,13 @@ def test_an_unreadable_schedule_stops_no_other_until_it_is_stored_again(
 
 def test_a_schedule_that_one_daemon_cannot_read_is_fired_by_another(client: Client, stage: Stage) -> None:
     damaged = [f"bad{i}" for i in range(PAGE + 1)]
-    stage.run(plain("HSET", stage.queue.timetable, *(word for name in damaged for word in (name, "[]"))))
-    stage.run(plain("ZADD", stage.queue.due, *(word for name in damaged for word in (0, name))))
+    stage.run(
+        redis_command("HSET", stage.queue.timetable, *(word for name in damaged for word in (name, "[]")))
+    )
+    stage.run(redis_command("ZADD", stage.queue.due, *(word for name in damaged for word in (0, name))))
     client.schedule("s", "k", cron="0 9 * * tue#1", timezone="Asia/Tokyo", misfire="fire_once")
     times = stage.info("s").next_times
-    stage.run(plain("HSET", stage.queue.fired, "s", times[0] - 100 * 24 * HOUR))
+    stage.run(redis_command("HSET", stage.queue.fired, "s", times[0] - 100 * 24 * HOUR))
 
     def set_aside() -> None:
         (read,) = stage.run(read_stored(stage.queue, ["s"])).schedules
@@ -448,7 +454,9 @@ def test_storing_a_paused_interval_again_changes_nothing(
     client.schedule("s", "k", every="1h")
     at = stage.make_due("s", ago=-600)
     assert (
-        stage.run(plain("ZREM", stage.queue.due, "s")) if by_earlier_release else client.pause_schedule("s")
+        stage.run(redis_command("ZREM", stage.queue.due, "s"))
+        if by_earlier_release
+        else client.pause_schedule("s")
     )
     assert not client.schedule("s", "k", every="1h")
     assert client.resume_schedule("s")
@@ -480,8 +488,8 @@ def test_the_search_for_stale_schedules_reads_every_batch_until_its_deadline(
     )
 
     def search(kind: str, until: float) -> tuple[list[int], bool]:
-        flaw_of = Deployed(["default"], {kind: PublishedKind(accepted=())}).flaw
-        found, is_complete = stage.runner.drive(find_flaws(stage.queue, flaw_of, until))
+        defect_of = Deployed(["default"], {kind: PublishedKind(accepted=())}).defect
+        found, is_complete = stage.runner.drive(find_defects(stage.queue, defect_of, until))
         return [affected.count for affected in found], is_complete
 
     assert (search("other", math.inf), search("other", 0)) == (([BATCH + 1], True), ([BATCH], False))

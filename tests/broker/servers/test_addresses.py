@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection import addresses
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.probe import probe
@@ -53,10 +53,10 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameService]:
     service.end.set()
 
 
-PING = plain("PING")
+PING = redis_command("PING")
 
 
-def address_of(place: addresses.Place | None) -> str:
+def address_of(place: addresses.ResolvedAddress | None) -> str:
     assert place is not None
     return place.address
 

@@ -15,14 +15,14 @@ from chronosd import Client, Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.daemons import Daemon, publish_daemon
 from chronosd.broker.admin.history import Counts, add_history
-from chronosd.broker.commands import Command, plain
+from chronosd.broker.commands import Command, redis_command
 from chronosd.broker.connection.cluster import MOVING
 from chronosd.broker.connection.runners import async_runner, sync_runner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
-from chronosd.errors import BrokerUnavailable, ConfigError, Trouble
+from chronosd.errors import BrokerUnavailable, ConfigError, ErrorClass
 from tests.support.cluster import Cluster
 from tests.support.processes import paused
 from tests.support.waiting import LONG_S, promptly, wait_until
@@ -86,9 +86,9 @@ def test_each_node_is_asked_for_its_keys_and_the_results_keep_their_order(
     run: Run, cluster: Cluster, namespace: str
 ) -> None:
     places = keys(cluster, namespace)
-    assert run([plain("SET", key, i) for i, key in enumerate(places)]) == [b"OK"] * 3
+    assert run([redis_command("SET", key, i) for i, key in enumerate(places)]) == [b"OK"] * 3
     in_turn = [*reversed(places), *places]
-    assert b"".join(run([plain("GET", key) for key in in_turn])) == b"210012"
+    assert b"".join(run([redis_command("GET", key) for key in in_turn])) == b"210012"
     pairs = zip(cluster.primaries, places, strict=True)
     assert b"".join(node.redis.get(key) for node, key in pairs) == b"012"
 
@@ -102,7 +102,7 @@ def test_a_script_is_loaded_into_each_node_that_lacks_it(run: Run, cluster: Clus
 
 def test_an_error_of_one_command_leaves_the_others_alone(run: Run, cluster: Cluster, namespace: str) -> None:
     first, second, _ = keys(cluster, namespace)
-    wrong, right = run([plain("LPUSH", first), plain("SET", second, 1)])
+    wrong, right = run([redis_command("LPUSH", first), redis_command("SET", second, 1)])
     assert "wrong number of arguments" in str(wrong)
     assert right == b"OK"
 
@@ -110,13 +110,13 @@ def test_an_error_of_one_command_leaves_the_others_alone(run: Run, cluster: Clus
 def test_a_command_follows_its_slot_to_another_node(run: Run, cluster: Cluster, namespace: str) -> None:
     source, target, _ = cluster.primaries
     key = keys(cluster, namespace)[0]
-    run([plain("SET", key, 1)])
+    run([redis_command("SET", key, 1)])
     cluster.move_slot(key, target)
     try:
-        assert run([plain("GET", key)]) == [b"1"]
+        assert run([redis_command("GET", key)]) == [b"1"]
     finally:
         cluster.move_slot(key, source)
-    assert run([plain("GET", key)]) == [b"1"]
+    assert run([redis_command("GET", key)]) == [b"1"]
 
 
 def test_scripts_are_refused_while_their_slot_moves(
@@ -129,7 +129,7 @@ def test_scripts_are_refused_while_their_slot_moves(
     queue = Namespace(namespace).queue(cluster.queue_on(source))
     ids = [f"t{i}" for i in range(50)]
     runner.run(consume.create_group(queue))
-    runner.run_many([plain("ZADD", key, 1e10, "other") for key in queue.sets])
+    runner.run_many([redis_command("ZADD", key, 1e10, "other") for key in queue.sets])
     assert runner.run(enqueue(queue, [task(id_) for id_ in ids])) == ["pending"] * 50
     found: list[str] = []
     refusals: list[BrokerUnavailable] = []
@@ -144,7 +144,7 @@ def test_scripts_are_refused_while_their_slot_moves(
 
     cluster.move_slot(queue.name, target, after_each_key=fetch)
     try:
-        assert {(str(error), error.trouble) for error in refusals} == {(MOVING, Trouble.RETRY)}
+        assert {(str(error), error.trouble) for error in refusals} == {(MOVING, ErrorClass.RETRY)}
         while len(found) < 50:
             fetch()
         assert sorted(found) == sorted(ids)
@@ -157,34 +157,36 @@ def test_a_silent_node_fails_its_own_commands_and_delays_no_others(
     run: Run, cluster: Cluster, namespace: str
 ) -> None:
     silent, answering, _ = places = keys(cluster, namespace)
-    wait_until(lambda: run([plain("SET", key, 1) for key in places]) == [b"OK"] * 3)
+    wait_until(lambda: run([redis_command("SET", key, 1) for key in places]) == [b"OK"] * 3)
 
     def fails_alone() -> Any:
         with promptly():
-            error, found = run([plain("GET", silent), plain("GET", answering)])
+            error, found = run([redis_command("GET", silent), redis_command("GET", answering)])
         return found == b"1" and error  # a busy machine makes other nodes look silent too
 
     with paused(cluster.primaries[0].server.pid):
         error = wait_until(fails_alone)
         assert isinstance(error, BrokerUnavailable)
-        assert error.trouble is Trouble.RETRY
+        assert error.trouble is ErrorClass.RETRY
         again = wait_until(fails_alone)
         assert str(again) == str(error), "it is logged once"
         assert not again.maybe_enqueued
-    wait_until(lambda: run([plain("GET", silent)]) == [b"1"], what="an answer of the node")
+    wait_until(lambda: run([redis_command("GET", silent)]) == [b"1"], what="an answer of the node")
 
 
 @pytest.mark.parametrize("is_patient", [False])
 def test_a_node_that_takes_long_is_waited_for(run: Run, cluster: Cluster, namespace: str) -> None:
     """Only silence counts: a long reply may take longer than a node that is gone."""
     key = keys(cluster, namespace)[0]
-    wait_until(lambda: run([plain("BLPOP", f"{key}:list", 1)]) == [None], what="the reply after a second")
+    wait_until(
+        lambda: run([redis_command("BLPOP", f"{key}:list", 1)]) == [None], what="the reply after a second"
+    )
 
 
 def test_no_node_at_all_is_an_error_of_the_call(namespace: str) -> None:
     with pytest.raises(BrokerUnavailable, match=r"no answer from Redis at 127\.0\.0\.1:1\b") as raised:
         sync_runner("redis+cluster://127.0.0.1:1", timeout_s=1).run(server.time())
-    assert raised.value.trouble is Trouble.RECONNECT
+    assert raised.value.trouble is ErrorClass.RECONNECT
 
 
 def test_a_url_for_a_single_server_is_said_to_be_wrong_for_a_cluster(cluster: Cluster) -> None:
@@ -198,11 +200,11 @@ def test_a_url_for_a_single_server_is_said_to_be_wrong_for_a_cluster(cluster: Cl
 
 def test_scan_goes_over_all_nodes(runner: SyncRunner, cluster: Cluster, namespace: str) -> None:
     places = keys(cluster, namespace)
-    runner.run_many([plain("SET", key, 1) for key in places])
+    runner.run_many([redis_command("SET", key, 1) for key in places])
     found: list[bytes] = []
     cursor = "0"
     while True:
-        cursor, page = runner.run(plain("SCAN", cursor, "MATCH", f"{namespace}:*", "COUNT", 10))
+        cursor, page = runner.run(redis_command("SCAN", cursor, "MATCH", f"{namespace}:*", "COUNT", 10))
         found += page
         if cursor == "0":
             break
@@ -234,7 +236,7 @@ def test_the_time_comes_from_another_node_if_that_of_slot_0_is_silent(
     run: Run, cluster: Cluster, namespace: str, is_alone: bool
 ) -> None:
     node = cluster.primaries[0]
-    beside = [] if is_alone else [plain("EXISTS", f"{namespace}:{{{cluster.queue_on(node)}}}:stream")]
+    beside = [] if is_alone else [redis_command("EXISTS", f"{namespace}:{{{cluster.queue_on(node)}}}:stream")]
     assert node.server.pid is not None
     run([server.time()])
     with paused(node.server.pid):

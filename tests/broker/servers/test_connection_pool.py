@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from chronosd import AsyncClient, BrokerUnavailable, Client
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection import pool
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.config.redis_url import url_warnings
@@ -34,7 +34,7 @@ def test_threads_share_the_limit_and_surplus_connections_are_closed(fresh_server
     runner = SyncRunner(fresh_server.url + option, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(30) as threads:
         before = opened(redis)
-        calls = [threads.submit(runner.run, plain("BLPOP", "list", 0)) for _ in range(30)]
+        calls = [threads.submit(runner.run, redis_command("BLPOP", "list", 0)) for _ in range(30)]
         wait_until(lambda: len(runner._turns._waiters) == 30 - limit)
         wait_until(lambda: redis.info("clients")["blocked_clients"] == limit)
         assert opened(redis) - before == limit
@@ -60,15 +60,15 @@ def test_waiting_behind_calls_that_are_answered_is_no_timeout():
 def test_a_call_that_gets_no_turn_from_a_silent_server_fails_without_doubt(fresh_server):
     runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(1) as threads:
-        held = threads.submit(runner.run, plain("BLPOP", "list", 0))
+        held = threads.submit(runner.run, redis_command("BLPOP", "list", 0))
         wait_until(lambda: redis.info("clients")["blocked_clients"])
         with pytest.raises(BrokerUnavailable, match="timed out") as caught:
-            runner.run(plain("PING"), timeout_s=0.05)
+            runner.run(redis_command("PING"), timeout_s=0.05)
         assert isinstance(caught.value.__cause__, TimeoutError), "a cluster runner recognizes a stall by it"
         assert not caught.value.maybe_enqueued
         redis.rpush("list", "x")
         held.result()
-    assert runner.run(plain("PING")) == b"PONG"
+    assert runner.run(redis_command("PING")) == b"PONG"
     runner.close()
 
 
@@ -79,7 +79,7 @@ def test_a_signal_handler_can_make_a_call_while_its_thread_waits_for_a_turn(fres
     def handle(*_):
         if not handled:
             handled.append(True)
-            runner.run(plain("RPUSH", "list", "x"))
+            runner.run(redis_command("RPUSH", "list", "x"))
 
     def interrupt_the_wait():
         wait_until(lambda: runner._turns._waiters)
@@ -89,10 +89,10 @@ def test_a_signal_handler_can_make_a_call_while_its_thread_waits_for_a_turn(fres
     previous = signal.signal(signal.SIGUSR1, handle)
     try:
         with connect(fresh_server.url) as redis, ThreadPoolExecutor(2) as threads:
-            threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=LONG_S)
+            threads.submit(runner.run, redis_command("BLPOP", "list", 0), timeout_s=LONG_S)
             wait_until(lambda: redis.info("clients")["blocked_clients"])
             threads.submit(interrupt_the_wait)
-            assert runner.run(plain("PING")) == b"PONG"
+            assert runner.run(redis_command("PING")) == b"PONG"
     finally:
         signal.signal(signal.SIGUSR1, previous)
     runner.close()
@@ -113,11 +113,11 @@ def test_enqueue_many_in_many_threads_works_with_one_connection(bench, bench_url
 def test_a_forked_child_does_not_wait_for_the_threads_of_its_parent(fresh_server):
     runner = SyncRunner(fresh_server.url, max_connections=1, timeout_s=LONG_S)
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(1) as threads:
-        held = threads.submit(runner.run, plain("BLPOP", "list", 0), timeout_s=LONG_S)
+        held = threads.submit(runner.run, redis_command("BLPOP", "list", 0), timeout_s=LONG_S)
         wait_until(lambda: redis.info("clients")["blocked_clients"])
         if (pid := os.fork()) == 0:
             try:
-                runner.run(plain("RPUSH", "list", "child"))
+                runner.run(redis_command("RPUSH", "list", "child"))
             finally:
                 os._exit(0)
         os.waitpid(pid, 0)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis as redis_py
 
-from chronosd.broker.commands import Command, call, plain
+from chronosd.broker.commands import Command, call, redis_command
 from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.replies import classify
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -21,7 +21,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.tasks import consume, enqueue, finish, settle, sweep
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
-from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, Trouble
+from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, ErrorClass
 from chronosd.task import State
 from tests.conftest import connect
 from tests.support.bench import Bench
@@ -33,53 +33,53 @@ SHA = "b1946ac92492d2347c6235b4d2611184b1946ac9"
 @pytest.mark.parametrize(
     ("message", "trouble"),
     [
-        ("LOADING Redis is loading the dataset in memory", Trouble.RETRY),
+        ("LOADING Redis is loading the dataset in memory", ErrorClass.RETRY),
         (
             "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.",
-            Trouble.RETRY,
+            ErrorClass.RETRY,
         ),
-        ("TRYAGAIN Multiple keys request during rehashing of slot", Trouble.RETRY),
-        ("CLUSTERDOWN The cluster is down", Trouble.RETRY),
-        ("NOSCRIPT No matching script. Please use EVAL.", Trouble.RETRY),
-        ("READONLY You can't write against a read only replica.", Trouble.RECONNECT),
+        ("TRYAGAIN Multiple keys request during rehashing of slot", ErrorClass.RETRY),
+        ("CLUSTERDOWN The cluster is down", ErrorClass.RETRY),
+        ("NOSCRIPT No matching script. Please use EVAL.", ErrorClass.RETRY),
+        ("READONLY You can't write against a read only replica.", ErrorClass.RECONNECT),
         (
             f"READONLY You can't write against a read only replica. script: {SHA}, on @user_script:9.",
-            Trouble.RECONNECT,
+            ErrorClass.RECONNECT,
         ),
         (
             f"ERR Error running script (call to f_{SHA}): @user_script:9: @user_script: 9: "
             "-READONLY You can't write against a read only replica.",
-            Trouble.RECONNECT,
+            ErrorClass.RECONNECT,
         ),
-        ("@user_script: 5: -READONLY You can't write against a read only replica.", Trouble.RECONNECT),
-        ("UNBLOCKED force unblock from blocking operation, instance state changed", Trouble.RECONNECT),
+        ("@user_script: 5: -READONLY You can't write against a read only replica.", ErrorClass.RECONNECT),
+        ("UNBLOCKED force unblock from blocking operation, instance state changed", ErrorClass.RECONNECT),
         (
             "NOGROUP No such key 'k' or consumer group 'chronos' in XREADGROUP with GROUP option",
-            Trouble.RECREATE,
+            ErrorClass.RECREATE,
         ),
         (
             f"ERR Error running script (call to f_{SHA}): @user_script:9: "
             "NOGROUP No such key 'k' or consumer group 'chronos' in XREADGROUP with GROUP option",
-            Trouble.RECREATE,
+            ErrorClass.RECREATE,
         ),
-        ("OOM command not allowed when used memory > 'maxmemory'.", Trouble.OPERATOR),
+        ("OOM command not allowed when used memory > 'maxmemory'.", ErrorClass.OPERATOR),
         (
             "OOM command not allowed when used memory > 'maxmemory'. script: on @user_script:9.",
-            Trouble.OPERATOR,
+            ErrorClass.OPERATOR,
         ),
-        ("NOPERM User w has no permissions to access the ' LOADING: MOVED' key", Trouble.OPERATOR),
-        ("WRONGTYPE Operation against a key holding the wrong kind of value", Trouble.OPERATOR),
-        ("NOREPLICAS Not enough good replicas to write.", Trouble.RECONNECT),
-        ("MISCONF Redis is configured to save RDB snapshots, but is unable to persist", Trouble.OPERATOR),
-        ("BUSYGROUP Consumer Group name already exists", Trouble.OPERATOR),
-        ("ERR unknown command 'LOADING'", Trouble.OPERATOR),
-        ("", Trouble.OPERATOR),
+        ("NOPERM User w has no permissions to access the ' LOADING: MOVED' key", ErrorClass.OPERATOR),
+        ("WRONGTYPE Operation against a key holding the wrong kind of value", ErrorClass.OPERATOR),
+        ("NOREPLICAS Not enough good replicas to write.", ErrorClass.RECONNECT),
+        ("MISCONF Redis is configured to save RDB snapshots, but is unable to persist", ErrorClass.OPERATOR),
+        ("BUSYGROUP Consumer Group name already exists", ErrorClass.OPERATOR),
+        ("ERR unknown command 'LOADING'", ErrorClass.OPERATOR),
+        ("", ErrorClass.OPERATOR),
     ],
 )
-def test_an_error_is_sorted_by_its_code_wherever_servers_put_it(message: str, trouble: Trouble) -> None:
+def test_an_error_is_sorted_by_its_code_wherever_servers_put_it(message: str, trouble: ErrorClass) -> None:
     found = classify(message)
     assert found.trouble is trouble
-    assert isinstance(found, BrokerUnavailable) is (trouble in (Trouble.RETRY, Trouble.RECONNECT))
+    assert isinstance(found, BrokerUnavailable) is (trouble in (ErrorClass.RETRY, ErrorClass.RECONNECT))
     assert message.count(str(found)) == 1
     assert "user_script" not in str(found), "one outage would look like several"
 
@@ -113,7 +113,7 @@ def test_a_demoted_server_says_so_from_inside_every_script(fresh: Bench) -> None
     fresh.redis.execute_command("REPLICAOF", "127.0.0.1", "1")
     for result in fresh.runner.run_many(every_command(fresh)):
         assert isinstance(result, BrokerUnavailable), result
-        assert result.trouble is Trouble.RECONNECT
+        assert result.trouble is ErrorClass.RECONNECT
     fresh.redis.execute_command("REPLICAOF", "NO", "ONE")
     assert fresh.run(enqueue.enqueue(fresh.queue, [fresh.new("a")])) == ["pending"]
 
@@ -132,7 +132,7 @@ def test_a_full_server_refuses_new_tasks_and_lets_every_other_task_run_and_end(f
     fresh.redis.config_set("maxmemory", 1)
     with pytest.raises(BrokerRefused, match="OOM") as caught:
         fresh.run(enqueue.enqueue(fresh.queue, [fresh.new("new")]))
-    assert caught.value.trouble is Trouble.OPERATOR
+    assert caught.value.trouble is ErrorClass.OPERATOR
     message = fresh.message
     queue = fresh.queue
     assert fresh.runner.run_many(
@@ -180,7 +180,7 @@ def test_a_loading_server_asks_for_patience(fresh: Bench, fresh_server: Embedded
         finally:
             thread.join()
     assert isinstance(seen[0], BrokerUnavailable)
-    assert seen[0].trouble is Trouble.RETRY
+    assert seen[0].trouble is ErrorClass.RETRY
     assert not seen[0].maybe_enqueued
 
 
@@ -197,7 +197,7 @@ def test_after_a_flushall_the_group_is_missed_and_can_be_made_again(fresh: Bench
     ]
     for result in fresh.runner.run_many(commands):
         assert isinstance(result, BrokerRefused), result
-        assert result.trouble is Trouble.RECREATE
+        assert result.trouble is ErrorClass.RECREATE
     assert fresh.done(run) == [run.entry]
     fresh.add("b")
     fresh.group()
@@ -213,7 +213,7 @@ def test_scripts_that_the_server_forgot_are_loaded_again_in_the_middle_of_batche
         results = fresh.runner.run_many(
             [
                 finish.complete(fresh.queue, [Completed(runs[0].entry, "a")]),
-                plain("PING"),
+                redis_command("PING"),
                 enqueue.enqueue(fresh.queue, [fresh.new("c")]),
                 finish.complete(fresh.queue, [Completed(runs[1].entry, "b")]),
                 consume.fetch(fresh.queue, "c1", 5),
@@ -227,7 +227,9 @@ def test_scripts_that_the_server_forgot_are_loaded_again_in_the_middle_of_batche
 
 def test_an_error_of_one_command_is_its_own_result_in_a_batch(bench: Bench) -> None:
     bench.redis.set(bench.queue.retry, "x")
-    results = bench.runner.run_many([plain("PING"), sweep.forward(bench.queue, State.RETRY), plain("PING")])
+    results = bench.runner.run_many(
+        [redis_command("PING"), sweep.forward(bench.queue, State.RETRY), redis_command("PING")]
+    )
     assert results[0] == results[2] == b"PONG"
     assert isinstance(results[1], BrokerRefused)
     assert "WRONGTYPE" in str(results[1])
@@ -246,7 +248,7 @@ def test_a_user_who_may_not_call_a_command_is_told_from_inside_the_script(
     runner = user(fresh, fresh_server, "~*", "+@all", "-xreadgroup", "+client|setname")
     with pytest.raises(BrokerRefused) as caught:
         runner.run(consume.fetch(fresh.queue, "c1", 1))
-    assert caught.value.trouble is Trouble.OPERATOR
+    assert caught.value.trouble is ErrorClass.OPERATOR
     fresh.redis.execute_command("ACL", "SETUSER", "worker", "+xreadgroup")
     assert len(runner.run(consume.fetch(fresh.queue, "c1", 1)).tasks) == 1
     runner.close()
@@ -256,7 +258,7 @@ def test_a_user_who_may_not_name_its_connection_goes_without_a_name(
     fresh: Bench, fresh_server: EmbeddedServer
 ) -> None:
     runner = user(fresh, fresh_server, "~*", "+@all", "-client")
-    assert runner.run(plain("PING")) == b"PONG"
+    assert runner.run(redis_command("PING")) == b"PONG"
     assert {one["name"] for one in fresh.redis.client_list() if one["user"] == "worker"} == {""}
     runner.close()
 
@@ -267,7 +269,7 @@ def test_a_user_who_may_not_load_scripts_is_told_that_and_not_that_the_script_is
     runner = user(fresh, fresh_server, "~*", "+@all", "-script")
     with pytest.raises(BrokerRefused, match="NOPERM") as caught:
         runner.run(call("backlog", ("a", "b", "c"), []))
-    assert caught.value.trouble is Trouble.OPERATOR
+    assert caught.value.trouble is ErrorClass.OPERATOR
     runner.close()
 
 
@@ -278,11 +280,11 @@ def test_after_a_refused_login_the_next_call_connects_again(
     for password, text in ((None, "NOAUTH"), ("wrong", "WRONGPASS")):
         runner = SyncRunner(fresh_server.url, password, timeout_s=LONG_S)
         with pytest.raises(BrokerRefused, match=text) as caught:
-            runner.run(plain("PING"))
-        assert caught.value.trouble is Trouble.RECONNECT
+            runner.run(redis_command("PING"))
+        assert caught.value.trouble is ErrorClass.RECONNECT
         assert "wrong" not in str(caught.value).replace("WRONGPASS", "")
     runner = SyncRunner(fresh_server.url, "secret", timeout_s=LONG_S)
-    assert runner.run(plain("PING")) == b"PONG"
+    assert runner.run(redis_command("PING")) == b"PONG"
     runner.close()
     fresh.redis.config_set("requirepass", "")
 
@@ -294,18 +296,18 @@ def test_a_server_that_takes_no_more_clients_asks_for_patience(
     runner = SyncRunner(fresh_server.url, timeout_s=LONG_S)
     for _ in range(50):  # it may close before or after the greeting is written
         with pytest.raises(BrokerUnavailable, match="max number of clients reached; raise the") as caught:
-            runner.run(plain("PING"))
-        assert (caught.value.trouble, caught.value.maybe_enqueued) == (Trouble.RETRY, False)
+            runner.run(redis_command("PING"))
+        assert (caught.value.trouble, caught.value.maybe_enqueued) == (ErrorClass.RETRY, False)
     fresh.redis.config_set("maxclients", 100)
-    assert runner.run(plain("PING")) == b"PONG"
+    assert runner.run(redis_command("PING")) == b"PONG"
     runner.close()
 
 
 def test_nobody_at_the_address_is_no_answer_and_nothing_is_in_doubt(tmp_path: Path) -> None:
     for url in (f"unix://{tmp_path}/nobody.sock", "redis://127.0.0.1:1/0"):
         with pytest.raises(BrokerUnavailable) as caught:
-            SyncRunner(url, timeout_s=LONG_S).run(plain("PING"))
-        assert caught.value.trouble is Trouble.RECONNECT
+            SyncRunner(url, timeout_s=LONG_S).run(redis_command("PING"))
+        assert caught.value.trouble is ErrorClass.RECONNECT
         assert not caught.value.maybe_enqueued
         place, reason = (
             url.replace("redis://", "").replace("unix://", "unix:").removesuffix("/0"),

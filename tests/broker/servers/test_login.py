@@ -11,7 +11,7 @@ import pytest
 from redis import CredentialProvider
 
 from chronosd import AsyncClient, BrokerRefused, BrokerUnavailable, Inspector
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
@@ -127,18 +127,18 @@ def test_connections_have_a_short_keepalive(proxy):
 
     async def main():
         runner = AsyncRunner(proxy.url, timeout_s=LONG_S)
-        await runner.run(plain("PING"))
+        await runner.run(redis_command("PING"))
         found = keepalive(runner._connection._transport.get_extra_info("socket"))
         await runner.aclose()
         return found
 
     with closing(SyncRunner(proxy.url, timeout_s=LONG_S)) as runner:
-        runner.run(plain("PING"))
+        runner.run(redis_command("PING"))
         assert keepalive(runner._idle._stack[0][0]._socket) == asyncio.run(main()) == 15
 
 
 def test_one_timeout_drops_the_whole_pool(proxy):
-    ping = [plain("PING", repeatable=False)]
+    ping = [redis_command("PING", repeatable=False)]
     with closing(SyncRunner(proxy.url, timeout_s=LONG_S)) as runner:
         for connection in [runner.begin(ping, time.monotonic() + 10) for _ in range(3)]:
             runner.finish(connection, ping)

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd import Client, Group
-from chronosd.broker.commands import MOST_ARGUMENTS, fitted, plain, script
+from chronosd.broker.commands import MAX_ARGUMENTS, fitted, redis_command, script
 from chronosd.broker.connection import sync_runner
 from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.finish import Archived, archive
@@ -25,12 +25,12 @@ def lengths(monkeypatch):
     return seen
 
 
-@pytest.mark.parametrize("count", [MOST_ARGUMENTS - 1, MOST_ARGUMENTS, MOST_ARGUMENTS + 1, 20_000])
+@pytest.mark.parametrize("count", [MAX_ARGUMENTS - 1, MAX_ARGUMENTS, MAX_ARGUMENTS + 1, 20_000])
 def test_a_script_gets_every_argument_unchanged(runner, count):
     awkward = [b"", b"$3\r\nabc\r\n", b"\x00\xff", b"\r\n"]
     words = [awkward[n % 5] if n % 5 < 4 else b"%d" % n for n in range(count)]
     prelude = script("not_owned").source.partition("\nend\n")[0]
-    sent = plain("EVAL", f"{prelude}\nend\nreturn ARGV", 0, *fitted(words))
+    sent = redis_command("EVAL", f"{prelude}\nend\nreturn ARGV", 0, *fitted(words))
     assert len(sent.words) <= LIMIT
     assert runner.run(sent, timeout_s=LONG_S) == words
 
@@ -47,7 +47,7 @@ def test_tasks_with_keys_are_enqueued_in_order_and_archived_together(bench, benc
     dead = [Archived(task.entry, task.task_id, None, {"error": "x", "stack": "y"}) for task in fetched]
     assert bench.run(archive(bench.queue, dead)) == []
     assert bench.redis.zcard(bench.queue.archived) == 500
-    assert MOST_ARGUMENTS < max(lengths) <= LIMIT
+    assert MAX_ARGUMENTS < max(lengths) <= LIMIT
 
 
 def test_a_large_group_is_opened_by_one_request(bench, bench_url, namespace, lengths):
@@ -57,4 +57,4 @@ def test_a_large_group_is_opened_by_one_request(bench, bench_url, namespace, len
     with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue_group(group.on_complete("k", queue="q"))
     assert bench.redis.xlen(bench.queue.stream) == 1000
-    assert MOST_ARGUMENTS < max(lengths) <= LIMIT
+    assert MAX_ARGUMENTS < max(lengths) <= LIMIT

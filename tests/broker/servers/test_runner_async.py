@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.tasks import consume, enqueue
-from chronosd.errors import BrokerRefused, BrokerUnavailable, Trouble
+from chronosd.errors import BrokerRefused, BrokerUnavailable, ErrorClass
 from tests.support.bench import Bench
 from tests.support.proxy import Mode, Proxy
 from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline, wait_until
@@ -51,10 +51,10 @@ def test_concurrent_calls_share_one_connection_and_each_gets_its_own_answers(
             async def work(name: int) -> bytes:
                 for i in range(20):
                     words = [f"{name}-{i}-{k}" for k in range(3)]
-                    assert await runner.run_many([plain("ECHO", w) for w in words]) == [
+                    assert await runner.run_many([redis_command("ECHO", w) for w in words]) == [
                         w.encode() for w in words
                     ]
-                found: bytes = await runner.run(plain("CLIENT", "ID"))
+                found: bytes = await runner.run(redis_command("CLIENT", "ID"))
                 return found
 
             assert len(set(await asyncio.gather(*map(work, range(100))))) == 1
@@ -67,8 +67,8 @@ def test_calls_are_pipelined_and_not_sent_one_by_one(run: Run, bench: Bench, ben
     async def main() -> None:
         async with running(bench_url) as runner:
             key = f"{bench.namespace.prefix}:list"
-            blocked = asyncio.create_task(runner.run(plain("BLPOP", key, 5)))
-            behind = asyncio.create_task(runner.run(plain("ECHO", "behind")))
+            blocked = asyncio.create_task(runner.run(redis_command("BLPOP", key, 5)))
+            behind = asyncio.create_task(runner.run(redis_command("ECHO", "behind")))
             await asyncio.sleep(0)
             await asyncio.to_thread(wait_until, lambda: bench.redis.info("clients")["blocked_clients"])
             bench.redis.rpush(key, "x")
@@ -84,17 +84,17 @@ def test_one_deadline_holds_for_the_whole_call(run: Run, proxy: Proxy, mode: Mod
     async def main() -> None:
         async with running(through(proxy), timeout_s=DEADLINE_S) as runner:
             if connected:
-                await runner.run(plain("PING"), timeout_s=LONG_S)
+                await runner.run(redis_command("PING"), timeout_s=LONG_S)
             proxy.mode = mode
             with ends_at_deadline():
                 results = await asyncio.gather(
-                    *(runner.run_many([plain("PING")] * 5) for _ in range(10)), return_exceptions=True
+                    *(runner.run_many([redis_command("PING")] * 5) for _ in range(10)), return_exceptions=True
                 )
             for error in results:
                 assert isinstance(error, BrokerUnavailable), error
-                assert error.trouble is Trouble.RECONNECT
+                assert error.trouble is ErrorClass.RECONNECT
             proxy.mode = "pass"
-            assert await runner.run(plain("PING"), timeout_s=LONG_S) == b"PONG"
+            assert await runner.run(redis_command("PING"), timeout_s=LONG_S) == b"PONG"
 
     run(main())
 
@@ -103,13 +103,13 @@ def test_one_deadline_holds_for_the_whole_call(run: Run, proxy: Proxy, mode: Mod
 def test_a_server_that_refuses_is_told_at_once_and_found_again(run: Run, proxy: Proxy, mode: Mode) -> None:
     async def main() -> None:
         async with running(through(proxy), timeout_s=LONG_S) as runner:
-            await runner.run(plain("PING"))
+            await runner.run(redis_command("PING"))
             proxy.mode = mode
             with pytest.raises(BrokerUnavailable) as caught:
-                await runner.run(plain("PING"))
-            assert caught.value.trouble is Trouble.RECONNECT
+                await runner.run(redis_command("PING"))
+            assert caught.value.trouble is ErrorClass.RECONNECT
             proxy.mode = "pass"
-            assert await runner.run(plain("PING")) == b"PONG"
+            assert await runner.run(redis_command("PING")) == b"PONG"
 
     run(main())
 
@@ -117,9 +117,11 @@ def test_a_server_that_refuses_is_told_at_once_and_found_again(run: Run, proxy: 
 def test_whoever_waits_on_a_connection_that_breaks_is_told(run: Run, proxy: Proxy) -> None:
     async def main() -> None:
         async with running(through(proxy), timeout_s=LONG_S) as runner:
-            await runner.run(plain("PING"))
+            await runner.run(redis_command("PING"))
             proxy.mode = "swallow"
-            calls = [asyncio.create_task(runner.run(plain("PING", repeatable=False))) for _ in range(5)]
+            calls = [
+                asyncio.create_task(runner.run(redis_command("PING", repeatable=False))) for _ in range(5)
+            ]
             await asyncio.sleep(0)
             proxy.mode = "refuse"
             for error in await asyncio.gather(*calls, return_exceptions=True):
@@ -137,9 +139,9 @@ def test_only_what_may_be_repeated_is_sent_again_over_a_new_connection(
     async def main() -> None:
         async with running(through(proxy), timeout_s=LONG_S) as runner:
             for repeatable, outcome in ((True, 1), (False, None)):
-                await runner.run(plain("PING"))
+                await runner.run(redis_command("PING"))
                 proxy.mode = "mute"
-                call = asyncio.create_task(runner.run(plain("INCR", key, repeatable=repeatable)))
+                call = asyncio.create_task(runner.run(redis_command("INCR", key, repeatable=repeatable)))
                 await asyncio.sleep(0)  # sent, and held by the relay
                 proxy.mode = "reset"
                 proxy.mode = "pass"
@@ -158,16 +160,16 @@ def test_a_cancelled_call_leaves_the_connection_and_its_neighbours_alone(
 ) -> None:
     async def main() -> None:
         async with running(bench_url) as runner:
-            number = await runner.run(plain("CLIENT", "ID"))
+            number = await runner.run(redis_command("CLIENT", "ID"))
             for i in range(50):
-                cancelled = asyncio.create_task(runner.run(plain("ECHO", "cancelled")))
-                kept = asyncio.create_task(runner.run(plain("ECHO", f"kept{i}")))
+                cancelled = asyncio.create_task(runner.run(redis_command("ECHO", "cancelled")))
+                kept = asyncio.create_task(runner.run(redis_command("ECHO", f"kept{i}")))
                 await asyncio.sleep(0)
                 cancelled.cancel()
                 assert await kept == f"kept{i}".encode()
                 with pytest.raises(asyncio.CancelledError):
                     await cancelled
-            assert await runner.run(plain("CLIENT", "ID")) == number
+            assert await runner.run(redis_command("CLIENT", "ID")) == number
 
     run(main())
 
@@ -178,8 +180,8 @@ def test_a_call_that_is_cancelled_while_it_connects_leaves_the_others_to_connect
     async def main() -> None:
         proxy.mode = "mute"
         async with running(through(proxy), timeout_s=LONG_S) as runner:
-            first = asyncio.create_task(runner.run(plain("ECHO", "first")))
-            second = asyncio.create_task(runner.run(plain("ECHO", "second")))
+            first = asyncio.create_task(runner.run(redis_command("ECHO", "first")))
+            second = asyncio.create_task(runner.run(redis_command("ECHO", "second")))
             await asyncio.sleep(0.02)
             first.cancel()
             proxy.mode = "pass"
@@ -195,10 +197,11 @@ def test_a_reply_that_arrived_while_the_loop_was_blocked_counts(run: Run, bench_
     # call for failed would send completions a second time, and count them as lost leases.
     async def main() -> None:
         async with running(bench_url, timeout_s=0.3) as runner:
-            await runner.run(plain("PING"), timeout_s=LONG_S)
+            await runner.run(redis_command("PING"), timeout_s=LONG_S)
             for _ in range(3):
                 calls = [
-                    asyncio.create_task(runner.run(plain("INCR", "x", repeatable=False))) for _ in range(5)
+                    asyncio.create_task(runner.run(redis_command("INCR", "x", repeatable=False)))
+                    for _ in range(5)
                 ]
                 await asyncio.sleep(0)
                 time.sleep(0.5)  # noqa: ASYNC251 - what a bad handler does
@@ -210,14 +213,14 @@ def test_a_reply_that_arrived_while_the_loop_was_blocked_counts(run: Run, bench_
 def test_a_timeout_does_not_end_a_connection_that_was_made_since(run: Run, proxy: Proxy) -> None:
     async def main() -> None:
         async with running(through(proxy), timeout_s=LONG_S) as runner:
-            await runner.run(plain("PING"))
+            await runner.run(redis_command("PING"))
             proxy.mode = "mute"
             with pytest.raises(BrokerUnavailable):
-                await runner.run(plain("PING"), timeout_s=0.05)
+                await runner.run(redis_command("PING"), timeout_s=0.05)
             proxy.mode = "pass"
-            number = await runner.run(plain("CLIENT", "ID"))
+            number = await runner.run(redis_command("CLIENT", "ID"))
             await asyncio.sleep(0.1)
-            assert await runner.run(plain("CLIENT", "ID")) == number
+            assert await runner.run(redis_command("CLIENT", "ID")) == number
 
     run(main())
 
@@ -236,7 +239,9 @@ def test_scripts_that_the_server_forgot_are_loaded_again_for_concurrent_batches(
                 )
                 assert words == [["pending"]] * 20
                 bench.redis.script_flush()
-                ping, found = await runner.run_many([plain("PING"), consume.fetch(bench.queue, "c1", 50)])
+                ping, found = await runner.run_many(
+                    [redis_command("PING"), consume.fetch(bench.queue, "c1", 50)]
+                )
                 assert ping == b"PONG"
                 assert sorted(task.task_id for task in found.tasks) == sorted(ids)
 
@@ -247,7 +252,9 @@ def test_scripts_that_the_server_forgot_are_loaded_again_for_concurrent_batches(
 def test_an_error_of_one_command_is_its_own_result_in_a_batch(run: Run, bench_url: str) -> None:
     async def main() -> None:
         async with running(bench_url) as runner:
-            results = await runner.run_many([plain("PING"), plain("NOSUCHCOMMAND"), plain("PING")])
+            results = await runner.run_many(
+                [redis_command("PING"), redis_command("NOSUCHCOMMAND"), redis_command("PING")]
+            )
             assert results[0] == results[2] == b"PONG"
             assert isinstance(results[1], BrokerRefused)
 
@@ -259,8 +266,8 @@ def test_a_connection_over_which_more_came_than_was_asked_is_not_used_again(run:
 
     async def main() -> None:
         async with running(bench_url) as runner:
-            assert await runner.run(plain("SUBSCRIBE", "a", "b")) == [b"subscribe", b"a", 1]
-            assert [await runner.run(plain("ECHO", str(i))) for i in range(3)] == [b"0", b"1", b"2"]
+            assert await runner.run(redis_command("SUBSCRIBE", "a", "b")) == [b"subscribe", b"a", 1]
+            assert [await runner.run(redis_command("ECHO", str(i))) for i in range(3)] == [b"0", b"1", b"2"]
 
     run(main())
 
@@ -274,10 +281,10 @@ def test_a_wrong_password_is_told_and_a_right_one_taken(
         for password, code in ((None, "NOAUTH"), ("wrong", "WRONGPASS")):
             async with running(fresh_server.url, password=password) as runner:
                 with pytest.raises(BrokerRefused, match=code) as caught:
-                    await runner.run(plain("PING"))
-                assert caught.value.trouble is Trouble.RECONNECT
+                    await runner.run(redis_command("PING"))
+                assert caught.value.trouble is ErrorClass.RECONNECT
         async with running(fresh_server.url, password="secret") as runner:
-            assert await runner.run(plain("PING")) == b"PONG"
+            assert await runner.run(redis_command("PING")) == b"PONG"
 
     run(main())
     fresh_bench.redis.config_set("requirepass", "")
@@ -292,9 +299,9 @@ def test_replies_of_many_megabytes_arrive_whole_between_small_ones(
     async def main() -> None:
         async with running(bench_url, timeout_s=LONG_S) as runner:
             before, big, after = await asyncio.gather(
-                runner.run(plain("ECHO", "before")),
-                runner.run(plain("GET", key)),
-                runner.run(plain("ECHO", "after")),
+                runner.run(redis_command("ECHO", "before")),
+                runner.run(redis_command("GET", key)),
+                runner.run(redis_command("ECHO", "after")),
             )
             assert (before, len(big), after) == (b"before", 32 << 20, b"after")
 
@@ -311,7 +318,7 @@ def test_after_a_restart_of_the_server_the_next_call_works(
             await runner.run(consume.create_group(fresh_bench.queue))
             fresh_server.kill()
             with pytest.raises(BrokerUnavailable):
-                await runner.run(plain("PING"))
+                await runner.run(redis_command("PING"))
             fresh_server.start()
             found = await runner.run(consume.fetch(fresh_bench.queue, "c1", 1))
             assert [task.task_id for task in found.tasks] == ["a"]
@@ -323,7 +330,7 @@ def test_a_closed_runner_can_be_used_again(run: Run, bench_url: str) -> None:
     async def main() -> None:
         async with running(bench_url) as runner:
             for _ in range(3):
-                assert await runner.run(plain("PING")) == b"PONG"
+                assert await runner.run(redis_command("PING")) == b"PONG"
                 await runner.aclose()
 
     run(main())
@@ -331,8 +338,8 @@ def test_a_closed_runner_can_be_used_again(run: Run, bench_url: str) -> None:
 
 def test_a_procedure_is_driven_to_its_end(run: Run, bench_url: str) -> None:
     def steps() -> Any:
-        first = yield [plain("ECHO", "a"), plain("NOSUCHCOMMAND")]
-        second = yield [plain("ECHO", "b")]
+        first = yield [redis_command("ECHO", "a"), redis_command("NOSUCHCOMMAND")]
+        second = yield [redis_command("ECHO", "b")]
         return first[0], type(first[1]), second
 
     async def main() -> None:
@@ -348,7 +355,7 @@ def test_a_blocking_read_can_be_answered_early_by_its_connections_number(
     async def main() -> None:
         async with running(bench_url) as reader, running(bench_url) as runner:
             await runner.run(consume.create_group(bench.queue))
-            await reader.run(plain("PING"))
+            await reader.run(redis_command("PING"))
             read: Awaitable[Any] = asyncio.create_task(
                 reader.run(consume.block([bench.queue], "c1", 60_000), timeout_s=90)
             )
@@ -364,7 +371,7 @@ def test_calls_that_wait_for_the_connection_pass_together_and_in_order(
     run: Run, bench: Bench, bench_url: str
 ) -> None:
     """Also if some are cancelled, among them the call that connects, and while further calls arrive."""
-    count = plain("INCR", bench.queue.task("counter"))
+    count = redis_command("INCR", bench.queue.task("counter"))
 
     async def main() -> None:
         runner = AsyncRunner(bench_url, timeout_s=LONG_S)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from chronosd import AsyncClient, BrokerRefused, BrokerUnavailable, Client, Inspector
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sentinel import PrimaryTracker
@@ -44,7 +44,7 @@ def password_file(tmp_path: Path) -> Path:
 
 def port_of(url: str, *, asynchronous: bool) -> int:
     """The port of the server that a runner reaches."""
-    command = plain("CONFIG", "GET", "port", parse=lambda reply: int(reply[1]))
+    command = redis_command("CONFIG", "GET", "port", parse=lambda reply: int(reply[1]))
 
     async def main() -> int:
         runner = AsyncRunner(url, timeout_s=LONG_S)
@@ -133,11 +133,11 @@ def test_a_call_during_a_failover_waits_for_its_end(tmp_path: Path) -> None:
         first = sentinels.primary
         assert place.port == first
         supervisor = SyncRunner(sentinels.url, place=place, timeout_s=LONG_S)
-        assert supervisor.run(plain("PING")) == b"PONG"
+        assert supervisor.run(redis_command("PING")) == b"PONG"
 
         sentinels.servers[first].kill()
         with pytest.raises(BrokerUnavailable, match=f"no answer from Redis at 127.0.0.1:{first}: "):
-            supervisor.run(plain("PING"))
+            supervisor.run(redis_command("PING"))
         with Client(sentinels.url, timeout=LONG_S) as new:
             new.enqueue("k", {})
         old.enqueue("k", {})
@@ -172,15 +172,15 @@ def test_the_supervisor_does_not_reconnect_to_a_server_that_may_have_been_replac
     """After a failover it waited a second for the old server, which was paused. It has to ask where to go."""
     url = f"{sentinels.url}?sentinel_password=s%26nt%2Fnel"
     supervisor = SyncRunner(url, place=probe(url, None, 5), timeout_s=LONG_S)
-    assert supervisor.run(plain("PING")) == b"PONG"
+    assert supervisor.run(redis_command("PING")) == b"PONG"
     with connect(f"redis://127.0.0.1:{sentinels.primary}") as redis:
         redis.execute_command("CLIENT KILL", "TYPE", "normal")
     with pytest.raises(BrokerUnavailable, match="connection closed by server"):
-        supervisor.run(plain("PING"))
+        supervisor.run(redis_command("PING"))
 
 
 def test_open_connections_leave_the_old_primary_although_it_still_accepts_writes(tmp_path: Path) -> None:
-    port = plain("CONFIG", "GET", "port", parse=lambda reply: int(reply[1]))
+    port = redis_command("CONFIG", "GET", "port", parse=lambda reply: int(reply[1]))
     with Sentinels(tmp_path) as sentinels, asyncio.Runner() as loop:
         old, new = sentinels.servers
         with connect(sentinels.servers[old].url) as redis:  # the sentinels cannot demote it

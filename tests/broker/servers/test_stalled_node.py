@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 
 from chronosd import AsyncClient, BrokerUnavailable, Client, Inspector
-from chronosd.broker.commands import ask, plain
+from chronosd.broker.commands import redis_command, send
 from chronosd.broker.connection.cluster import FIRST_S, SILENT_S
 from chronosd.broker.connection.pool import MAX_CONNECTIONS
 from chronosd.broker.connection.sync_connection import SyncConnection
@@ -136,7 +136,7 @@ def test_concurrent_coroutines_wait_and_send_no_write_twice(client, node, queue,
             task = await aio.enqueue("k", queue=queue, retention="1h")
             with paused(node.server.pid):
                 calls = asyncio.gather(
-                    aio.core.adrive(ask(plain("INCR", counter))),
+                    aio.core.adrive(send(redis_command("INCR", counter))),
                     aio.cancel(task),
                     aio.enqueue("k", queue=queue),
                 )

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from chronosd import AsyncClient, Client
-from chronosd.broker.commands import plain
-from chronosd.broker.connection.addresses import Place
+from chronosd.broker.commands import redis_command
+from chronosd.broker.connection.addresses import ResolvedAddress
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -33,13 +33,18 @@ def end(redis_url: str) -> Iterator[TlsEnd]:
 
 
 def ask(
-    url: str, *, asynchronous: bool, place: Place | None = None, times: int = 1, timeout_s: float = LONG_S
+    url: str,
+    *,
+    asynchronous: bool,
+    place: ResolvedAddress | None = None,
+    times: int = 1,
+    timeout_s: float = LONG_S,
 ) -> bytes:
     async def main() -> bytes:
         runner = AsyncRunner(url, timeout_s=timeout_s)
         try:
             for _ in range(times):
-                answer: bytes = await runner.run(plain("ECHO", "x"))
+                answer: bytes = await runner.run(redis_command("ECHO", "x"))
             return answer
         finally:
             await runner.aclose()
@@ -49,7 +54,7 @@ def ask(
     runner = SyncRunner(url, timeout_s=timeout_s, place=place)
     try:
         for _ in range(times):
-            answer: bytes = runner.run(plain("ECHO", "x"))
+            answer: bytes = runner.run(redis_command("ECHO", "x"))
         assert len(runner._idle) == 1
         return answer
     finally:

@@ -26,14 +26,14 @@ from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.heartbeat import Heartbeat
 from chronosd.supervisor.maintenance.janitor import Janitor
-from chronosd.supervisor.maintenance.loop import Done, Work
+from chronosd.supervisor.maintenance.loop import PassResult, Work
 from chronosd.supervisor.maintenance.queues import QueueSetup
 from chronosd.supervisor.maintenance.recoverer import GracePeriod, Recoverer
 from chronosd.supervisor.maintenance.unstarted import Unstarted
 from chronosd.supervisor.processes.blame import Settlement
 from chronosd.supervisor.processes.fork import Child
 from chronosd.supervisor.processes.stacks import Stacks
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 from tests.conftest import connect
 from tests.support.passes import POLICY
 from tests.support.waiting import LONG_S
@@ -69,14 +69,14 @@ def client_url(redis_url: str) -> str:
 
 
 @pytest.fixture
-def worker(tmp_path: Path) -> Iterator[Worker]:
+def worker(tmp_path: Path) -> Iterator[SupervisedWorker]:
     """The supervisor's side of a worker; the process behind it is this one."""
     config = parse(CONFIG, source="chronos.yaml", base=tmp_path)
     board = Board.create(tmp_path / "board", 8, consumer="w", queues=("default",))
     ours, theirs = Link.pair()
     spec = WorkerSpec(0, 1, config, board, theirs, "")
     board.cells[Cell.LOOP_BEAT] = time.monotonic_ns()
-    one = Worker(
+    one = SupervisedWorker(
         spec, Child(os.getpid(), -1), ours, Stacks.create("test"), started_at=0.0, phase=Phase.RUNNING
     )
     yield one
@@ -84,7 +84,7 @@ def worker(tmp_path: Path) -> Iterator[Worker]:
     theirs.close()
 
 
-def once(runner: SyncRunner, work: Work) -> Done:
+def once(runner: SyncRunner, work: Work) -> PassResult:
     return runner.drive(work.run_once())
 
 
@@ -109,7 +109,12 @@ def idle_ms(redis: redis_py.Redis, queue: QueueKeys) -> list[int]:
 
 
 def test_leases_of_tasks_on_a_board_are_renewed_and_not_counted_as_redeliveries(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, queue: QueueKeys, client: Client, worker: Worker
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    queue: QueueKeys,
+    client: Client,
+    worker: SupervisedWorker,
 ) -> None:
     client.enqueue("k", {})
     (entry,) = deliver(redis, queue)
@@ -129,7 +134,7 @@ def test_a_worker_learns_of_a_lost_lease_in_the_second_pass(
     ns: Namespace,
     queue: QueueKeys,
     client: Client,
-    worker: Worker,
+    worker: SupervisedWorker,
     fresh: bool,
 ) -> None:
     client.enqueue("k", {})
@@ -152,7 +157,12 @@ def test_a_worker_learns_of_a_lost_lease_in_the_second_pass(
 
 
 def test_a_task_that_has_just_been_completed_is_not_lost(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, queue: QueueKeys, client: Client, worker: Worker
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    queue: QueueKeys,
+    client: Client,
+    worker: SupervisedWorker,
 ) -> None:
     # Its completion is done, but the reply has not reached the worker: the slot is not free yet.
     client.enqueue("k", {})
@@ -185,7 +195,7 @@ def test_an_entry_pending_for_a_live_worker_and_not_on_its_board_is_requeued_aft
     ns: Namespace,
     queue: QueueKeys,
     client: Client,
-    worker: Worker,
+    worker: SupervisedWorker,
     clock: Clock,
 ) -> None:
     client.enqueue("k", {})
@@ -209,7 +219,7 @@ def test_tasks_that_wait_behind_a_blocked_loop_are_requeued_and_running_ones_sta
     ns: Namespace,
     queue: QueueKeys,
     client: Client,
-    worker: Worker,
+    worker: SupervisedWorker,
     clock: Clock,
 ) -> None:
     client.enqueue_many([("k", {}), ("k", {})])
@@ -523,7 +533,12 @@ def test_a_jump_of_the_servers_clock_begins_a_grace_period(
 
 
 def test_slots_of_every_state_are_renewed(
-    runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, queue: QueueKeys, client: Client, worker: Worker
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    queue: QueueKeys,
+    client: Client,
+    worker: SupervisedWorker,
 ) -> None:
     client.enqueue_many([("k", {})] * 4)
     changes: list[Callable[[int], None]] = [

@@ -101,7 +101,7 @@ def test_daemons_that_would_poll_differently_share_no_lease(runner, ns):
     texts = ["queues: {a: 1}", "queues: {a: 1, b: 1}", "queues: {a: 1}\nforward_interval: 10ms"]
     texts.append("queues: {a: 1}\njanitor: {max_completed: 5}")
     hosts = [Host(runner, ns, text, config_with(text)) for text in texts]
-    hosts.append(Host(runner, ns, "guest", is_guest=True))
+    hosts.append(Host(runner, ns, "guest", is_in_process=True))
     assert len({host.lease.key for host in hosts}) == 5
 
 

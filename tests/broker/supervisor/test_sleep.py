@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import BATCH, plain
+from chronosd.broker.commands import BATCH, redis_command
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.connection.target import is_cluster
 from chronosd.broker.keys import GROUP, Namespace
@@ -299,11 +299,13 @@ def test_a_thousand_queues_sleep_and_wake_over_tls(start, redis_url):
     with TlsEnd(redis_url) as end:
         supervisor = start(end.url(f"ssl_ca_certs={CERTIFICATE}"), names)
         supervisor.fall_asleep()
-        writes = [plain("XADD", supervisor.ns.queue(name).stream, "*", "task_id", "t") for name in names[1:]]
+        writes = [
+            redis_command("XADD", supervisor.ns.queue(name).stream, "*", "task_id", "t") for name in names[1:]
+        ]
         supervisor.runner.run_many(writes)
         supervisor.wait_woken(*names[1:])
         assert supervisor.asleep == {"q0"}
-        supervisor.runner.run_many([plain("DEL", supervisor.ns.queue(name).stream) for name in names])
+        supervisor.runner.run_many([redis_command("DEL", supervisor.ns.queue(name).stream) for name in names])
 
 
 # ---- faults -------------------------------------------------------------------------------------------

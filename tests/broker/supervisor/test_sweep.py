@@ -13,7 +13,7 @@ from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import finish, sweep
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
 from chronosd.broker.tasks.finish import Archived, Retried
-from chronosd.errors import BrokerRefused, Trouble
+from chronosd.errors import BrokerRefused, ErrorClass
 from chronosd.inspector.doctor.examine import examine
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.task import State
@@ -188,7 +188,7 @@ def test_a_dead_consumer_is_deleted_only_when_nothing_is_pending_for_it(bench: B
 def test_dropping_a_consumer_of_a_group_that_is_gone_asks_to_recreate_it(bench: Bench) -> None:
     with pytest.raises(BrokerRefused) as caught:
         bench.run(sweep.drop_consumer(bench.queue, "c1"))
-    assert caught.value.trouble is Trouble.RECREATE
+    assert caught.value.trouble is ErrorClass.RECREATE
 
 
 def archived(bench: Bench, *ids: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from chronosd import Chain, Group
 from chronosd.broker.admin.actions import trim_members
-from chronosd.broker.follow import NextTask, Place
+from chronosd.broker.follow import NextTask, TaskAddress
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.sweep import Trimmed, trim
@@ -49,7 +49,7 @@ def test_a_chain_parks_with_a_failed_link_and_goes_on_from_there(flow: Flow) -> 
 
 def follower(flow: Flow) -> Callable[[QueueKeys, str, str, str], list[NextTask]]:
     def then(queue: QueueKeys, task_id: str, kind: str, error: str, payload: bytes) -> list[NextTask]:
-        place = Place(flow.queue("alerts"), "alert")
+        place = TaskAddress(flow.queue("alerts"), "alert")
         text = f"{task_id} in {queue.name}: {error}"
         return [NextTask(place, encode(Message("alert", "alert", "alerts", text.encode()), State.PENDING))]
 

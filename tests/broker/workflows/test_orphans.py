@@ -17,7 +17,7 @@ from tests.broker.workflows.test_several_waits import Gatherer, fields_of
 TWO_LINKS = Chain().then("child", queue="children").then("next", queue="children")
 
 
-class Ending(Gatherer):
+class AttemptOutcome(Gatherer):
     """A parent with a method for each way in which it ends or restarts."""
 
     def waits_for(self, count, child=TWO_LINKS):
@@ -81,7 +81,7 @@ class Ending(Gatherer):
 
 @pytest.fixture
 def parent(flow):
-    return Ending(flow)
+    return AttemptOutcome(flow)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from chronosd import Chain, Group, State, Task
 from chronosd.broker import server
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.keys import GROUP
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
@@ -38,7 +38,7 @@ class Parent:
         self.message = decode(self.run.msg)
 
     def store_from_thread(self, field, value):
-        self.flow.run(plain("HSET", self.queue.task(self.id), field, value))
+        self.flow.run(redis_command("HSET", self.queue.task(self.id), field, value))
 
     store = None
 

@@ -16,7 +16,7 @@ IN_MAIN_THREAD = [True, "import, lifespan", "state"]
 
 
 @pytest.fixture
-def solo(application):
+def isolated(application):
     def start(**keys):
         app = application("main_thread", **{"pools": POOLS, "kill_grace": "10m", **keys})
         app.daemon.start()
@@ -43,16 +43,16 @@ def started(app, kind, args=None, **options):
     return info
 
 
-def test_only_a_named_pool_gives_up_the_main_thread(solo):
-    app = solo(queues=["default", "other"], concurrency=1)
+def test_only_a_named_pool_gives_up_the_main_thread(isolated):
+    app = isolated(queues=["default", "other"], concurrency=1)
     for _ in range(2):
         assert app.call("where") == IN_MAIN_THREAD
         assert app.call("where_async") == [False, *IN_MAIN_THREAD[1:]]
     assert app.result(app.enqueue("where", queue="other"))[0] is False
 
 
-def test_a_handler_uses_signals_and_leaves_neither_its_alarm_nor_its_sigterm_handler_behind(solo):
-    app = solo(shutdown_timeout="10m")
+def test_a_handler_uses_signals_and_leaves_neither_its_alarm_nor_its_sigterm_handler_behind(isolated):
+    app = isolated(shutdown_timeout="10m")
     assert [app.call("use_signals") for _ in range(2)] == [0, 0]
     (pid,) = app.daemon.worker_pids()
     held = started(app, "hold")
@@ -64,9 +64,9 @@ def test_a_handler_uses_signals_and_leaves_neither_its_alarm_nor_its_sigterm_han
     assert app.notes("exit") == ["lifespan"]
 
 
-def test_a_timeout_ends_every_kind_of_wait_and_the_worker_goes_on(solo, archived):
+def test_a_timeout_ends_every_kind_of_wait_and_the_worker_goes_on(isolated, archived):
     handlers = {"wait": {"import": "handlers:wait", "timeout": "100ms"}, "where": "handlers:where"}
-    app = solo(handlers=handlers, middleware=["handlers:around"])
+    app = isolated(handlers=handlers, middleware=["handlers:around"])
     workers = app.daemon.worker_pids()
     for how in WAITS:
         while how not in app.notes("finally"):  # on a busy machine the time may be up before the `try`
@@ -78,8 +78,8 @@ def test_a_timeout_ends_every_kind_of_wait_and_the_worker_goes_on(solo, archived
     assert app.daemon.worker_pids() == workers
 
 
-def test_a_timeout_at_the_end_of_a_task_never_hits_the_next(solo, queue):
-    app = solo(handlers={"close": {"import": "handlers:nap", "timeout": "3ms"}, "nap": "handlers:nap"})
+def test_a_timeout_at_the_end_of_a_task_never_hits_the_next(isolated, queue):
+    app = isolated(handlers={"close": {"import": "handlers:nap", "timeout": "3ms"}, "nap": "handlers:nap"})
     workers = app.daemon.worker_pids()
     pairs = [(app.enqueue("close", 0.002 + n / 40_000), app.enqueue("nap", 0.002)) for n in range(100)]
     queue.wait_finished()
@@ -87,16 +87,16 @@ def test_a_timeout_at_the_end_of_a_task_never_hits_the_next(solo, queue):
     assert app.daemon.worker_pids() == workers
 
 
-def test_a_cancellation_interrupts_the_handler(solo, archived):
-    app = solo()
+def test_a_cancellation_interrupts_the_handler(isolated, archived):
+    app = isolated()
     info = started(app, "wait", "sleep", max_retry=5)
     app.client.cancel(info.id)
     assert archived(info).message.last_err == "cancelled"
     assert app.notes("finally") == ["sleep"]
 
 
-def test_a_lost_lease_interrupts_the_handler_and_leaves_the_task_to_its_new_owner(solo, queue, redis):
-    app = solo(heartbeat_interval="200ms", recover_min_idle="1h")
+def test_a_lost_lease_interrupts_the_handler_and_leaves_the_task_to_its_new_owner(isolated, queue, redis):
+    app = isolated(heartbeat_interval="200ms", recover_min_idle="1h")
     workers = app.daemon.worker_pids()
     info = started(app, "wait", "sleep")
     redis.xautoclaim(queue.keys.stream, GROUP, "another host", 0)
@@ -106,8 +106,8 @@ def test_a_lost_lease_interrupts_the_handler_and_leaves_the_task_to_its_new_owne
     assert app.daemon.worker_pids() == workers
 
 
-def test_kill_grace_ends_a_handler_that_ignores_the_interruption(solo, archived):
-    app = solo(kill_grace="200ms")
+def test_kill_grace_ends_a_handler_that_ignores_the_interruption(isolated, archived):
+    app = isolated(kill_grace="200ms")
     workers = app.daemon.worker_pids()
     info = started(app, "stubborn", max_retry=5)
     app.client.cancel(info.id)
@@ -116,8 +116,8 @@ def test_kill_grace_ends_a_handler_that_ignores_the_interruption(solo, archived)
     assert app.call("where") == IN_MAIN_THREAD
 
 
-def test_a_stop_interrupts_the_handler_and_requeues_its_task(solo, queue):
-    app = solo(shutdown_timeout="100ms")
+def test_a_stop_interrupts_the_handler_and_requeues_its_task(isolated, queue):
+    app = isolated(shutdown_timeout="100ms")
     info = started(app, "wait", "sleep")
     assert app.daemon.stop() == 0
     while not app.notes("finally"):  # a busy machine may miss the half second for the cleanup
@@ -129,14 +129,14 @@ def test_a_stop_interrupts_the_handler_and_requeues_its_task(solo, queue):
 
 
 @pytest.mark.parametrize("kind", ["hold", "block_loop"])
-def test_stacks_show_the_handler_in_either_thread(solo, kind):
-    app = solo()
+def test_stacks_show_the_handler_in_either_thread(isolated, kind):
+    app = isolated()
     started(app, kind)
     wait_until(lambda: f"in {kind}" in str(app.daemon.ask("stacks")))
 
 
-def test_a_crash_in_either_thread_is_kept_with_its_task(solo, archived):
-    app = solo()
+def test_a_crash_in_either_thread_is_kept_with_its_task(isolated, archived):
+    app = isolated()
     for kind in ("crash", "crash_async"):
         task = archived(app.enqueue(kind))
         assert "crashed its worker" in task.message.last_err

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.broker.commands import script
-from chronosd.ipc.metrics import PROCESSED, End
+from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.ipc.tally import ends
 from chronosd.task import State
 from tests.support import scrape
@@ -58,7 +58,7 @@ async def with_progress(task: Task[Any]) -> None:
 
 
 def counted(one):
-    return {end: count for end, count in zip(End, ends(one.board), strict=True) if count}
+    return {end: count for end, count in zip(CountedOutcome, ends(one.board), strict=True) if count}
 
 
 def test_an_expired_backlog_is_archived_or_discarded_and_logged_by_its_number(worker):
@@ -74,7 +74,7 @@ def test_an_expired_backlog_is_archived_or_discarded_and_logged_by_its_number(wo
     assert {one.hash(task)["error"] for task in kept} == {b"expired"}
     assert one.hash(discarded) == {}
     assert not one.redis.keys(one.queue.unique("note", "*"))
-    assert counted(one) == {End.SUCCEEDED: 1, End.EXPIRED: 301}
+    assert counted(one) == {CountedOutcome.SUCCEEDED: 1, CountedOutcome.EXPIRED: 301}
     assert one.drain() == 0
     lines = one.log_records("tasks expired")
     assert sum(line["tasks"] for line in lines) == 301
@@ -89,7 +89,7 @@ def test_a_task_that_expires_behind_another_is_not_started_and_the_running_one_e
     one.start().wait_settled()
     assert one.ledger.starts() == {first: 1}
     assert one.ids(State.ARCHIVED) == {second}
-    assert counted(one) == {End.SUCCEEDED: 1, End.EXPIRED: 1}
+    assert counted(one) == {CountedOutcome.SUCCEEDED: 1, CountedOutcome.EXPIRED: 1}
 
 
 @pytest.mark.parametrize("concurrency", [1, 2], ids=["main thread", "pool"])
@@ -112,7 +112,7 @@ def test_a_retry_that_is_too_late_ends_the_task_unless_it_has_a_cursor(worker):
     one.start().wait_settled()
     assert one.ids(State.ARCHIVED) == {plain, progress}
     assert one.ids(State.RETRY) == {cursor}
-    assert counted(one)[End.ARCHIVED] == 2
+    assert counted(one)[CountedOutcome.ARCHIVED] == 2
     assert sum(counted(one).values()) == 3
     assert [line["task_id"] for line in one.log_records("task failed, will retry")] == [cursor]
     assert len(one.log_records("task failed, expires before its retry")) == 2

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from chronosd import Client, Inspector, State
-from chronosd.broker.tasks.task_log import LONGEST_LINE, MOST_BYTES, MOST_LINES
+from chronosd.broker.tasks.task_log import MAX_BYTES, MAX_LINE, MAX_LINES
 from tests.support.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S, wait_until
@@ -184,7 +184,7 @@ def test_lines_are_kept_as_they_were_logged_but_without_secrets(shop):
         "items [1] order=7",
         "%d (its arguments do not fit: TypeError)",
         "redis://user:***@host password=***",
-        "redis://user:***@host ".ljust(LONGEST_LINE - 1, "x") + "…",
+        "redis://user:***@host ".ljust(MAX_LINE - 1, "x") + "…",
         "\\x1b[2J\\ud800",
         "lookup\nKeyError: 'key'",
         "card ****",
@@ -196,10 +196,10 @@ def test_lines_are_kept_as_they_were_logged_but_without_secrets(shop):
 
 def test_only_the_last_lines_are_kept(shop):
     short, long = shop.run("many", length=0), shop.run("many", length=900)
-    assert texts(short) == [f"{number} " for number in range(120 - MOST_LINES, 120)]
-    assert short.log.omitted == 120 - MOST_LINES
+    assert texts(short) == [f"{number} " for number in range(120 - MAX_LINES, 120)]
+    assert short.log.omitted == 120 - MAX_LINES
     assert texts(long)[-1].startswith("119 ")
-    assert MOST_BYTES / 2 < len("".join(texts(long)).encode()) < MOST_BYTES
+    assert MAX_BYTES / 2 < len("".join(texts(long)).encode()) < MAX_BYTES
     assert long.log.omitted + len(long.log.lines) == 120
 
 

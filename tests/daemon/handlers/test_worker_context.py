@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from chronosd.ipc.board import WorkerState
+from chronosd.ipc.board import WorkerStatus
 from chronosd.task import State
 from tests.support.waiting import PROMPT_S, wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
@@ -154,7 +154,7 @@ def test_a_lifespan_that_fails_at_its_end_changes_nothing(worker: MakeWorker, na
     assert one.ledger.starts() == {task_id: 1}
     assert one.log_records("lifespan failed on exit")
     one.wait_message("drained")
-    assert one.board.state is WorkerState.STOPPED
+    assert one.board.state is WorkerStatus.STOPPED
 
 
 @pytest.mark.parametrize("timeout", [0.3, None])

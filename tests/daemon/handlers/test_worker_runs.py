@@ -11,7 +11,7 @@ from chronosd import Chain, Group
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.ipc import tally
 from chronosd.ipc.board import Cell
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
 from tests.support.waiting import wait_until
 from tests.support.wakeups import wait_for_wakeup
@@ -217,7 +217,7 @@ def test_what_was_cancelled_and_ends_before_its_worker_is_told_counts_as_cancell
     assert one.drain() == 0
     assert one.ids(State.ARCHIVED) == {task_id}
     (counts,) = tally.read(one.board).outcomes.values()
-    assert {End(i): n for i, n in enumerate(counts) if n} == {End.CANCELLED: 1}
+    assert {CountedOutcome(i): n for i, n in enumerate(counts) if n} == {CountedOutcome.CANCELLED: 1}
     (told,) = one.log_records("task cancelled")
     assert (told["task_id"], told["error"]) == (task_id, "cancelled")
 

@@ -21,8 +21,8 @@ StartProgram = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
-def guest(redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> MakeWorker:
-    """Makes workers for the server and namespace of ``client``: ``with guest(add, concurrency=1): ...``."""
+def in_process(redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> MakeWorker:
+    """Makes workers for the server and namespace of ``client``: ``with in_process(add): ...``."""
     monkeypatch.setattr(log, "_is_configured", False)  # by an earlier test in this process
 
     def make(*functions: Any, **keys: Any) -> Worker:

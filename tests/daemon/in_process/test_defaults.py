@@ -51,11 +51,11 @@ def abandoned_task(client, redis, ns, idle_s: int):
     ("limits", "kept"),
     [({}, (10_002, 1)), ({"max_completed": 10_001, "archived_retention": "1d"}, (10_001, 0))],
 )
-def test_the_janitor_applies_only_the_limits_that_were_given(guest, redis, ns, limits, kept):
+def test_the_janitor_applies_only_the_limits_that_were_given(in_process, redis, ns, limits, kept):
     queue, now = ns.queue("default"), time.time()
     redis.zadd(queue.completed, {"expired": now - 1} | {f"t{i}": now + 3600 for i in range(10_002)})
     redis.zadd(queue.archived, {"old": now - 100 * 86400})
-    with guest(length, janitor={"interval": 0.1, **limits}) as worker:
+    with in_process(length, janitor={"interval": 0.1, **limits}) as worker:
         wait_until(lambda: redis.zscore(queue.completed, "expired") is None)
         wait_for_passes(worker, Janitor.name)
     assert (redis.zcard(queue.completed), redis.zcard(queue.archived)) == kept
@@ -71,7 +71,7 @@ def test_the_janitor_applies_only_the_limits_that_were_given(guest, redis, ns, l
     ],
 )
 def test_without_a_daemon_it_warns_once_of_each_default_limit_that_is_exceeded(
-    guest, runner, redis, ns, caplog, limits, excess, has_daemon, warned
+    in_process, runner, redis, ns, caplog, limits, excess, has_daemon, warned
 ):
     queue, now = ns.queue("default"), time.time()
     redis.zadd(queue.completed, {f"t{i}": now + 3600 for i in range(10_000 + excess)})
@@ -86,52 +86,52 @@ def test_without_a_daemon_it_warns_once_of_each_default_limit_that_is_exceeded(
     passes = set()
     if has_daemon:
         announce_daemon(runner, ns, 30)
-    with guest(length, janitor={"interval": 0.1, **limits}) as worker:
+    with in_process(length, janitor={"interval": 0.1, **limits}) as worker:
         wait_until(is_checked)
     assert re.findall(r"set janitor\.(\w+)", caplog.text) == warned
 
 
 @pytest.mark.parametrize(("keys", "is_kept"), [({}, True), ({"on_dead_letter": None}, False)])
-def test_what_a_daemon_has_published_stays(guest, redis, ns, keys, is_kept):
+def test_what_a_daemon_has_published_stays(in_process, redis, ns, keys, is_kept):
     for key in (ns.on_dead_letter, ns.renamed):
         redis.hset(key, "default", "{}")
-    with guest(length, **FAST, **keys) as worker:
+    with in_process(length, **FAST, **keys) as worker:
         wait_for_passes(worker, Recoverer.name)
     assert (redis.hexists(ns.on_dead_letter, "default"), redis.hlen(ns.renamed)) == (is_kept, 1)
 
 
-def test_a_task_above_the_default_max_payload_is_not_archived(guest, client):
+def test_a_task_above_the_default_max_payload_is_not_archived(in_process, client):
     client.core.drafter.max_payload = size = 2 << 20
     task = client.enqueue("defaults:length", {"text": "x" * (size - 100)}, retention="1h")
-    with guest(length):
+    with in_process(length):
         assert client.result(task, timeout=LONG_S) == size - 100
 
 
-def test_a_lease_lasts_as_long_as_its_daemon_has_announced(guest, client, redis, runner, ns):
+def test_a_lease_lasts_as_long_as_its_daemon_has_announced(in_process, client, redis, runner, ns):
     abandoned_task(client, redis, ns, idle_s=100)
     announce_daemon(runner, ns, 3600)
     for member in redis.zrange(ns.daemons, 0, -1):  # it drains, and no longer announces itself
         redis.zincrby(ns.daemons, -100, member)
-    with guest(length, **FAST) as worker:
+    with in_process(length, **FAST) as worker:
         wait_for_passes(worker, Recoverer.name)
     assert redis.xpending(ns.queue("default").stream, GROUP)["pending"] == 1
 
 
-def test_leases_are_renewed_often_enough_for_the_daemon(guest, runner, ns):
+def test_leases_are_renewed_often_enough_for_the_daemon(in_process, runner, ns):
     announce_daemon(runner, ns, 3)
-    with guest(length, **FAST) as worker:
+    with in_process(length, **FAST) as worker:
         wait_for_passes(worker, Recoverer.name)
         assert maintenance_of(worker)._heartbeat.interval_s == 1
 
 
 def test_recovery_is_left_to_a_running_daemon_and_a_warning_names_its_file(
-    guest, client, redis, runner, ns, caplog
+    in_process, client, redis, runner, ns, caplog
 ):
     task = abandoned_task(client, redis, ns, idle_s=100)
     announce_daemon(runner, ns, 30)
     for member in redis.zrange(ns.daemons, 0, -1):  # however long this test takes
         redis.zincrby(ns.daemons, LONG_S, member)
-    with guest(length, **FAST) as worker:
+    with in_process(length, **FAST) as worker:
         wait_for_passes(worker, Recoverer.name)
         assert redis.xpending(ns.queue("default").stream, GROUP)["pending"] == 1
         redis.delete(ns.daemons)
@@ -140,11 +140,11 @@ def test_recovery_is_left_to_a_running_daemon_and_a_warning_names_its_file(
 
 
 def test_recovery_is_not_left_to_another_worker_or_a_daemon_of_other_queues(
-    guest, client, redis, runner, ns, caplog
+    in_process, client, redis, runner, ns, caplog
 ):
     task = abandoned_task(client, redis, ns, idle_s=100)
     announce_daemon(runner, ns, 3600, "other")
-    with guest(length, **FAST), guest(length, **FAST) as worker:
+    with in_process(length, **FAST), in_process(length, **FAST) as worker:
         wait_for_passes(worker, Recoverer.name)
         assert client.result(task, timeout=LONG_S) == 3
     assert "Worker.from_config" not in caplog.text

@@ -30,19 +30,19 @@ def test_a_script_is_warned_of_the_unfinished_tasks_that_are_deleted(program: St
     assert "count=6 remedy='call worker.wait_idle()" in errors
 
 
-def test_it_starts_with_a_locale_that_is_not_installed(guest: MakeWorker, monkeypatch) -> None:
+def test_it_starts_with_a_locale_that_is_not_installed(in_process: MakeWorker, monkeypatch) -> None:
     monkeypatch.setenv("LC_ALL", "xx_XX.UTF-8")
-    with guest(seven, redis="embedded://"):
+    with in_process(seven, redis="embedded://"):
         assert seven.enqueue().result(timeout=LONG_S) == 7
 
 
 def test_a_failed_start_is_reported_at_once_with_its_last_line(
-    guest: MakeWorker, monkeypatch, tmp_path
+    in_process: MakeWorker, monkeypatch, tmp_path
 ) -> None:
     binary = tmp_path / "server"
     binary.write_text('#!/bin/sh\necho "Valkey server v=8.0.0"; echo "locale $LC_ALL"; exit 1')
     binary.chmod(0o755)
     monkeypatch.setenv("CHRONOSD_SERVER", str(binary))
-    worker = guest(seven, redis="embedded://", startup_timeout=30)
+    worker = in_process(seven, redis="embedded://", startup_timeout=30)
     with promptly(), pytest.raises(BrokerUnavailable, match=r"exited with status 1: locale C$"), worker:
         pass

@@ -31,7 +31,7 @@ from chronosd import (
 )
 from chronosd.functions.default_client import worker_clients
 from chronosd.in_process import engine
-from chronosd.supervisor.guest import GuestSupervisor
+from chronosd.supervisor.in_process import InProcessSupervisor
 from chronosd.worker import loop as worker_loop
 from tests.daemon.in_process.conftest import MakeWorker
 from tests.daemon.outbox.test_outbox import Shop
@@ -133,9 +133,9 @@ def counts(inspector: Inspector) -> dict[str, int]:
 # -- start ----------------------------------------------------------------------------------------------
 
 
-def test_async_handlers_run_on_the_loop_of_async_with_and_get_the_lifespan(guest: MakeWorker) -> None:
+def test_async_handlers_run_on_the_loop_of_async_with_and_get_the_lifespan(in_process: MakeWorker) -> None:
     async def main() -> None:
-        async with guest(where, lifespan=lifespan) as worker:
+        async with in_process(where, lifespan=lifespan) as worker:
             await where.aenqueue()
             await worker.await_idle()
         assert events == [(asyncio.get_running_loop(), "state"), "lifespan ended"]
@@ -143,36 +143,36 @@ def test_async_handlers_run_on_the_loop_of_async_with_and_get_the_lifespan(guest
     asyncio.run(main())
 
 
-def test_entering_raises_if_redis_does_not_answer(guest: MakeWorker, tmp_path: Path) -> None:
-    worker = guest(note, redis=f"unix://{tmp_path}/absent.sock", startup_timeout="200ms")
+def test_entering_raises_if_redis_does_not_answer(in_process: MakeWorker, tmp_path: Path) -> None:
+    worker = in_process(note, redis=f"unix://{tmp_path}/absent.sock", startup_timeout="200ms")
     with pytest.raises(BrokerUnavailable, match=r"absent\.sock"), worker:
         pytest.fail("entered")
 
 
-def test_entering_raises_what_the_lifespan_has_raised(guest: MakeWorker) -> None:
+def test_entering_raises_what_the_lifespan_has_raised(in_process: MakeWorker) -> None:
     async def main() -> None:
-        async with guest(note, lifespan=broken_lifespan):
+        async with in_process(note, lifespan=broken_lifespan):
             pytest.fail("entered")
 
     with pytest.raises(ChronosError, match="broken_lifespan: ValueError: no database"):
         asyncio.run(main())
 
 
-def test_entering_raises_if_a_handler_is_missing_and_leaves_no_server(guest: MakeWorker) -> None:
-    worker = guest(redis="embedded://", handlers={"gone": "no_such_module:gone"})
+def test_entering_raises_if_a_handler_is_missing_and_leaves_no_server(in_process: MakeWorker) -> None:
+    worker = in_process(redis="embedded://", handlers={"gone": "no_such_module:gone"})
     with pytest.raises(ConfigError, match=r"^Worker: handlers\.gone: .*no_such_module"), worker:
         pytest.fail("entered")
 
 
-def test_ctrl_c_during_an_import_is_raised_as_it_is(guest: MakeWorker, tmp_path: Path) -> None:
+def test_ctrl_c_during_an_import_is_raised_as_it_is(in_process: MakeWorker, tmp_path: Path) -> None:
     (tmp_path / "slow_import.py").write_text("raise KeyboardInterrupt")
-    with pytest.raises(KeyboardInterrupt), guest(handlers=["slow_import"], pythonpath=[tmp_path]):
+    with pytest.raises(KeyboardInterrupt), in_process(handlers=["slow_import"], pythonpath=[tmp_path]):
         pytest.fail("entered")
 
 
-def test_a_start_that_is_cancelled_leaves_nothing_running(guest: MakeWorker) -> None:
+def test_a_start_that_is_cancelled_leaves_nothing_running(in_process: MakeWorker) -> None:
     async def main() -> None:
-        entering = asyncio.create_task(guest(note, lifespan=hanging_lifespan).__aenter__())
+        entering = asyncio.create_task(in_process(note, lifespan=hanging_lifespan).__aenter__())
         await asyncio.to_thread(wait_until, lambda: events)
         entering.cancel()
         await asyncio.wait([entering])
@@ -182,8 +182,8 @@ def test_a_start_that_is_cancelled_leaves_nothing_running(guest: MakeWorker) -> 
     asyncio.run(main())
 
 
-def test_a_worker_is_used_only_inside_one_block(guest: MakeWorker) -> None:
-    worker = guest(note)
+def test_a_worker_is_used_only_inside_one_block(in_process: MakeWorker) -> None:
+    worker = in_process(note)
     with pytest.raises(RuntimeError, match="not running"):
         worker.wait_idle()
     with worker, pytest.raises(RuntimeError, match="already running"):
@@ -193,7 +193,7 @@ def test_a_worker_is_used_only_inside_one_block(guest: MakeWorker) -> None:
 
 
 def test_a_file_runs_with_one_worker_that_is_never_recycled(
-    guest: MakeWorker, tmp_path: Path, redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
+    in_process: MakeWorker, tmp_path: Path, redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "chronos.yaml"
     file.write_text(f"queues: [default]\nworkers: 4\nrecycle: {{max_tasks: 1}}\nhandlers: [{__name__}]\n")
@@ -208,7 +208,7 @@ def test_a_file_runs_with_one_worker_that_is_never_recycled(
 
 
 def test_a_file_can_have_successes_logged_at_info(
-    guest: MakeWorker, tmp_path: Path, redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
+    in_process: MakeWorker, tmp_path: Path, redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "chronosd")
     file = tmp_path / "chronos.yaml"
@@ -223,15 +223,15 @@ def test_a_file_can_have_successes_logged_at_info(
 # -- clients --------------------------------------------------------------------------------------------
 
 
-def test_a_connected_client_stays_the_default(guest: MakeWorker, client: Client) -> None:
-    with guest(note) as worker:
+def test_a_connected_client_stays_the_default(in_process: MakeWorker, client: Client) -> None:
+    with in_process(note) as worker:
         assert default_client() is worker.client
         with connect(client):
             assert default_client() is client
 
 
-def test_handlers_enqueue_through_their_own_worker(guest: MakeWorker, namespace: str) -> None:
-    with guest(relay) as first, guest(relay, namespace=f"{namespace}b"):
+def test_handlers_enqueue_through_their_own_worker(in_process: MakeWorker, namespace: str) -> None:
+    with in_process(relay) as first, in_process(relay, namespace=f"{namespace}b"):
         first.client.enqueue(relay.bind())
         first.wait_idle()
     assert events == [namespace]
@@ -240,8 +240,8 @@ def test_handlers_enqueue_through_their_own_worker(guest: MakeWorker, namespace:
 # -- waiting --------------------------------------------------------------------------------------------
 
 
-def test_delayed_tasks_count_for_wait_idle_unless_it_is_told_otherwise(guest: MakeWorker) -> None:
-    with guest(note) as worker:
+def test_delayed_tasks_count_for_wait_idle_unless_it_is_told_otherwise(in_process: MakeWorker) -> None:
+    with in_process(note) as worker:
         note.using(delay="1h").enqueue("later")
         note.enqueue("now")
         worker.wait_idle(delayed=False)
@@ -253,18 +253,18 @@ def test_delayed_tasks_count_for_wait_idle_unless_it_is_told_otherwise(guest: Ma
 
 
 def test_paused_queues_do_not_count_for_wait_idle(
-    guest: MakeWorker, client: Client, inspector: Inspector
+    in_process: MakeWorker, client: Client, inspector: Inspector
 ) -> None:
     client.enqueue(note.bind("paused"))
     inspector.pause("default")
-    with guest(note) as worker:
+    with in_process(note) as worker:
         worker.wait_idle()
     assert counts(inspector) == {"pending": 1}
 
 
-def test_a_blocking_wait_on_the_loop_of_the_worker_is_rejected(guest: MakeWorker) -> None:
+def test_a_blocking_wait_on_the_loop_of_the_worker_is_rejected(in_process: MakeWorker) -> None:
     async def main() -> None:
-        async with guest(note) as worker:
+        async with in_process(note) as worker:
             for wait in (worker.wait, worker.wait_idle):
                 with pytest.raises(RuntimeError, match="would block the event loop"):
                     wait()
@@ -272,9 +272,9 @@ def test_a_blocking_wait_on_the_loop_of_the_worker_is_rejected(guest: MakeWorker
     asyncio.run(main())
 
 
-def test_a_result_that_times_out_on_the_loop_of_the_worker_names_the_reason(guest: MakeWorker) -> None:
+def test_a_result_that_times_out_on_the_loop_of_the_worker_names_the_reason(in_process: MakeWorker) -> None:
     async def main() -> None:
-        async with guest(held):
+        async with in_process(held):
             with pytest.raises(ResultTimeout, match=r"blocks the event loop.*aresult"):
                 held.enqueue().result(timeout="50ms")
             released.set()
@@ -282,8 +282,8 @@ def test_a_result_that_times_out_on_the_loop_of_the_worker_names_the_reason(gues
     asyncio.run(main())
 
 
-def test_a_stop_before_the_start_is_not_lost(guest: MakeWorker) -> None:
-    worker = guest(note)
+def test_a_stop_before_the_start_is_not_lost(in_process: MakeWorker) -> None:
+    worker = in_process(note)
     worker.stop()
     with worker:
         worker.wait()
@@ -292,9 +292,9 @@ def test_a_stop_before_the_start_is_not_lost(guest: MakeWorker) -> None:
 
 
 def test_a_cancelled_sync_handler_keeps_its_task_until_it_returns(
-    guest: MakeWorker, inspector: Inspector
+    in_process: MakeWorker, inspector: Inspector
 ) -> None:
-    with guest(held, waiting) as worker:
+    with in_process(held, waiting) as worker:
         tasks = [held.enqueue(), waiting.enqueue()]
         wait_until(lambda: len(events) == 2)
         for task in tasks:
@@ -310,11 +310,11 @@ def test_a_cancelled_sync_handler_keeps_its_task_until_it_returns(
 
 
 def test_a_stuck_handler_keeps_its_lease_and_its_steps_after_the_block(
-    guest: MakeWorker, inspector: Inspector, monkeypatch: pytest.MonkeyPatch
+    in_process: MakeWorker, inspector: Inspector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The async task beside it is requeued at once, without using up a retry."""
     monkeypatch.setattr(engine, "CLOSING_S", 0.1)
-    with guest(held, waiting, shutdown_timeout=0, kill_grace=0):
+    with in_process(held, waiting, shutdown_timeout=0, kill_grace=0):
         stuck, cut_short = held.enqueue(), waiting.enqueue()
         wait_until(lambda: len(events) == 2)
     wait_until(lambda: counts(inspector) == {"pending": 1, "active": 1})
@@ -326,10 +326,10 @@ def test_a_stuck_handler_keeps_its_lease_and_its_steps_after_the_block(
 
 
 def test_a_task_that_is_cut_short_is_not_requeued_beside_its_thread(
-    guest: MakeWorker, inspector: Inspector, monkeypatch: pytest.MonkeyPatch
+    in_process: MakeWorker, inspector: Inspector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "CLOSING_S", 0.1)
-    with guest(threaded, waiting, shutdown_timeout=0):
+    with in_process(threaded, waiting, shutdown_timeout=0):
         task = threaded.enqueue()
         waiting.enqueue()
         wait_until(lambda: len(events) == 2)
@@ -340,22 +340,22 @@ def test_a_task_that_is_cut_short_is_not_requeued_beside_its_thread(
 
 
 def test_a_failure_of_the_supervisor_is_raised_by_wait_and_at_the_end_of_the_block(
-    guest: MakeWorker, monkeypatch: pytest.MonkeyPatch
+    in_process: MakeWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    worker = guest(note).__enter__()
-    monkeypatch.setattr(GuestSupervisor, "run_timers", lambda _: 1 / 0)
+    worker = in_process(note).__enter__()
+    monkeypatch.setattr(InProcessSupervisor, "run_timers", lambda _: 1 / 0)
     for call in (worker.wait, lambda: worker.__exit__(None, None, None)):
         with pytest.raises(ChronosError, match="the supervisor has failed: ZeroDivisionError"):
             call()
 
 
-def test_a_worker_that_fails_is_replaced(guest: MakeWorker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_that_fails_is_replaced(in_process: MakeWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_once(_worker: Any) -> None:
         monkeypatch.setattr(worker_loop, "compose", compose)
         raise ZeroDivisionError
 
     compose = worker_loop.compose
-    with guest(note, waiting) as worker:
+    with in_process(note, waiting) as worker:
         task = waiting.enqueue()
         wait_until(lambda: events)
         monkeypatch.setattr(worker_loop, "compose", fail_once)
@@ -366,7 +366,7 @@ def test_a_worker_that_fails_is_replaced(guest: MakeWorker, monkeypatch: pytest.
 
 
 def test_a_handler_whose_step_was_being_written_does_not_block_the_replacement(
-    guest: MakeWorker, monkeypatch: pytest.MonkeyPatch
+    in_process: MakeWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_at_a_step(worker: Any, cycle: Any, replies: Any) -> None:
         if any(batch.steps for batch in cycle.batches):
@@ -377,7 +377,7 @@ def test_a_handler_whose_step_was_being_written_does_not_block_the_replacement(
     apply = worker_loop.apply
     monkeypatch.setattr(worker_loop, "apply", fail_at_a_step)
     released.set()
-    with guest(held, shutdown_timeout=0):
+    with in_process(held, shutdown_timeout=0):
         held.enqueue().result(timeout=LONG_S)
     assert events == ["started", "step", "started", "finished"]
 
@@ -389,8 +389,8 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
     return [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_a_final_failure_is_logged_once_with_its_exception(guest: MakeWorker, caplog) -> None:
-    with guest(failing) as worker:
+def test_a_final_failure_is_logged_once_with_its_exception(in_process: MakeWorker, caplog) -> None:
+    with in_process(failing) as worker:
         task = failing.enqueue()
         worker.wait_idle()
     (record,) = errors_in(caplog)
@@ -398,10 +398,10 @@ def test_a_final_failure_is_logged_once_with_its_exception(guest: MakeWorker, ca
 
 
 def test_lines_go_to_the_loggers_of_the_application_without_passwords(
-    guest: MakeWorker, caplog, capfd
+    in_process: MakeWorker, caplog, capfd
 ) -> None:
     caplog.set_level(logging.INFO, "chronosd")
-    with guest(failing) as worker:
+    with in_process(failing) as worker:
         task = failing.using(max_retry=1).enqueue()
         worker.wait_idle(delayed=False)
     lines = [record.getMessage() for record in caplog.records if record.name != "chronosd.errors"]
@@ -411,8 +411,8 @@ def test_lines_go_to_the_loggers_of_the_application_without_passwords(
     assert capfd.readouterr() == ("", "")
 
 
-def test_an_overdue_handler_is_reported_once_and_its_failure_too(guest: MakeWorker, caplog) -> None:
-    with guest(overdue, kill_grace=0) as worker:
+def test_an_overdue_handler_is_reported_once_and_its_failure_too(in_process: MakeWorker, caplog) -> None:
+    with in_process(overdue, kill_grace=0) as worker:
         overdue.enqueue()
         wait_until(lambda: errors_in(caplog))
         beat_at = time.monotonic()
@@ -427,27 +427,27 @@ def test_an_overdue_handler_is_reported_once_and_its_failure_too(guest: MakeWork
 # -- servers and databases ------------------------------------------------------------------------------
 
 
-def test_the_outbox_is_relayed(guest: MakeWorker, client: Client, tmp_path: Path) -> None:
+def test_the_outbox_is_relayed(in_process: MakeWorker, client: Client, tmp_path: Path) -> None:
     events.append(tmp_path / "shop.db")
     with closing(Shop(events[0], client)) as shop:
         shop.add("guest:note", {"text": "from the outbox"})
-        with guest(note, outbox={"connect": connect_to_shop, "every": "100ms"}):
+        with in_process(note, outbox={"connect": connect_to_shop, "every": "100ms"}):
             wait_until(lambda: "from the outbox" in events)
         assert "outbox" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_a_stop_without_redis_says_that_leases_recover_the_tasks(
-    guest: MakeWorker, proxy: Proxy, caplog
+    in_process: MakeWorker, proxy: Proxy, caplog
 ) -> None:
-    with guest(waiting, redis=proxy.url, shutdown_timeout="100ms"):
+    with in_process(waiting, redis=proxy.url, shutdown_timeout="100ms"):
         waiting.enqueue()
         wait_until(lambda: events)
         proxy.mode = "refuse"
     wait_until(lambda: "tasks left to be recovered when their leases expire" in caplog.text)
 
 
-def test_the_worker_follows_a_failover_of_sentinel(guest: MakeWorker, tmp_path: Path) -> None:
-    with Sentinels(tmp_path) as sentinels, guest(note, redis=sentinels.url) as worker:
+def test_the_worker_follows_a_failover_of_sentinel(in_process: MakeWorker, tmp_path: Path) -> None:
+    with Sentinels(tmp_path) as sentinels, in_process(note, redis=sentinels.url) as worker:
         note.enqueue("before")
         worker.wait_idle()
         old = sentinels.servers[sentinels.primary]

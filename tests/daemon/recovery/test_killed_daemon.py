@@ -45,7 +45,7 @@ def test_workers_die_with_their_supervisor_and_the_next_start_recovers_what_they
 
     started_at = time.monotonic()
     one.start()
-    dead = [name for name in queue.owners() if name.startswith(tuple(_incarnations(one)[:-1]))]
+    dead = [name for name in queue.owners() if name.startswith(tuple(_run_directories(one)[:-1]))]
     wait_until(lambda: sum(queue.owners().get(name, 0) for name in dead) == 0, what="nothing left pending")
     recovered_s = time.monotonic() - started_at
     print(f"orphans recovered {recovered_s * 1000:.0f} ms after exec")
@@ -81,7 +81,7 @@ def test_the_next_start_does_not_report_tasks_as_lost_that_a_killed_run_had_reco
     assert "redis has lost" not in one.log_text()
 
 
-def _incarnations(daemon: Daemon) -> list[str]:
+def _run_directories(daemon: Daemon) -> list[str]:
     consumers = [record["consumer"] for record in daemon.log_records("worker forked")]
     return list(dict.fromkeys(consumer.rpartition("-")[0] + "-" for consumer in consumers))
 

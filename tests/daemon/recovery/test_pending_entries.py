@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from chronosd import Client
-from chronosd.supervisor.processes.run_directory import Incarnation
+from chronosd.supervisor.processes.run_directory import RunDirectory
 from tests.support.daemon import MakeDaemon
 from tests.support.processes import wait_gone
 from tests.support.queue_view import QueueView
@@ -75,7 +75,7 @@ def test_two_daemons_that_look_the_same_from_inside_have_other_names(
     monkeypatch.setattr(socket, "gethostname", lambda: "worker")
     monkeypatch.setattr(os, "getpid", lambda: 1)
     monkeypatch.setattr(time, "time", lambda: 1_700_000_000.0)
-    both = [Incarnation.create(tmp_path) for _ in range(2)]
+    both = [RunDirectory.create(tmp_path) for _ in range(2)]
     assert both[0].consumer(0, 1) != both[1].consumer(0, 1)
     assert both[0].recoverer != both[1].recoverer
     for one in both:

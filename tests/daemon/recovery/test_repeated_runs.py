@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from chronosd import Client
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, finish, settle
 from chronosd.broker.tasks.consume import Fetched
@@ -25,7 +25,7 @@ LEASES = {"recover_min_idle": "1500ms", "heartbeat_interval": "300ms", "recover_
 POLICY = Policy(max_crashes=3, backoff=lambda kind, retried: 0.0)
 
 
-def taking_over(bench: Bench, recoverer: str, min_idle_s: float = 30) -> Steps[Recovered]:
+def taking_over(bench: Bench, recoverer: str, min_idle_s: float = 30) -> Operation[Recovered]:
     return recover(bench.queue, recoverer, min_idle_s, "0-0", {}, POLICY)
 
 

@@ -11,7 +11,7 @@ from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import sweep
 from chronosd.ipc import tally
 from chronosd.ipc.board import Cell, SlotState
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
 from chronosd.worker import state
 from tests.support.waiting import wait_until
@@ -98,8 +98,8 @@ def test_one_that_is_put_off_is_as_it_was_and_counts_as_nothing(
     assert {(line["task_id"], line["attempt"], line["running"]) for line in lines} == {("s", 3, 1)}
     assert all(line["waited_s"] >= line["delay_s"] for line in lines)
     outcomes = tally.read(one.board).outcomes.values()
-    counted = {end: sum(counts[end] for counts in outcomes) for end in End}
-    assert {end: count for end, count in counted.items() if count} == {End.SUCCEEDED: 42}
+    counted = {end: sum(counts[end] for counts in outcomes) for end in CountedOutcome}
+    assert {end: count for end, count in counted.items() if count} == {CountedOutcome.SUCCEEDED: 42}
 
 
 def test_while_it_has_not_rested_it_waits_for_no_other(

@@ -6,7 +6,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from chronosd import Chain, Client
-from chronosd.broker.commands import plain, script, text
+from chronosd.broker.commands import redis_command, script, text
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.tasks.polling import LEASE_MS
 from chronosd.config.load import load
@@ -39,10 +39,10 @@ class Hosts:
         self.first, self.second = sorted(self.daemons, key=lambda running: running.name != owner)
 
     def owner(self):
-        return text(self.runner.run(plain("GET", self.key)))
+        return text(self.runner.run(redis_command("GET", self.key)))
 
     def hold_lease(self):
-        return self.runner.run(plain("SET", self.key, "the test", "PX", LEASE_MS))
+        return self.runner.run(redis_command("SET", self.key, "the test", "PX", LEASE_MS))
 
     def run_all_kinds_of_work(self, meanwhile=lambda: None):
         client = self.client

@@ -29,7 +29,7 @@ from tests.support.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 LASTS_S = 0.8
-MOST_CPU = 0.4
+MAX_CPU = 0.4
 """The share of a core that the daemon may use meanwhile."""
 
 
@@ -159,7 +159,7 @@ def test_after_every_fault_of_redis_the_daemon_goes_on_by_itself(
             )
             warned = Counter(part_of(record) for record in one.log_records()[logged:] if is_warning(record))
             assert max(warned.values(), default=0) <= 2, f"{fault.__name__} is logged over and over: {warned}"
-            assert share < MOST_CPU, f"{fault.__name__} makes it spin"
+            assert share < MAX_CPU, f"{fault.__name__} makes it spin"
         assert one.stop() == 0
 
 

@@ -12,7 +12,7 @@ from chronosd import Client
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks.decide import Action, Policy
 from chronosd.ipc import tally
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.loop import MaintenanceLoop
@@ -119,7 +119,10 @@ def test_whatever_ended_leaves_no_pending_entry_and_no_key_that_nobody_needs(wor
     assert len(waiting) == 3 * MANY  # failed once, put off by themselves, of an unknown kind
     assert len(dead) == 6 * MANY  # spent, skipped, twice invalid, unreadable, nameless
     counted = Counter(
-        {end.label: sum(counts[end] for counts in tally.read(one.board).outcomes.values()) for end in End}
+        {
+            end.label: sum(counts[end] for counts in tally.read(one.board).outcomes.values())
+            for end in CountedOutcome
+        }
     )
     ends = {"succeeded": 4, "retried": 1, "archived": 6, "discarded": 1, "postponed": 2}
     assert +counted == Counter({how: times * MANY for how, times in ends.items()})

@@ -10,7 +10,7 @@ import psutil
 from tests.support.waiting import wait_until
 
 ROUNDS = 20
-MOST_BYTES = 250_000
+MAX_BYTES = 250_000
 """For caches, and for connections that were not open yet at the first count."""
 
 # Resident memory would hide the growth for as long as the heap has free space.
@@ -45,7 +45,7 @@ def assert_no_growth(one, repeat):
     memory, descriptors = allocated_bytes(one), supervisor.num_fds()
     for _ in range(ROUNDS):
         repeat()
-    assert allocated_bytes(one) - memory < MOST_BYTES
+    assert allocated_bytes(one) - memory < MAX_BYTES
     wait_until(lambda: supervisor.num_fds() <= descriptors + 2, what="no further descriptors")
 
 

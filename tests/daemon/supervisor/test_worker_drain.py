@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from chronosd.ipc.board import Cell, SlotState, WorkerState
+from chronosd.ipc.board import Cell, SlotState, WorkerStatus
 from chronosd.task import State
 from tests.support.processes import paused
 from tests.support.waiting import PROMPT_S, wait_until
@@ -60,7 +60,7 @@ def ready(one: WorkerProcess, count: int) -> None:
 
 def finish_drain(one: WorkerProcess) -> int:
     """Lets the tasks end that run, once the worker has begun to drain; returns its exit status."""
-    wait_until(lambda: one.board.state is WorkerState.DRAINING, what=one.log_tail())
+    wait_until(lambda: one.board.state is WorkerStatus.DRAINING, what=one.log_tail())
     (one.directory / "over").touch()
     return one.wait()
 
@@ -76,7 +76,7 @@ def test_running_tasks_finish_and_nothing_starts_after_the_order(worker: MakeWor
     assert one.pending() == 0
     assert one.redis.xlen(one.queue.stream) == 196
     assert one.slots() == []
-    assert one.board.state is WorkerState.STOPPED
+    assert one.board.state is WorkerStatus.STOPPED
 
 
 @pytest.mark.parametrize("kind", ["until_over", "thread_until_over"])
@@ -127,7 +127,7 @@ def test_a_quiet_worker_finishes_what_runs_and_resumes(worker: MakeWorker) -> No
     task_id = one.enqueue("sleeps", {"s": 0.3})
     ready(one, 1)
     one.link.send({"t": "quiet"})
-    wait_until(lambda: one.board.state is WorkerState.QUIET)
+    wait_until(lambda: one.board.state is WorkerStatus.QUIET)
     one.wait_settled()
     assert one.ledger.ends() == {task_id: 1}
     one.enqueue("tick")
@@ -148,7 +148,7 @@ def test_a_worker_told_to_be_quiet_in_the_same_breath_as_go_fetches_nothing(work
     with paused(one.pid):
         one.link.send({"t": "go"})
         one.link.send({"t": "quiet"})
-    wait_until(lambda: one.board.state is WorkerState.QUIET)
+    wait_until(lambda: one.board.state is WorkerStatus.QUIET)
     time.sleep(0.2)
     assert one.ledger.entries() == []
     one.link.send({"t": "resume"})
@@ -160,7 +160,7 @@ def test_a_worker_at_the_gate_fetches_nothing_and_ends_when_told(worker: MakeWor
     one.wait_message("ready")
     one.enqueue("tick")
     time.sleep(0.1)
-    assert one.board.state is WorkerState.READY
+    assert one.board.state is WorkerStatus.READY
     assert one.drain() == 0
     assert one.ledger.entries() == []
 

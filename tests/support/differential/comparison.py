@@ -23,7 +23,7 @@ NEVER_ENDS = "never ends"
 
 _AT_ONCE = 24
 _POLL_S = 0.02
-_MOST_SHOWN = 3
+_MAX_SHOWN = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def report(disagreements: Sequence[Disagreement]) -> str:
     """Lists all seeds, and shows the shortest programs."""
     seeds = sorted(disagreement.program.seed for disagreement in disagreements)
     shortest = sorted(disagreements, key=lambda disagreement: len(disagreement.program.source))
-    return "\n\n".join([f"the programs with these seeds differ: {seeds}", *map(str, shortest[:_MOST_SHOWN])])
+    return "\n\n".join([f"the programs with these seeds differ: {seeds}", *map(str, shortest[:_MAX_SHOWN])])
 
 
 @dataclass(slots=True)

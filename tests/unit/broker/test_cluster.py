@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import plain
+from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.cluster import MOVING, Answers, Nodes
 from chronosd.errors import BrokerUnavailable
 
@@ -25,7 +25,7 @@ def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
 def run(nodes: Nodes, key: str, answers: dict[str, Any]) -> tuple[Any, list[str]]:
     """The result of GET, and the nodes that were asked. Those without an answer are silent, and the reply to
     CLUSTER SLOTS is in ``slots``."""
-    steps = nodes.run([plain("GET", key)])
+    steps = nodes.run([redis_command("GET", key)])
     asked = next(steps)
     order: list[str] = []
     try:
@@ -74,7 +74,7 @@ def test_a_node_that_has_closed_a_connection_is_asked_again_at_once() -> None:
     nodes = Nodes(URL, 1)
     slots = [[0, 16383, [b"a", 1, b"id"]]]
     run(nodes, "k", {A: b"value", "slots": slots})
-    steps = nodes.run([plain("GET", "k")])
+    steps = nodes.run([redis_command("GET", "k")])
     next(steps)
     with pytest.raises(StopIteration):
         steps.send({A: BrokerUnavailable("closed", maybe_enqueued=True)})
@@ -96,10 +96,10 @@ def test_a_patient_call_asks_again_if_another_call_finds_the_node_answering_mean
     nodes = Nodes(URL, 1)
     slots = [[0, 16383, [b"c", 3, b"id"]]]
     run(nodes, "k", {A: b"", C: b"value", "slots": slots})
-    earlier = nodes.run([plain("GET", "k")])
+    earlier = nodes.run([redis_command("GET", "k")])
     next(earlier)
     run(nodes, "k", {})
-    patient = nodes.run([plain("GET", "k")], wait_until=math.inf)
+    patient = nodes.run([redis_command("GET", "k")], wait_until=math.inf)
     (source,) = next(patient)
     asked = patient.send({source: [slots]})
     with pytest.raises(StopIteration):

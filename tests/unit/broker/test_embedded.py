@@ -158,20 +158,20 @@ def test_an_owner_starts_a_server_that_died_again_with_the_same_url(own: Embedde
 
 def test_those_who_share_a_server_notice_its_end(state: Path) -> None:
     server = EmbeddedServer(state).start()
-    guest = EmbeddedServer(state).start()
-    assert (guest.owned, guest.pid) == (False, None)
-    assert guest.poll() is None
+    in_process = EmbeddedServer(state).start()
+    assert (in_process.owned, in_process.pid) == (False, None)
+    assert in_process.poll() is None
     server.stop()
-    assert guest.poll() is not None
-    guest.start()
-    assert guest.owned
-    guest.stop()
+    assert in_process.poll() is not None
+    in_process.start()
+    assert in_process.owned
+    in_process.stop()
 
 
-def test_a_guest_that_stops_leaves_the_server_running(own: EmbeddedServer, state: Path) -> None:
-    guest = EmbeddedServer(state).start()
-    guest.stop()
-    guest.kill()
+def test_an_in_process_worker_that_stops_leaves_the_server_running(own: EmbeddedServer, state: Path) -> None:
+    in_process = EmbeddedServer(state).start()
+    in_process.stop()
+    in_process.kill()
     assert own.poll() is None
     with connect(own.url) as client:
         assert client.ping()
@@ -339,9 +339,9 @@ def test_a_path_too_long_for_a_socket_still_has_it_in_the_state_directory(tmp_pa
     """It was moved to a directory under /tmp whose name another user could compute, and make first."""
     state = tmp_path / ("long" * 30) / "state"
     url = resolve(f"embedded://{state}", tmp_path)
-    with EmbeddedServer(state) as server, EmbeddedServer(state) as guest:
-        assert not guest.owned
-        assert server.url == guest.url == url
+    with EmbeddedServer(state) as server, EmbeddedServer(state) as in_process:
+        assert not in_process.owned
+        assert server.url == in_process.url == url
         assert (state / "server.sock").is_socket()
         with Client(url, timeout=LONG_S) as client:
             assert client.enqueue("k") is not None
@@ -555,8 +555,8 @@ def test_a_forked_child_can_forget_the_server_without_touching_it(own: EmbeddedS
             os._exit(2)
     assert os.waitpid(child, 0)[1] == 0
     assert own.poll() is None
-    with EmbeddedServer(state).start() as guest:
-        assert not guest.owned
+    with EmbeddedServer(state).start() as in_process:
+        assert not in_process.owned
 
 
 def test_a_long_log_is_started_afresh(state: Path) -> None:

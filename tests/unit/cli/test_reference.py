@@ -6,7 +6,7 @@ import pytest
 
 from chronosd import Client, Inspector, State, headers, tracebacks
 from chronosd.broker import message
-from chronosd.broker.keys import LONGEST_NAME
+from chronosd.broker.keys import MAX_NAME
 from chronosd.broker.tasks import task_log, workflow
 from chronosd.client import draft, workflow_drafts, workflows
 from chronosd.config import fields, load
@@ -52,25 +52,25 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
         ("nesting of a value", f"{payload_checks.MAX_DEPTH} levels"),
         ("result", f"{payload.MAX_RESULT_BYTES >> 20} MiB"),
         ("headers", f"{headers.MAX_BYTES >> 10} KiB"),
-        ("queue name", f"{LONGEST_NAME} bytes"),
-        ("stored message", f"{message.LONGEST >> 20} MiB"),
+        ("queue name", f"{MAX_NAME} bytes"),
+        ("stored message", f"{message.MAX_MESSAGE_BYTES >> 20} MiB"),
         ("stored error", f"{outcome.MAX_ERROR:,} characters"),
-        ("stored stack", f"{frames.MAX_STACK >> 10} KiB, {tracebacks.MOST_CALLS} calls"),
-        ("stored log", f"{task_log.MOST_LINES} lines, {task_log.MOST_BYTES >> 10} KiB"),
-        ("line of a stored log", f"{task_log.LONGEST_LINE:,} characters"),
+        ("stored stack", f"{frames.MAX_STACK >> 10} KiB, {tracebacks.MAX_CALLS} calls"),
+        ("stored log", f"{task_log.MAX_LINES} lines, {task_log.MAX_BYTES >> 10} KiB"),
+        ("line of a stored log", f"{task_log.MAX_LINE:,} characters"),
         ("result of a step", f"{ledger.MAX_STEP >> 10} KiB"),
         ("results of all children of a task", f"{ledger.MAX_CHILD_RESULTS >> 20} MiB"),
         ("all steps of a task", f"{ledger.MAX_STEPS >> 20} MiB"),
         ("error of a step", f"{step_errors.MAX_ERROR_BYTES >> 10} KiB"),
         (
             "all errors of a task's steps",
-            f"{step_errors.MOST_ERRORS:,}, or {step_errors.MAX_ERRORS_BYTES >> 10} KiB",
+            f"{step_errors.MAX_ERRORS:,}, or {step_errors.MAX_ERRORS_BYTES >> 10} KiB",
         ),
-        ("with all arguments", f"{workflow_drafts.MOST_BYTES >> 20} MiB"),
-        ("members of a group", f"{workflows.MOST_MEMBERS:,}"),
-        ("rest of the chain, with their keys)", f"{workflow.MOST_CARRIED >> 20} MiB"),
-        ("before the group", f"{workflow.MOST_RESULTS >> 20} MiB"),
-        ("`workers`", f"{fields.MOST_WORKERS:,}"),
+        ("with all arguments", f"{workflow_drafts.MAX_BYTES >> 20} MiB"),
+        ("members of a group", f"{workflows.MAX_MEMBERS:,}"),
+        ("rest of the chain, with their keys)", f"{workflow.MAX_CARRIED >> 20} MiB"),
+        ("before the group", f"{workflow.MAX_RESULTS >> 20} MiB"),
+        ("`workers`", f"{fields.MAX_WORKERS:,}"),
         ("`chronos.yaml`", f"{load.MAX_BYTES >> 10} KiB"),
         ("declared in code", f"{report.MAX_REPORT_BYTES >> 10} KiB"),
     ],

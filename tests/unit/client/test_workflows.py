@@ -18,7 +18,7 @@ from chronosd.broker.tasks.finish import Archived
 from chronosd.broker.tasks.workflow import describe, end_group, follow_ups, keep_group_open
 from chronosd.client.draft import Draft, Drafter
 from chronosd.client.workflow_drafts import GroupPlan, draft_chain
-from chronosd.client.workflows import MOST_MEMBERS
+from chronosd.client.workflows import MAX_MEMBERS
 from chronosd.errors import MessageError
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.task import State
@@ -137,10 +137,10 @@ def test_what_a_chain_or_group_cannot_hold_is_refused_with_its_place(
 
 def test_a_group_of_more_than_the_most_members_is_refused() -> None:
     group = Group()
-    for _ in range(MOST_MEMBERS):
+    for _ in range(MAX_MEMBERS):
         group.add("m")
     group.on_complete("cb")
-    assert len(group_plan(group).members) == MOST_MEMBERS
+    assert len(group_plan(group).members) == MAX_MEMBERS
     with pytest.raises(InvalidTask, match="at most 10000 members"):
         group_plan(group.add("m"))
 

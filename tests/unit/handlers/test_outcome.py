@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.message import LONGEST, LONGEST_PAYLOAD, Message, encode
+from chronosd.broker.message import MAX_MESSAGE_BYTES, MAX_PAYLOAD, Message, encode
 from chronosd.errors import RetryIn, SkipRetry
 from chronosd.handlers.frames import MAX_STACK, clean, frame
 from chronosd.handlers.outcome import (
@@ -350,7 +350,7 @@ class NoTracebackError(Exception):
 
 def test_the_largest_result_fits_into_one_message_with_the_arguments_and_the_previous_result() -> None:
     payload, workflow = b"1" * (20 << 20), {"chain_id": "c", "prev_result": "A" * (12 << 20)}
-    limit = result_limit(LONGEST_PAYLOAD, payload, workflow)
+    limit = result_limit(MAX_PAYLOAD, payload, workflow)
     message = Message("c:1", "kind", "default", payload, result=b"1" * limit, workflow=workflow)
     assert limit > 14 << 20
-    assert len(encode(message, State.COMPLETED)) <= LONGEST
+    assert len(encode(message, State.COMPLETED)) <= MAX_MESSAGE_BYTES

@@ -20,7 +20,7 @@ import sqlalchemy
 
 from chronosd import RetryIn
 from chronosd.handlers.outcome import Failed, Postponed, Sleeping, Succeeded
-from chronosd.handlers.step_errors import MOST_ERRORS
+from chronosd.handlers.step_errors import MAX_ERRORS
 from chronosd.testing import assert_idempotent
 from tests.support.attempts import Attempts
 
@@ -197,7 +197,7 @@ def test_an_error_that_cannot_be_replayed_is_raised_by_a_new_call_with_a_warning
 
 def test_too_many_errors_are_reported_once_and_fail_nothing(caplog):
     def handler(task):
-        for _ in range(MOST_ERRORS + 5):
+        for _ in range(MAX_ERRORS + 5):
             with contextlib.suppress(ValueError):
                 task.step("poll", int, "x")
         return task.step("poll", int, "1")

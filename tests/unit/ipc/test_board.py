@@ -16,13 +16,13 @@ import pytest
 
 from chronosd.ipc.board import (
     HEADER_CELLS,
-    MOST_THREADS,
+    MAX_THREADS,
     SLOT_CELLS,
     Board,
     Cell,
     Slot,
     SlotState,
-    WorkerState,
+    WorkerStatus,
 )
 from tests.support.dying import DyingCells, dies_in
 from tests.support.waiting import LONG_S
@@ -52,7 +52,7 @@ def in_child(do: Callable[[], Any]) -> int:
 
 def test_a_new_board_has_only_free_slots(board: Board) -> None:
     assert board.read() == []
-    assert board.state is WorkerState.BOOTING
+    assert board.state is WorkerStatus.BOOTING
     assert board.current is None
     assert (board.capacity, board.consumer, board.queues) == (8, "host-1-ü", QUEUES)
 
@@ -119,15 +119,15 @@ def test_what_a_thread_executes_is_known_by_its_number(board: Board) -> None:
     board.cells[Cell.THREADS_AT + 3] = 6
     assert board.executed_in(3) == board.read_slot(5)
     assert board.executed_in(4) is None
-    assert board.executed_in(MOST_THREADS) is None
-    assert board.executed_in(MOST_THREADS + 1) is None
-    assert Cell.THREADS_AT + MOST_THREADS < HEADER_CELLS
+    assert board.executed_in(MAX_THREADS) is None
+    assert board.executed_in(MAX_THREADS + 1) is None
+    assert Cell.THREADS_AT + MAX_THREADS < HEADER_CELLS
 
 
 @pytest.mark.integration
 def test_another_process_reads_what_a_killed_one_wrote(board: Board) -> None:
     def write() -> None:
-        board.cells[Cell.STATE] = WorkerState.FETCHING
+        board.cells[Cell.STATE] = WorkerStatus.FETCHING
         board.claim(0, b"1-1", 0, 1)
         board.claim(1, b"1-2", 1, 2)
         board.start(1, 3, 4)
@@ -135,7 +135,7 @@ def test_another_process_reads_what_a_killed_one_wrote(board: Board) -> None:
 
     assert in_child(write) == -signal.SIGKILL
     other = Board.open(board.path)
-    assert other.state is WorkerState.FETCHING
+    assert other.state is WorkerStatus.FETCHING
     assert [(s.entry, s.state) for s in other.read()] == [
         ("1-1", SlotState.CLAIMED),
         ("1-2", SlotState.RUNNING),
@@ -260,7 +260,7 @@ def test_a_state_that_no_worker_writes_is_none(board: Board) -> None:
     """A worker that scribbles over its memory before it dies must not take the supervisor along."""
     for garbage in (-1, 99, 1 << 62):
         board.cells[Cell.STATE] = garbage
-        assert board.state is WorkerState.BOOTING
+        assert board.state is WorkerStatus.BOOTING
 
 
 @pytest.mark.integration

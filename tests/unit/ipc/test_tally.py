@@ -10,7 +10,7 @@ import pytest
 
 from chronosd.ipc import tally
 from chronosd.ipc.board import Board, Cell
-from chronosd.ipc.metrics import BUCKETS, OTHER, End
+from chronosd.ipc.metrics import BUCKETS, OTHER, CountedOutcome
 from chronosd.ipc.tally import Tally, cells_needed
 
 QUEUES = ("default", "löw")
@@ -28,7 +28,7 @@ def board(tmp_path: Path) -> Iterator[Board]:
     one.close()
 
 
-def end(one: Tally, queue: int, kind: str, how: End, *, slot: int = 0, took_s: float = 0.0) -> int:
+def end(one: Tally, queue: int, kind: str, how: CountedOutcome, *, slot: int = 0, took_s: float = 0.0) -> int:
     now = time.monotonic_ns()
     return one.ended(queue, kind, how, slot, now - int(took_s * 1e9), now)
 
@@ -36,27 +36,27 @@ def end(one: Tally, queue: int, kind: str, how: End, *, slot: int = 0, took_s: f
 def test_what_ended_is_counted_by_queue_kind_and_outcome(board: Board) -> None:
     one = Tally(board, KINDS)
     for kind, how, times in (
-        ("job", End.SUCCEEDED, 3),
-        ("job", End.RETRIED, 1),
-        ("bild:größe", End.ARCHIVED, 2),
+        ("job", CountedOutcome.SUCCEEDED, 3),
+        ("job", CountedOutcome.RETRIED, 1),
+        ("bild:größe", CountedOutcome.ARCHIVED, 2),
     ):
         for _ in range(times):
             one.count(end(one, 1, kind, how))
-    one.count(one.counter(0, "job", End.DISCARDED))
+    one.count(one.counter(0, "job", CountedOutcome.DISCARDED))
     outcomes = tally.read(board).outcomes
     assert {pair: sum(counts) for pair, counts in outcomes.items()} == {
         ("löw", "job"): 4,
         ("löw", "bild:größe"): 2,
         ("default", "job"): 1,
     }
-    assert outcomes["löw", "job"][End.SUCCEEDED] == 3
-    assert outcomes["löw", "job"][End.RETRIED] == 1
-    assert outcomes["default", "job"][End.DISCARDED] == 1
+    assert outcomes["löw", "job"][CountedOutcome.SUCCEEDED] == 3
+    assert outcomes["löw", "job"][CountedOutcome.RETRIED] == 1
+    assert outcomes["default", "job"][CountedOutcome.DISCARDED] == 1
 
 
 def test_an_end_that_redis_has_not_is_observed_and_not_counted(board: Board) -> None:
     one = Tally(board, KINDS)
-    end(one, 0, "job", End.SUCCEEDED)
+    end(one, 0, "job", CountedOutcome.SUCCEEDED)
     reading = tally.read(board)
     assert sum(reading.outcomes["default", "job"]) == 0
     assert sum(reading.durations["default", "job"].buckets) == 1
@@ -65,11 +65,14 @@ def test_an_end_that_redis_has_not_is_observed_and_not_counted(board: Board) -> 
 def test_the_slot_of_an_ended_task_says_where_its_end_will_be_counted(board: Board) -> None:
     one = Tally(board, KINDS)
     board.claim(2, b"5-1", 1, 1)
-    board.finish(2, end(one, 1, "email:send", End.RETRIED, slot=2))
+    board.finish(2, end(one, 1, "email:send", CountedOutcome.RETRIED, slot=2))
     slot = board.read_slot(2)
     assert slot is not None
-    assert tally.end_of(board, slot.counter) == ("email:send", End.RETRIED)
-    assert tally.end_of(board, one.instead(slot.counter, End.LOST)) == ("email:send", End.LOST)
+    assert tally.end_of(board, slot.counter) == ("email:send", CountedOutcome.RETRIED)
+    assert tally.end_of(board, one.instead(slot.counter, CountedOutcome.LOST)) == (
+        "email:send",
+        CountedOutcome.LOST,
+    )
     board.claim(2, b"6-1", 1, 1)
     claimed = board.read_slot(2)
     assert claimed is not None
@@ -81,11 +84,11 @@ def test_kinds_that_nobody_handles_and_kinds_beyond_the_room_count_as_other(tmp_
     board = make(tmp_path / "board")
     one = Tally(board, kinds)
     for kind in ("nobody:knows", *kinds):
-        one.count(end(one, 0, kind, End.SUCCEEDED))
+        one.count(end(one, 0, kind, CountedOutcome.SUCCEEDED))
     outcomes = tally.read(board).outcomes
     assert sum(map(sum, outcomes.values())) == 3001
     assert 100 < len(outcomes) < 250
-    assert outcomes["default", OTHER][End.SUCCEEDED] == 3001 - (len(outcomes) - 1)
+    assert outcomes["default", OTHER][CountedOutcome.SUCCEEDED] == 3001 - (len(outcomes) - 1)
     assert ("default", "nobody:knows") not in outcomes
     board.close()
 
@@ -95,7 +98,7 @@ def test_durations_and_waits_fall_into_their_buckets(board: Board) -> None:
     board.cells[Cell.SERVER_CLOCK] = time.time_ns() - time.monotonic_ns()
     for took_s in (0.0, 0.0009, 0.002, 0.04, 3, 4000):
         board.claim(0, b"%d-0" % (time.time() * 1000 - took_s * 1000 - 20_000), 0, 1)
-        end(one, 0, "job", End.SUCCEEDED, took_s=took_s)
+        end(one, 0, "job", CountedOutcome.SUCCEEDED, took_s=took_s)
     reading = tally.read(board)
     durations = reading.durations["default", "job"]
     assert durations.buckets[:2] == [2, 1]
@@ -113,7 +116,7 @@ def test_a_clock_that_is_behind_and_an_entry_of_1970_do_no_harm(board: Board) ->
     for entry in (b"1-0", b"9223372036854775-0"):
         board.claim(0, entry, 0, 1)
         for _ in range(1000):
-            end(one, 0, "job", End.SUCCEEDED)
+            end(one, 0, "job", CountedOutcome.SUCCEEDED)
     waits = tally.read(board).latencies["default"]
     assert (waits.buckets[0], waits.buckets[BUCKETS - 1]) == (1000, 1000)
 
@@ -121,7 +124,7 @@ def test_a_clock_that_is_behind_and_an_entry_of_1970_do_no_harm(board: Board) ->
 def test_without_the_servers_clock_no_wait_is_observed(board: Board) -> None:
     one = Tally(board, KINDS)
     board.claim(0, b"1-0", 0, 1)
-    end(one, 0, "job", End.SUCCEEDED)
+    end(one, 0, "job", CountedOutcome.SUCCEEDED)
     assert tally.read(board).latencies == {}
 
 
@@ -141,7 +144,7 @@ def test_a_board_without_a_tally_and_one_full_of_nonsense_can_be_read(tmp_path: 
 
 def test_the_tally_is_there_for_whoever_opens_the_board(board: Board) -> None:
     one = Tally(board, KINDS)
-    one.count(end(one, 0, "job", End.SUCCEEDED))
+    one.count(end(one, 0, "job", CountedOutcome.SUCCEEDED))
     again = Board.open(board.path)
     assert tally.read(again) == tally.read(board)
     again.close()

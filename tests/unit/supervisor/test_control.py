@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosd.supervisor.control.socket import Control, Reply
+from chronosd.supervisor.control.socket import AnswerCallback, Control
 from chronosd.supervisor.selector import Selector
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 def test_an_answer_with_bytes_that_are_no_text_is_given_also_when_it_comes_late(tmp_path: Path) -> None:
     """It raised where it was given: at the end of a reload, in the supervisor's loop."""
-    waiting: list[Reply] = []
+    waiting: list[AnswerCallback] = []
     selector = Selector()
     control = Control(tmp_path / "s", lambda _, reply: waiting.append(reply), selector)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
@@ -68,7 +68,7 @@ def test_a_listener_without_descriptors_left_rests_instead_of_spinning(tmp_path:
 
 def test_one_that_has_gone_away_gives_up_its_place_and_one_that_only_listens_keeps_it(tmp_path: Path) -> None:
     """A `restart --wait` that was interrupted kept its place until the restart was over."""
-    waiting: list[Reply] = []
+    waiting: list[AnswerCallback] = []
     selector = Selector()
     control = Control(tmp_path / "s", lambda _, reply: waiting.append(reply), selector)
 

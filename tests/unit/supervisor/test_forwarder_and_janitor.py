@@ -6,21 +6,23 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import Steps
+from chronosd.broker.commands import Operation
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.sweep import Forwarded, Trimmed
 from chronosd.config.schema import JanitorConfig
-from chronosd.errors import BrokerRefused, Trouble
+from chronosd.errors import BrokerRefused, ErrorClass
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.janitor import Janitor
-from chronosd.supervisor.maintenance.loop import Done
+from chronosd.supervisor.maintenance.loop import PassResult
 
 QUEUES = [Namespace("t").queue("a"), Namespace("t").queue("b")]
-WRONG = BrokerRefused("WRONGTYPE", trouble=Trouble.OPERATOR)
+WRONG = BrokerRefused("WRONGTYPE", trouble=ErrorClass.OPERATOR)
 
 
-def drive(steps: Steps[Done], *rounds: list[Any], last: list[Any] | None = None) -> tuple[Done, int]:
+def drive(
+    steps: Operation[PassResult], *rounds: list[Any], last: list[Any] | None = None
+) -> tuple[PassResult, int]:
     """Answers with the given rounds, then with ``last`` for ever; also how many round trips there were."""
     trips, given = 0, list(rounds)
     try:
@@ -32,7 +34,7 @@ def drive(steps: Steps[Done], *rounds: list[Any], last: list[Any] | None = None)
             assert replies is not None
             steps.send(replies)
     except StopIteration as end:
-        done: Done = end.value
+        done: PassResult = end.value
         return done, trips
 
 

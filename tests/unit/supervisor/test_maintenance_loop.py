@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import Command, Steps, plain
-from chronosd.errors import BrokerRefused, BrokerUnavailable, Trouble
-from chronosd.supervisor.maintenance.loop import Done, MaintenanceLoop, run_together
+from chronosd.broker.commands import Command, Operation, redis_command
+from chronosd.errors import BrokerRefused, BrokerUnavailable, ErrorClass
+from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult, run_together
 from chronosd.supervisor.selector import align_to_tick
 
 
@@ -38,15 +38,15 @@ class Trips:
     action = "make trips"
     interval_s = 5.0
 
-    def __init__(self, trips: int, end: Callable[[list[Any]], Done] = lambda _: Done()) -> None:
+    def __init__(self, trips: int, end: Callable[[list[Any]], PassResult] = lambda _: PassResult()) -> None:
         self.trips = trips
         self.end = end
         self.ended = 0
 
-    def run_once(self) -> Steps[Done]:
+    def run_once(self) -> Operation[PassResult]:
         replies: list[Any] = []
         for number in range(self.trips):
-            replies = yield [plain(f"TRIP{number}")]
+            replies = yield [redis_command(f"TRIP{number}")]
         self.ended += 1
         return self.end(replies)
 
@@ -99,7 +99,7 @@ def test_a_lost_connection_among_the_replies_is_one_too() -> None:
 
 
 def test_a_bug_in_the_work_delays_the_loop_and_does_not_count_as_progress() -> None:
-    def fail(_: list[Any]) -> Done:
+    def fail(_: list[Any]) -> PassResult:
         raise ZeroDivisionError
 
     one = loop(Trips(1, fail))
@@ -114,20 +114,20 @@ def test_a_bug_in_the_work_delays_the_loop_and_does_not_count_as_progress() -> N
 
 def test_an_error_for_an_operator_backs_off_and_is_progress() -> None:
     refused = BrokerRefused("NOPERM no permissions")
-    one = loop(Trips(1, lambda replies: Done(errors={"q": replies[0]})))
+    one = loop(Trips(1, lambda replies: PassResult(errors={"q": replies[0]})))
     assert one.advance(Scripted([refused]), 10.0) is None
     assert 10.0 < one.due_at < 11.0
     assert one.returned_at == 10.0
     assert one.errors == {"q": "NOPERM no permissions"}
-    one.work.end = lambda _: Done()  # type: ignore[attr-defined]
+    one.work.end = lambda _: PassResult()  # type: ignore[attr-defined]
     one.advance(Scripted([1]), 11.0)
     assert one.errors == {}
     assert one.due_at == 16.0
 
 
 def test_a_lost_group_is_reported_and_is_no_error_of_the_loop() -> None:
-    gone = BrokerRefused("NOGROUP No such key", trouble=Trouble.RECREATE)
-    one = loop(Trips(1, lambda replies: Done(errors={"q": replies[0]})))
+    gone = BrokerRefused("NOGROUP No such key", trouble=ErrorClass.RECREATE)
+    one = loop(Trips(1, lambda replies: PassResult(errors={"q": replies[0]})))
     one.advance(Scripted([gone]), 0.0)
     assert one.lost_group
     assert one.errors == {}
@@ -143,17 +143,17 @@ def test_waiting_for_redis_counts_as_progress_and_drops_the_pass_under_way() -> 
     assert runner.asked == [["TRIP0"]]
 
 
-def count(name: str, trips: int) -> Steps[list[Any]]:
+def count(name: str, trips: int) -> Operation[list[Any]]:
     got = []
     for number in range(trips):
-        (reply,) = yield [plain(f"{name}{number}")]
+        (reply,) = yield [redis_command(f"{name}{number}")]
         if isinstance(reply, BrokerRefused):
             raise reply
         got.append(reply)
     return got
 
 
-def drive(work: Steps[Any], *replies: list[Any]) -> tuple[Any, list[list[Any]]]:
+def drive(work: Operation[Any], *replies: list[Any]) -> tuple[Any, list[list[Any]]]:
     asked = []
     commands = next(work)
     try:

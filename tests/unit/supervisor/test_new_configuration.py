@@ -12,7 +12,7 @@ from chronosd.config.load import parse
 from chronosd.config.schema import Config
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.run_directory import Incarnation
+from chronosd.supervisor.processes.run_directory import RunDirectory
 from chronosd.supervisor.processes.spawner import ForkSpawner
 from chronosd.supervisor.reload.generation import ReloadFailed
 from chronosd.supervisor.selector import Selector
@@ -41,18 +41,18 @@ def config_with(queue: str, base: Path) -> Config:
 
 def test_new_queues_are_announced_at_once_even_in_the_middle_of_an_announcement(tmp_path: Path) -> None:
     """The second half of a pass writes for consoles. It ended the pass, and the next one came 5 s later."""
-    incarnation, selector = Incarnation.create(tmp_path), Selector()
+    run_directory, selector = RunDirectory.create(tmp_path), Selector()
     try:
         config = config_with("old", tmp_path)
-        fleet = Fleet(config, ForkSpawner(lambda _: 0, incarnation, URL, selector), selector)
-        maintenance, server = Maintenance(config, fleet, incarnation, tmp_path, is_burst=False), Server()
+        fleet = Fleet(config, ForkSpawner(lambda _: 0, run_directory, URL, selector), selector)
+        maintenance, server = Maintenance(config, fleet, run_directory, tmp_path, is_burst=False), Server()
         loop = maintenance._loops["announcer"]
         loop.advance(server, 0.0)
         maintenance.apply(config_with("new", tmp_path), 0.0)
         loop.advance(server, 0.0)
         assert [words[-1].split()[0] for words in server.announced] == ["old", "new"]
     finally:
-        incarnation.remove()
+        run_directory.remove()
         selector.close()
 
 

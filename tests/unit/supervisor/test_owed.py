@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.worker import Phase, Worker
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 from chronosd.supervisor.selector import Selector
 from tests.support.config_text import MINIMAL, read
 
@@ -28,7 +28,7 @@ class Full:
 def test_an_order_that_found_no_room_is_offered_again_when_the_fleet_is_due() -> None:
     """The instant at which that was due lay ahead of whoever asked, always: it never came."""
     link = Full()
-    worker = Worker(
+    worker = SupervisedWorker(
         cast(Any, SimpleNamespace(index=0)),
         cast(Any, None),
         cast(Any, link),
@@ -57,7 +57,7 @@ def test_a_new_worker_of_a_daemon_that_fetches_nothing_is_told_so_before_it_may_
     """It was told afterwards, and on a busy machine it had started a task by then."""
     link, selector = Full(), Selector()
     link.has_room = True
-    worker = Worker(
+    worker = SupervisedWorker(
         cast(Any, SimpleNamespace(index=0)),
         cast(Any, None),
         cast(Any, link),

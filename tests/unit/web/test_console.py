@@ -35,7 +35,7 @@ from chronosd.web import filters
 from chronosd.web.console import history, render
 from chronosd.web.console.active import _hosts, _place
 from chronosd.web.console.attention import Item, items
-from chronosd.web.console.dead_letters import Group
+from chronosd.web.console.dead_letters import DeadLetterGroup
 from chronosd.web.console.history import count_over_time, draw
 from chronosd.web.console.one_task import _without_error
 from chronosd.web.console.schedules import in_words
@@ -162,9 +162,9 @@ def stats(queue: str, *, paused: bool) -> QueueStats:
     return QueueStats(queue, 1, 0, 0, 0, 0, 0, paused, 5.0, 1)
 
 
-def group(kind: str, count: int, error: str = "KeyError: 'price'", queue: str = "default") -> Group:
+def group(kind: str, count: int, error: str = "KeyError: 'price'", queue: str = "default") -> DeadLetterGroup:
     times = tuple(time.time() - age for age in range(count, 0, -1))
-    return Group(kind, (queue,), (kind,), "1234abcd", ErrorPattern.of(error), times)
+    return DeadLetterGroup(kind, (queue,), (kind,), "1234abcd", ErrorPattern.of(error), times)
 
 
 def rows(

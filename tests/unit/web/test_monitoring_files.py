@@ -70,11 +70,11 @@ def test_every_metric_is_on_the_dashboard() -> None:
 
 
 def test_every_metric_and_outcome_is_in_the_manual() -> None:
-    from chronosd.ipc.metrics import End
+    from chronosd.ipc.metrics import CountedOutcome
 
     named = set(re.findall(r"`([a-z_]+)`", DOCUMENTS["metrics"]))
     assert {family.name.removeprefix("chronos_") for family in FAMILIES} - named == set()
-    assert {end.label for end in End} - named == set()
+    assert {end.label for end in CountedOutcome} - named == set()
 
 
 def test_every_alert_is_in_the_manual() -> None:
@@ -84,12 +84,12 @@ def test_every_alert_is_in_the_manual() -> None:
 
 
 def test_states_and_outcomes_in_them_are_words_of_ours() -> None:
-    from chronosd.ipc.metrics import End
+    from chronosd.ipc.metrics import CountedOutcome
 
     known = {state.label for state in State} | {"ready", "target"}
     for expression in expressions():
         assert set(re.findall(r'state="(\w+)"', expression)) <= known
-        assert set(re.findall(r'outcome="(\w+)"', expression)) <= {end.label for end in End}
+        assert set(re.findall(r'outcome="(\w+)"', expression)) <= {end.label for end in CountedOutcome}
 
 
 def test_each_alert_says_what_is_wrong_and_what_to_do() -> None:

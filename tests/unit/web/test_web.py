@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from prometheus_client.samples import Sample
 
 from chronosd.config.load import parse
-from chronosd.ipc.metrics import BUCKETS, FAMILIES, PROCESSED, End
+from chronosd.ipc.metrics import BUCKETS, FAMILIES, PROCESSED, CountedOutcome
 from chronosd.ipc.page import Page, WebSpec, web_problem
 from chronosd.supervisor.processes import fork
 from chronosd.supervisor.processes.web import Web
@@ -240,7 +240,7 @@ def test_rates_are_of_the_last_minute() -> None:
         rates.take({"at": 1000.0 + second, "counters": [[PROCESSED, ["q", "k", "succeeded"], count]]})
     (row,) = rates.rows()
     assert row.per_s == pytest.approx((1500 - 10 * 138) / 60)
-    assert row.totals == {end.label: 1500 if end is End.SUCCEEDED else 0 for end in End}
+    assert row.totals == {end.label: 1500 if end is CountedOutcome.SUCCEEDED else 0 for end in CountedOutcome}
     assert Rates().rows() == []
 
 

@@ -124,7 +124,7 @@ def test_the_slots_of_ended_tasks_are_released_even_if_nothing_is_fetched(rig: R
 def test_what_is_to_be_taken_in_has_its_place_and_what_is_here_already_takes_none(rig: Rig) -> None:
     """With one slot a queue that was known to have work was not asked for a whole second."""
     rig.worker.entries.runs = {(FREE, b"1-0"): cast(Any, None)}
-    rig.picker.stocked(FREE)
+    rig.picker.note_non_empty(FREE)
     rig.worker.inbox.delivered = [(FREE, b"%d-0" % i) for i in range(1, 9)]
     (ask,) = (ask for ask in compose(rig.worker).asks if ask.queue == FREE)
     assert (ask.delivered, ask.most) == ([b"%d-0" % i for i in range(2, 9)], 1)

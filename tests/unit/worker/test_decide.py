@@ -12,7 +12,15 @@ from chronosd.broker.keys import Field, Namespace
 from chronosd.broker.message import Message
 from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.tasks.dead_letter import DeadLetters
-from chronosd.broker.tasks.finish import Archived, Completed, Move, Requeued, Retained, Retried, Undecodable
+from chronosd.broker.tasks.finish import (
+    Archived,
+    Completed,
+    Requeued,
+    Retained,
+    Retried,
+    Transition,
+    Undecodable,
+)
 from chronosd.handlers.outcome import (
     SUCCEEDED,
     Failed,
@@ -22,7 +30,7 @@ from chronosd.handlers.outcome import (
     Sleeping,
     Succeeded,
 )
-from chronosd.ipc.metrics import End
+from chronosd.ipc.metrics import CountedOutcome
 from chronosd.worker.decide import UNKNOWN_DELAY_S, UNKNOWN_LIMIT_S, decide, postpone_unknown
 from chronosd.worker.execution.execute import CANCELLED
 from tests.support.waiting import PROMPT_S
@@ -34,7 +42,7 @@ def message(**fields: Any) -> Message:
     return Message(**{"id": "t", "kind": "k", "queue": "q", "payload": b"{}", "max_retry": 3, **fields})
 
 
-def end(outcome: Outcome, **fields: Any) -> Move:
+def end(outcome: Outcome, **fields: Any) -> Transition:
     return decide(ENTRY, message(**fields), outcome, 5.0, 900.0)[0]
 
 
@@ -170,14 +178,14 @@ def test_a_success_whose_follower_cannot_be_enqueued_is_discarded_as_that_and_no
     """If the task asked for no dead letter, its chain stopped without a word in the log."""
     refused = message(no_archive=True, workflow={"group_id": "g", "group_queue": "q"})
     move, counted_as, why = decide(ENTRY, refused, Succeeded(), 5.0, 900.0)
-    assert (move, counted_as) == (Completed(ENTRY, "t"), End.DISCARDED)
+    assert (move, counted_as) == (Completed(ENTRY, "t"), CountedOutcome.DISCARDED)
     assert why.startswith("cannot enqueue the next tasks of its workflow")
 
 
 def test_only_a_cancelled_task_counts_as_cancelled() -> None:
     """`SkipRetry("cancelled")` counted as that too."""
     counted = [decide(ENTRY, message(), one, 5.0, 900.0)[1] for one in (CANCELLED, Rejected("cancelled"))]
-    assert counted == [End.CANCELLED, End.ARCHIVED]
+    assert counted == [CountedOutcome.CANCELLED, CountedOutcome.ARCHIVED]
 
 
 def test_a_message_that_cannot_be_written_back_costs_its_own_task_alone() -> None:
@@ -211,7 +219,7 @@ def test_completions_give_everything_once_in_commands_of_at_most_a_batch() -> No
         entry = b"%d-0" % i
         box.add(Completed(entry, str(i)))
         expected.append(entry)
-    moves: list[Move] = [
+    moves: list[Transition] = [
         Retained(b"2000-0", message(retention=1)),
         Retried(b"3000-0", "t", message(), 1.0),
         Archived(b"4000-0", "t", message()),

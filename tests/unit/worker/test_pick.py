@@ -115,7 +115,7 @@ def test_an_empty_queue_does_not_save_credit_for_later() -> None:
     for _ in range(1000):
         shop.cycle(10)
     shop.stocks[0] = FULL
-    shop.picker.stocked(0)
+    shop.picker.note_non_empty(0)
     before = shop.served.copy()
     for _ in range(10):
         shop.cycle(10)
@@ -191,7 +191,7 @@ def test_all_queues_are_asked_at_the_start() -> None:
     shop.cycle(64)
     assert shop.asks == {0: 1, 1: 1, 2: 1}
     assert shop.picker.all_empty_but(())
-    shop.picker.stocked(1)
+    shop.picker.note_non_empty(1)
     assert not shop.picker.all_empty_but(())
 
 
@@ -212,7 +212,7 @@ def test_nothing_is_asked_without_a_free_slot() -> None:
 def test_a_queue_with_limits_is_asked_after_an_offer_only_and_until_it_gives_less() -> None:
     picker = Picker([6, 1], limited={0})
     picker.report(1, 1, 0)
-    picker.stocked(0)
+    picker.note_non_empty(0)
     assert picker.all_empty_but(())
     assert not picker.has_offer(())
     assert picker.share(64, 10.0) == [(1, 1)], "no probe of the limited one"
@@ -306,11 +306,11 @@ def test_queues_that_are_all_in_debt_are_served_all_the_same() -> None:
     assert shop.cycle(5) == 5
 
 
-def served(yaml: str, stocked: set[str], *, cycles: int = 1300) -> dict[str, int]:
+def served(yaml: str, non_empty: set[str], *, cycles: int = 1300) -> dict[str, int]:
     """How many tasks each queue gives to one slot, if these have any number and the others none."""
     config = parse(yaml, source="chronos.yaml", base=Path("/srv/app"))
     names = list(config.queues)
-    shop = Shop([1] * len(names), [FULL if name in stocked else 0 for name in names])
+    shop = Shop([1] * len(names), [FULL if name in non_empty else 0 for name in names])
     shop.picker = Picker.of(config, names, limited=())
     while shop.served.total() < cycles:
         shop.cycle(1)

@@ -32,7 +32,7 @@ def test_sleeping_queues_are_skipped_until_the_order_expires(picker):
 
 def test_a_busy_worker_asks_sleeping_queues_so_that_priorities_do_not_wait_for_a_notification(picker):
     assert asked(picker, 1.0, is_idle=False) == {0, 1, 2}
-    picker.stocked(2)
+    picker.note_non_empty(2)
     assert asked(picker, 1.1) == {0, 1, 2}
 
 
@@ -87,5 +87,5 @@ def test_queues_are_not_asked_during_or_just_after_a_blocking_read():
 def test_strict_priority_asks_heavier_queues_even_just_after_a_read(picker):
     picker.note_read([0, 1, 2], 1.0)
     assert asked(picker, 1.0) == set()
-    picker.stocked(2)
+    picker.note_non_empty(2)
     assert asked(picker, 1.0) == {0, 1, 2}

@@ -20,7 +20,7 @@ from chronosd.broker.tasks.settle import Settled
 from chronosd.errors import BrokerRefused
 from chronosd.handlers.load import make_handler
 from chronosd.ipc.board import Board, SlotState
-from chronosd.ipc.metrics import OTHER, PROCESSED, End
+from chronosd.ipc.metrics import OTHER, PROCESSED, CountedOutcome
 from chronosd.ipc.tally import cells_needed
 from chronosd.supervisor.maintenance.counters import Totals, unconfirmed_on
 from chronosd.worker.execution.run import Run
@@ -57,17 +57,17 @@ class Rig:
         run.started_ns = now_ns
         return run
 
-    def ended(self, how: End = End.SUCCEEDED) -> bytes:
+    def ended(self, how: CountedOutcome = CountedOutcome.SUCCEEDED) -> bytes:
         """A run that has ended, which Redis has not said yet."""
         run = self.run()
         counter = self.state.tally.counter(0, KIND, how)
-        if how is End.SUCCEEDED:
+        if how is CountedOutcome.SUCCEEDED:
             self.board.succeed(run.slot, counter)
         else:
             self.board.finish(run.slot, counter)
         return run.entry
 
-    def unrun(self, how: End = End.ARCHIVED) -> bytes:
+    def unrun(self, how: CountedOutcome = CountedOutcome.ARCHIVED) -> bytes:
         """The same of an entry that was none."""
         entry = self.entry()
         self.state.entries.add_unrunnable((0, entry), OTHER, how)
@@ -113,14 +113,14 @@ def make(tmp_path: Path) -> Iterator[Make]:
 
 
 @pytest.mark.parametrize("earlier", [0, 1], ids=["to an odd count", "to an even count"])
-@pytest.mark.parametrize("how", [End.SUCCEEDED, End.RETRIED, End.ARCHIVED])
+@pytest.mark.parametrize("how", [CountedOutcome.SUCCEEDED, CountedOutcome.RETRIED, CountedOutcome.ARCHIVED])
 @pytest.mark.parametrize(
     ("stores", "is_counted"),
     [(0, False), (1, False), (2, True), (3, None)],
     ids=["before the word", "before the count", "before the slot is free", "after it"],
 )
 def test_an_end_counts_once_wherever_the_worker_dies_in_counting_it(
-    make: Make, how: End, earlier: int, stores: int, is_counted: bool | None
+    make: Make, how: CountedOutcome, earlier: int, stores: int, is_counted: bool | None
 ) -> None:
     """Killed between the count and the freeing of the slot it left both, and the supervisor counted again."""
     rig = make()
@@ -137,8 +137,14 @@ def test_of_many_ends_each_counts_once_wherever_the_worker_dies(make: Make) -> N
     deaths = 0
     while True:
         rig = make()
-        ends = (End.SUCCEEDED, End.RETRIED, End.SUCCEEDED, End.ARCHIVED, End.SUCCEEDED)
-        entries = [*map(rig.ended, ends), rig.unrun(), rig.unrun(End.POSTPONED)]
+        ends = (
+            CountedOutcome.SUCCEEDED,
+            CountedOutcome.RETRIED,
+            CountedOutcome.SUCCEEDED,
+            CountedOutcome.ARCHIVED,
+            CountedOutcome.SUCCEEDED,
+        )
+        entries = [*map(rig.ended, ends), rig.unrun(), rig.unrun(CountedOutcome.POSTPONED)]
         rig.run()  # goes on
         if not dies_in(rig.board, deaths, lambda w=rig, e=entries: w.told(*e)):  # type: ignore[misc]
             break
@@ -148,8 +154,10 @@ def test_of_many_ends_each_counts_once_wherever_the_worker_dies(make: Make) -> N
     assert [slot.state for slot in rig.board.read()] == [SlotState.RUNNING]
 
 
-@pytest.mark.parametrize("how", [End.ARCHIVED, End.POSTPONED, End.DISCARDED])
-def test_what_ends_without_a_run_is_on_the_board_until_its_end_is_told(make: Make, how: End) -> None:
+@pytest.mark.parametrize("how", [CountedOutcome.ARCHIVED, CountedOutcome.POSTPONED, CountedOutcome.DISCARDED])
+def test_what_ends_without_a_run_is_on_the_board_until_its_end_is_told(
+    make: Make, how: CountedOutcome
+) -> None:
     """A rig killed between the end of such a task in Redis and the reply never counted it."""
     rig = make()
     entry = rig.unrun(how)
@@ -169,7 +177,7 @@ def test_what_finds_no_free_slot_ends_all_the_same_and_counts_when_it_is_told(ma
     entries = [rig.unrun() for _ in range(SLOTS + 2)]
     assert all(rig.state.holds((0, entry)) for entry in entries)
     assert rig.counted() == {"archived": SLOTS}
-    rig.state.entries.recount([(0, entries[-1])], End.LOST)
+    rig.state.entries.recount([(0, entries[-1])], CountedOutcome.LOST)
     rig.told(*entries)
     assert rig.counted() == {"archived": SLOTS + 1, "lost": 1}
     assert rig.board.read() == []
@@ -202,7 +210,7 @@ def test_what_is_found_to_be_lost_counts_once_as_what_the_worker_came_to_know(
     keys = [(0, lost), (0, unrun), (0, rig.run().entry), (0, b"9-9")]
 
     def settle() -> None:
-        rig.state.entries.recount(keys, End.LOST)
+        rig.state.entries.recount(keys, CountedOutcome.LOST)
         rig.told(lost, unrun, kept)
 
     assert dies_in(rig.board, stores, settle)

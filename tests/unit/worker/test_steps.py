@@ -21,14 +21,14 @@ from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import Cycle, compose
 from chronosd.worker.execution.run import Run
 from chronosd.worker.replies import apply
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
-from chronosd.worker.steps import MOST_RESULTS, RunSteps
+from chronosd.worker.steps import MAX_RESULTS, RunSteps
 from tests.support.state import make_worker
 
 
 @pytest.fixture
-def worker(tmp_path: Path) -> Iterator[Worker]:
+def worker(tmp_path: Path) -> Iterator[WorkerState]:
     board = Board.create(tmp_path / "board", 64, consumer="w", queues=["q"], tally_cells=cells_needed(1))
     one = make_worker(board)
     one.executor = cast(Any, SimpleNamespace(running=set(), unverified_ns=0))
@@ -36,7 +36,7 @@ def worker(tmp_path: Path) -> Iterator[Worker]:
     board.close()
 
 
-def steps_of(worker: Worker) -> RunSteps:
+def steps_of(worker: WorkerState) -> RunSteps:
     worker.step_writer.loop = asyncio.get_running_loop()
     handler = make_handler("k", lambda task: None)
     return RunSteps(Run(0, b"1-0", 0, Message("id", "k", "q", b"1"), handler, 0, 0, 0), worker.step_writer)
@@ -46,7 +46,7 @@ def steps_in(cycle: Cycle) -> list[Batch]:
     return [batch for batch in cycle.batches if batch.steps]
 
 
-def test_what_redis_refuses_is_sent_again_but_not_at_once(worker: Worker) -> None:
+def test_what_redis_refuses_is_sent_again_but_not_at_once(worker: WorkerState) -> None:
     """The fetch beside it worked, so the queue passed for recovered, and it was sent without a pause."""
 
     async def main() -> None:
@@ -55,7 +55,7 @@ def test_what_redis_refuses_is_sent_again_but_not_at_once(worker: Worker) -> Non
         cycle = compose(worker)
         assert len(steps_in(cycle)) == 1
         await apply(worker, cycle, [BrokerRefused("NOPERM"), Delivery([], [])])
-        assert worker.failures.resting_queues() == {0}
+        assert worker.failures.queues_in_backoff() == {0}
         assert steps_in(compose(worker)) == []
         assert not worker.has_to_send({0})
         worker.failures.worked(0)
@@ -68,22 +68,22 @@ def test_what_redis_refuses_is_sent_again_but_not_at_once(worker: Worker) -> Non
     asyncio.run(main())
 
 
-def test_many_results_of_a_task_go_in_parts_that_a_script_can_take(worker: Worker) -> None:
+def test_many_results_of_a_task_go_in_parts_that_a_script_can_take(worker: WorkerState) -> None:
     async def main() -> None:
         steps = steps_of(worker)
-        count = MOST_RESULTS + 1
+        count = MAX_RESULTS + 1
         waiting = [asyncio.ensure_future(steps.store(f"step:{i}", b"1")) for i in range(count)]
         await asyncio.sleep(0)
         cycle = compose(worker)
         (command,) = [batch.command for batch in steps_in(cycle)]
-        assert [word for word in command.words[4:] if isinstance(word, int)] == [MOST_RESULTS, 1]
+        assert [word for word in command.words[4:] if isinstance(word, int)] == [MAX_RESULTS, 1]
         await apply(worker, cycle, [NotStored(), Delivery([], [])])
         await asyncio.gather(*waiting)
 
     asyncio.run(main())
 
 
-def test_of_a_cursor_only_the_latest_value_is_sent_however_often_it_is_set(worker: Worker) -> None:
+def test_of_a_cursor_only_the_latest_value_is_sent_however_often_it_is_set(worker: WorkerState) -> None:
     async def main() -> None:
         steps = steps_of(worker)
 

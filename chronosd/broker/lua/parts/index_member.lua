@@ -5,7 +5,7 @@
 --#include key_limits
 local DEFAULT_LEVEL = 100
 local HOLDER_LEVEL = 0 -- in an ordered key: the next attempt of the task that holds the slot
-local LONGEST_KEY = 1024 -- bytes
+local MAX_KEY = 1024 -- bytes
 local MEMBER_END = '^%u(%d+)%u(%d+)\1(.*)' -- behind LEVEL: the two numbers of the entry's id, and ID
 
 local function member_of(key, level, entry, id)
@@ -44,7 +44,7 @@ local function classify(prefix, id, limits)
     key, size = kind_in(key), #key
     if not per_kind[key] then key = '' end
   elseif not valid_keys[key] then
-    if #key > LONGEST_KEY or string.find(key, '[%z\1\2]') then key = '' end
+    if #key > MAX_KEY or string.find(key, '[%z\1\2]') then key = '' end
     valid_keys[key] = true
   end
   if key ~= '' and limits and limits.per_key and limits.per_key.is_ordered then

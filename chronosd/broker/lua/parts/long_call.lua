@@ -1,5 +1,5 @@
 -- Part of every script. A call with 3900 arguments has all further ones in the last, encoded as a Redis request:
--- some servers limit the number of words in a request. See MOST_ARGUMENTS in commands.py.
+-- some servers limit the number of words in a request. See MAX_ARGUMENTS in commands.py.
 local ARGV = ARGV
 if #ARGV == 3900 then
   local packed, words, count = ARGV[3900], {}, 3899

@@ -3,7 +3,7 @@
 --#include clock
 --#include retention
 
-local FEWEST_SAMPLES, MOST_SAMPLES = 16, 64
+local MIN_SAMPLES, MAX_SAMPLES = 16, 64
 
 local function completed_at_rank(set, prefix, rank)
   local id, expiry = unpack(redis.call('ZRANGE', set, rank, rank, 'WITHSCORES'))
@@ -18,10 +18,10 @@ end
 --
 -- Samples divide the set into sections. It takes the oldest quarter of the samples, each with the tasks that follow it
 -- in its section, as long as they are no newer than that quarter. So the newest tasks stay, and it reads at most
--- `wanted` + MOST_SAMPLES tasks. The choice is exact if all have one retention, or if every task is a sample.
+-- `wanted` + MAX_SAMPLES tasks. The choice is exact if all have one retention, or if every task is a sample.
 local function oldest_completed(set, prefix, wanted)
   local size = redis.call('ZCARD', set)
-  local count = math.min(math.max(wanted, FEWEST_SAMPLES), MOST_SAMPLES, size)
+  local count = math.min(math.max(wanted, MIN_SAMPLES), MAX_SAMPLES, size)
   local samples, is_sample = {}, {}
   for i = 0, count - 1 do
     -- The ranks vary irregularly, also between calls: fixed ones would in time meet only the tasks that they spared.

@@ -6,13 +6,13 @@
 --#include states
 --#include unlock
 
-local LONGEST = 67108864 -- bytes; a longer message is not read
+local MAX_MESSAGE_BYTES = 67108864 -- bytes; a longer message is not read
 
 -- The message of a task: '' if it is too long to be read, false if there is none.
 local function message_of(key)
   local length = redis.pcall('HSTRLEN', key, 'msg')
   if type(length) ~= 'number' then return false end
-  return length <= LONGEST and redis.call('HGET', key, 'msg') or length > 0 and ''
+  return length <= MAX_MESSAGE_BYTES and redis.call('HGET', key, 'msg') or length > 0 and ''
 end
 
 -- The string under a name in a message; nil if there is none, or it is empty. The message is searched as text: no

@@ -1,15 +1,15 @@
-"""Tells daemons from guests, the runs of `chronosd.Worker`, among the announcements in ``P:daemons``."""
+"""Tells daemons from in-process workers (`chronosd.Worker`) among the announcements in ``P:daemons``."""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
 from chronosd.broker import server
-from chronosd.broker.commands import Command, call, plain, text
+from chronosd.broker.commands import Command, call, redis_command, text
 from chronosd.broker.keys import Namespace
 
-_GUEST = " guest"
-"""Follows the name of a guest, in a member that it renews beside its usual announcement."""
+_IN_PROCESS = " guest"
+"""Follows the name of an in-process worker, in a member that it renews beside its usual announcement."""
 
 
 class AnnouncedDaemon(NamedTuple):
@@ -22,12 +22,12 @@ class AnnouncedDaemon(NamedTuple):
     """Its last announcement, in unix seconds."""
 
 
-def announce_guest(namespace: Namespace, name: str) -> Command[int]:
-    """Marks a run as a guest. Returns the server's clock, in unix seconds."""
-    return call("announce", (namespace.daemons,), ["", name + _GUEST], lambda reply: int(reply[0]))
+def announce_in_process(namespace: Namespace, name: str) -> Command[int]:
+    """Marks a run as an in-process worker. Returns the server's clock, in unix seconds."""
+    return call("announce", (namespace.daemons,), ["", name + _IN_PROCESS], lambda reply: int(reply[0]))
 
 
-def daemons_without_guests(namespace: Namespace) -> Command[list[AnnouncedDaemon]]:
+def daemons_without_in_process(namespace: Namespace) -> Command[list[AnnouncedDaemon]]:
     """The daemons that have announced their queues."""
 
     def parse(reply: Any) -> list[AnnouncedDaemon]:
@@ -40,7 +40,7 @@ def daemons_without_guests(namespace: Namespace) -> Command[list[AnnouncedDaemon
         return [
             AnnouncedDaemon(frozenset(queues[name]), lease_s, at[name])
             for name, lease_s in server.running_daemons(namespace, 0).parse(members).items()
-            if name in queues and name + _GUEST not in members
+            if name in queues and name + _IN_PROCESS not in members
         ]
 
-    return plain("ZRANGEBYSCORE", namespace.daemons, 0, "+inf", "WITHSCORES", parse=parse)
+    return redis_command("ZRANGEBYSCORE", namespace.daemons, 0, "+inf", "WITHSCORES", parse=parse)

@@ -31,14 +31,14 @@ from chronosd.worker.execution.run import Cancelled, Run, facts_of
 from chronosd.worker.execution.threads import Threads
 from chronosd.worker.finish import finish, take_back
 from chronosd.worker.process.lifecycle import Lifecycle
-from chronosd.worker.state.worker import Worker
+from chronosd.worker.state.worker import WorkerState
 
 _LOOK_S = 0.01
 
 _log = log.get_logger("chronosd.worker")
 
 
-class GuestWorker(Lifecycle):
+class InProcessWorker(Lifecycle):
     """Starts a worker. The supervisor's thread creates it, and calls `kill` and `poll`.
 
     Args:
@@ -57,7 +57,7 @@ class GuestWorker(Lifecycle):
         client: Client,
         host: asyncio.AbstractEventLoop | None,
     ) -> None:
-        worker = Worker(spec.config, spec.board, registry.handlers, spec.redis_url, marks_first=True)
+        worker = WorkerState(spec.config, spec.board, registry.handlers, spec.redis_url, marks_first=True)
         super().__init__(spec, registry, worker, client)
         self._link = link
         self._loop = host or asyncio.new_event_loop()
@@ -175,7 +175,7 @@ class GuestWorker(Lifecycle):
     def _attach(self, loop: asyncio.AbstractEventLoop) -> Executor:
         unstarted = partial(take_back, self._worker)
         executor = Executor(
-            self._spec.board, self._config.concurrency, self._end_run, unstarted, is_guest=True
+            self._spec.board, self._config.concurrency, self._end_run, unstarted, is_in_process=True
         )
         assert isinstance(executor.threads, Threads)
         self._handler_threads = executor.threads

@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from chronosd.ipc.board import Board
-from chronosd.supervisor.processes.run_directory import Incarnation, predecessors
+from chronosd.supervisor.processes.run_directory import RunDirectory, predecessors
 
 
-def leave(runtime: Path) -> Incarnation:
+def leave(runtime: Path) -> RunDirectory:
     """A run that is over and has left a board."""
-    one = Incarnation.create(runtime)
+    one = RunDirectory.create(runtime)
     Board.create(one.board_path(0, 1), 4, consumer=one.consumer(0, 1), queues=("q",)).close()
     one.close()
     return one
 
 
 def test_a_run_that_lives_is_no_predecessor(tmp_path: Path) -> None:
-    one = Incarnation.create(tmp_path)
+    one = RunDirectory.create(tmp_path)
     assert predecessors(tmp_path) == []
     one.remove()
 
@@ -46,7 +46,7 @@ def test_only_one_successor_gets_a_dead_run(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 def test_a_worker_that_lives_keeps_its_run_from_being_dead(tmp_path: Path) -> None:
-    one = Incarnation.create(tmp_path)
+    one = RunDirectory.create(tmp_path)
     with subprocess.Popen(["sleep", "1000"], pass_fds=[one.lock_fd]) as worker:
         one.close()
         assert predecessors(tmp_path) == []
@@ -79,7 +79,7 @@ def test_what_only_looks_like_a_run_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_consumer_names_are_unique_to_worker_generation_and_run(tmp_path: Path) -> None:
-    first, second = Incarnation.create(tmp_path), Incarnation.create(tmp_path)
+    first, second = RunDirectory.create(tmp_path), RunDirectory.create(tmp_path)
     names = {
         run.consumer(index, generation)
         for run in (first, second)

@@ -22,8 +22,8 @@ from chronosd.supervisor.maintenance.redis_connection import RedisConnection
 from chronosd.supervisor.processes.blame import Reason
 from chronosd.supervisor.processes.embedded import EmbeddedServerProcess
 from chronosd.supervisor.processes.fleet import Fleet
-from chronosd.supervisor.processes.run_directory import Incarnation
-from chronosd.supervisor.processes.threads import StartGuest, ThreadSpawner
+from chronosd.supervisor.processes.run_directory import RunDirectory
+from chronosd.supervisor.processes.threads import StartInProcess, ThreadSpawner
 from chronosd.supervisor.processes.worker import EXIT_RUNTIME
 from chronosd.supervisor.selector import Selector
 from chronosd.wording import printable
@@ -32,7 +32,7 @@ log = get_logger("chronosd.supervisor")
 
 
 @dataclass(kw_only=True, eq=False)
-class GuestSupervisor(Core):
+class InProcessSupervisor(Core):
     """One run. One thread calls `run`; any other may call `wake`."""
 
     spawner: ThreadSpawner
@@ -46,7 +46,7 @@ class GuestSupervisor(Core):
         cls,
         config: Config,
         url: str,
-        start: StartGuest,
+        start: StartInProcess,
         *,
         server: EmbeddedServer | None,
         runtime: Path | None,
@@ -55,7 +55,7 @@ class GuestSupervisor(Core):
         import_s: float,
         on_ready: Callable[[], None],
         stop_reason: Callable[[], str],
-    ) -> GuestSupervisor:
+    ) -> InProcessSupervisor:
         """Raises ConfigError and OSError.
 
         Args:
@@ -65,19 +65,19 @@ class GuestSupervisor(Core):
             defers: see `Maintenance`.
         """
         password = password_of(config)
-        incarnation, selector = Incarnation.create(runtime), Selector()
+        run_directory, selector = RunDirectory.create(runtime), Selector()
         embedded = None if server is None else EmbeddedServerProcess(server, selector)
-        spawner = ThreadSpawner(start, incarnation, url)
+        spawner = ThreadSpawner(start, run_directory, url)
         fleet = Fleet(config, spawner, selector)
         redis = RedisConnection(url, password, can_answer=lambda: embedded is None or embedded.is_ready)
         return cls(
             config=config,
             selector=selector,
-            incarnation=incarnation,
+            run_directory=run_directory,
             fleet=fleet,
             redis=redis,
             maintenance=Maintenance(
-                config, fleet, incarnation, runtime, is_burst=is_burst, defers=defers, import_s=import_s
+                config, fleet, run_directory, runtime, is_burst=is_burst, defers=defers, import_s=import_s
             ),
             embedded=embedded,
             timers=[timer for timer in (fleet, embedded, redis, spawner) if timer is not None],
