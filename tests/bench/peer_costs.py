@@ -1,4 +1,4 @@
-"""The cost of a producer and of idle workers: `python -m tests.bench.peers --work producer --work idle`.
+"""The cost of a producer, a backlog and idle workers: `producer`, `stored` and `idle` of tests.bench.peers.
 
 Every queue runs in an environment that has only what its documentation tells a user to install. That includes
 chronosd, because redis-py imports optional packages if it finds them. Only chronosd requires hiredis, so the
@@ -37,6 +37,7 @@ PACKAGES = {
 }
 PRODUCERS = ("dramatiq", "huey", "celery")
 ENQUEUES = 2_000
+BACKLOG = 20_000
 IDLE_QUEUES = {OURS: (1, 100, 1_000), "celery": (1, 100, 1_000), "dramatiq": (1, 100)}
 """dramatiq would need 2,000 threads for 1,000 queues."""
 SETTLE_S = 5
@@ -103,6 +104,19 @@ def producer(peers, repeat, *, aof):
             for pair in application.probe("measure", ENQUEUES, application.server_pid).split():
                 figure, _, value = pair.partition("=")
                 rounds[figure][name].append(float(value))
+    return medians(rounds)
+
+
+def stored(peers, repeat, *, aof):
+    """{figure: {queue: median}} of the server's memory for each task that waits in a backlog."""
+    rounds = defaultdict(lambda: defaultdict(list))
+    for name in [OURS, *(peers or PRODUCERS)] * repeat:
+        with Application(name, aof=aof) as application:
+            application.probe("send")  # loads the scripts
+            before = application.redis.info("memory")["used_memory"]
+            application.probe("send", BACKLOG)
+            after = application.redis.info("memory")["used_memory"]
+            rounds["bytes_per_task"][name].append((after - before) / BACKLOG)
     return medians(rounds)
 
 

@@ -4,7 +4,7 @@
     python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
     python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
-`--work` runs a workload of peer_workloads.py or peer_defaults.py, or `producer` or `idle` of peer_costs.py.
+`--work` runs a workload of peer_workloads.py or peer_defaults.py, or one of peer_costs.py.
 `--work defaults` runs all of peer_defaults.py. Without `--work`, one worker runs empty tasks.
 
 In each round every queue in turn, chronosd first, gets a fresh server with the same settings, its tasks by
@@ -43,6 +43,7 @@ _WORK = {
     for name in module.WORKLOADS
 } | {
     "producer": (peer_costs.producer, peer_costs.PRODUCERS),
+    "stored": (peer_costs.stored, peer_costs.PRODUCERS),
     "idle": (peer_costs.idle, tuple(peer_costs.IDLE_QUEUES)[1:]),
 }
 _SETS = {"defaults": peer_defaults.WORKLOADS, "all": _WORK}

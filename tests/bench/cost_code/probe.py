@@ -1,7 +1,7 @@
 """Runs in the environment of one queue, and imports nothing that the queue might import itself.
 
 probe.py APP measure COUNT SERVER_PID    prints the producer's costs as name=value
-probe.py APP send                        enqueues one task
+probe.py APP send [COUNT]                enqueues one task, or so many
 probe.py APP command                     prints the arguments of `python -m` that start a worker
 """
 
@@ -39,6 +39,7 @@ if __name__ == "__main__":
     if action == "measure":
         measure(app, *map(int, numbers))
     elif action == "send":
-        __import__(app).enqueue(*ARGUMENTS)
+        for _ in range(int(numbers[0]) if numbers else 1):
+            __import__(app).enqueue(*ARGUMENTS)
     else:
         print(*__import__(app).command(os.environ["PEERS_QUEUES"].split()))
