@@ -1,8 +1,8 @@
 """Commands: requests to Redis as values, which a runner sends.
 
-:func:`call` builds a `Command` that runs a Lua script, and :func:`redis_command` builds any other command. A
-procedure of several round trips is a generator of commands (`Operation`). `Confirm` makes a round trip wait
-for replicas or the disk.
+:func:`call` builds a `Command` that runs a Lua script (``EVALSHA``), and :func:`redis_command` builds any
+other command. An `Operation` is a generator of commands, for work that needs several round trips. `Confirm`
+makes a round trip wait for replicas or the disk.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from chronosd.snapshot import lua_sources
 T = TypeVar("T")
 
 BATCH = 500
-"""The most entries that one command may touch."""
+"""The maximum number of entries that one command may touch."""
 
 BATCH_BYTES = 4 << 20
-"""The most message bytes that one request or reply may carry; a longer message goes alone."""
+"""The maximum message bytes in one request or reply; a longer message is sent alone."""
 
 MAX_ARGUMENTS = 3900
-"""The most arguments of a script in a request. ElastiCache Serverless allows 3,999 words, including keys."""
+"""The maximum number of a script's arguments. ElastiCache Serverless allows 3,999 words, including keys."""
 
 NOT_CONFIRMED = "the write was not confirmed"
 
@@ -107,10 +107,10 @@ class Need(Enum):
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
 class Command(Generic[T]):
-    """One request: its words as Redis takes them, and how its reply becomes a ``T``.
+    """One request: the command's name and arguments (``words``), and the parser of its reply.
 
-    ``repeatable`` says that sending it twice does what sending it once does, so that a runner may send
-    it again over a new connection when the reply was lost.
+    ``repeatable`` means that the command is idempotent, so that a runner may resend it over a new connection
+    after a lost reply.
     """
 
     words: tuple[Any, ...]
@@ -118,7 +118,7 @@ class Command(Generic[T]):
     script: Script | None = None
     repeatable: bool = True
     caller: str = ""
-    """The caller that it uses, see :mod:`~chronosd.broker.tasks.once`."""
+    """The caller id that makes a resent call idempotent; see :mod:`~chronosd.broker.tasks.once`."""
     need: Need = Need.REQUIRED
 
     def with_need(self, need: Need) -> Command[T]:
@@ -165,7 +165,7 @@ def redis_command(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: b
 
 
 Operation = Generator[list[Command[Any]], list[Any], T]
-"""A procedure of several round trips: yields commands, is sent their results, returns a ``T``."""
+"""A generator for several round trips: it yields commands, is sent their results, and returns a ``T``."""
 
 
 def checked(results: Sequence[T | BrokerError]) -> list[T]:
@@ -177,7 +177,7 @@ def checked(results: Sequence[T | BrokerError]) -> list[T]:
 
 
 def send_each(commands: Sequence[Command[T]]) -> Operation[list[T | BrokerError]]:
-    """A part of a procedure: for each command its result or its error, 500 commands in a round trip."""
+    """An operation that returns each command's result or error, with 500 commands per round trip."""
     results: list[T | BrokerError] = []
     for part in in_parts(commands):
         results += yield list(part)
@@ -190,14 +190,14 @@ def send_all(commands: Sequence[Command[T]]) -> Operation[list[T]]:
 
 
 def send(command: Command[T]) -> Operation[T]:
-    """The result of one command. Raises BrokerError."""
+    """An operation that returns the result of one command. Raises BrokerError."""
     (result,) = yield from send_all([command])
     return result
 
 
 @dataclass(slots=True)  # not frozen, like Command
 class Attempt:
-    """One round trip of a procedure that controls its own retries: pause, reconnect if asked, then send."""
+    """One round trip of a `Procedure` that controls its own retries: pause, reconnect if asked, send."""
 
     commands: Sequence[Command[Any]]
     timeout_s: float
@@ -207,7 +207,7 @@ class Attempt:
 
 
 Attempts = Generator[Attempt, list[Any], T]
-"""A procedure that yields attempts. It is sent the results of each, or has its BrokerError thrown in."""
+"""A generator that yields attempts. It is sent the results of each, or has its BrokerError thrown in."""
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
 """`Operation` or `Attempts`; runners drive both."""
@@ -226,8 +226,8 @@ class Confirm:
     disk: bool = False
     """The primary and these replicas must have flushed it to their append-only files."""
     share: float = 1 / 3
-    """The part of a call's time that it waits. The rest is for another wait after scripts were loaded, and
-    for another attempt, perhaps on a new primary."""
+    """The fraction of a call's timeout for which it waits. The rest is left for another wait after scripts
+    were loaded, and for another attempt, perhaps on a new primary."""
 
     @classmethod
     def of(cls, given: Any) -> Confirm | None:
@@ -243,11 +243,11 @@ class Confirm:
         )
 
     def repeated(self) -> Confirm:
-        """For a write that is sent again: a lagging replica needs one long wait, not several short ones."""
+        """The settings for a resent write: a lagging replica needs one long wait, not several short ones."""
         return replace(self, share=0.8)
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
-        """The commands for one server, and the waits if there is a script among them."""
+        """The commands for one server, followed by WAIT or WAITAOF if any of them is a script."""
         if not any(command.script for command in commands):
             return list(commands)
         # With both, WAITAOF alone would learn of a replica's flush only from its report once a second.
@@ -285,7 +285,7 @@ class Confirm:
 
 
 def number(value: Any) -> int:
-    """A count that Redis holds as text; 0 if it is no number, or more than JSON can hold."""
+    """Parses a stored count; 0 if it is not a non-negative integer that JSON can hold exactly."""
     try:
         found = int(value) if value else 0
     except ValueError:
@@ -301,5 +301,5 @@ def text(value: bytes | str | None) -> str:
 
 
 def by_name(reply: Sequence[Any]) -> dict[str, Any]:
-    """The values of a list in which names and values alternate."""
+    """Turns a flat reply of alternating names and values into a dict."""
     return {text(name): value for name, value in zip(reply[::2], reply[1::2], strict=True)}

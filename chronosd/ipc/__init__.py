@@ -1,4 +1,4 @@
-"""What the processes of one daemon share: memory that outlives a worker, sockets, and the names of metrics.
+"""The shared memory, sockets and metric names through which the processes of one daemon communicate.
 
 ::
 
@@ -13,7 +13,7 @@
     metrics         names, types and labels of all metrics
     control_client  how commands talk to a running daemon
 
-A worker that takes a task notes it on its board, notes there how it ended, and frees the place when Redis has
-confirmed the end. If the worker dies, the board tells the supervisor which of its tasks to charge, which to
-requeue and which to acknowledge. Nothing here speaks to Redis.
+A worker records each task that it fetches in a slot of its board, records there how the task ended, and frees
+the slot when Redis has acknowledged the task. If the worker dies, the board tells the supervisor which tasks
+to charge, which to requeue and which to acknowledge. Nothing here uses Redis.
 """

@@ -1,4 +1,4 @@
-"""How long to wait before something that has failed is tried again."""
+"""Exponential backoff for retries and restarts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ SETTLED_S = 1.0
 
 @dataclass(slots=True)
 class Backoff:
-    """Delays that double with every failure in a row. Durations are in seconds.
+    """Delays that double with each consecutive failure. Durations are in seconds.
 
-    Half of each is random, so that what has failed together is not tried again together.
+    Half of each delay is random jitter, so that operations that failed together are not retried together.
     """
 
     first_s: float = 0.1
@@ -31,8 +31,8 @@ class Backoff:
     def after_exit(self, ready_s: float | None, completed: int = 0) -> float:
         """The delay before a process that has ended is restarted: none, if it had done some work.
 
-        One that ends before or right after it was ready will probably do so again: without a growing delay it
-        would be forked in a loop, and fill the disk with tracebacks.
+        A process that exits before or just after it is ready will probably do so again. Without a growing
+        delay it would be forked in a loop, and fill the disk with tracebacks.
 
         Args:
             ready_s: how long it ran after it was ready; None if it never was.

@@ -27,12 +27,12 @@ from chronosd.supervisor.timeouts import Timeouts
 log = get_logger("chronosd.supervisor")
 
 _CLOSING_S = 15.0
-"""Time for what follows the last worker: the last settlements, the web process and the embedded server."""
+"""The time allowed after the last worker's exit, for settlements, the web process and the embedded server."""
 
 
 @dataclass(kw_only=True, eq=False)
 class Supervisor(Core):
-    """One run of the daemon, from the first fork to the exit code. Its parts are ready for use."""
+    """One run of the daemon, from the first fork to the exit code. ``main`` builds its parts."""
 
     notifier: Notifier
     templates: Templates
@@ -78,7 +78,8 @@ class Supervisor(Core):
                 case signal.SIGINT:
                     self.interrupt()
                 case signal.SIGTERM:
-                    # Not twice: `timeout` and init programs send it to the process and again to its group.
+                    # A second one does not escalate: `timeout` and init programs also signal the process
+                    # group.
                     self.drain("SIGTERM")
                 case signal.SIGHUP:
                     self.reload.ask()
@@ -93,7 +94,7 @@ class Supervisor(Core):
                 case signal.SIGTSTP:
                     self.fleet.quiet(True)
                 case signal.SIGCONT:
-                    # Also what a shell sends to a stopped process, which then was not quiet.
+                    # A shell also sends it to resume a stopped process; that changes nothing here.
                     self.fleet.quiet(False)
 
     def quit(self) -> None:
@@ -104,7 +105,7 @@ class Supervisor(Core):
         self.templates.kill_all()
 
     def interrupt(self) -> None:
-        """Ctrl-C: drains; the second one ends the drain."""
+        """Handles Ctrl-C: the first drains, the second kills the workers."""
         if not self.fleet.stopping:
             self.drain("SIGINT")
         elif not self.fleet.is_empty:
@@ -116,7 +117,7 @@ class Supervisor(Core):
     # -- reload, start and stop -----------------------------------------------------------------------
 
     def apply_reloaded_config(self) -> None:
-        """After a reload the supervisor's own parts go by the new configuration too."""
+        """After a reload, applies the new configuration to the supervisor's own parts."""
         config = self.fleet.config
         if config is self.config:
             return
@@ -140,7 +141,7 @@ class Supervisor(Core):
         return super()._has_children() or any(self.templates)
 
     def close(self) -> None:
-        """Ends all that is left, whatever ended the loop."""
+        """Kills the remaining workers and closes all parts, however the loop ended."""
         self.fleet.kill_all(Reason.QUIT)
         self.reload.abort()
         self.control.close()

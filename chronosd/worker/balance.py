@@ -1,12 +1,12 @@
 """Spreads a burst of tasks over the workers of a pool.
 
-A process computes on one core, so the worker that wakes first must not take all that it has room for. Each
-worker publishes its load (:mod:`chronosd.ipc.loads`), and sends those of its siblings with a fetch. The
-script delivers only as many tasks as leave the loads level, and withholds the rest (``fair_share.lua``).
-The least loaded worker always gets a task, and in a deep backlog every share is larger than a fetch.
+A process computes on one core, so the worker that wakes first must not fill all its free slots. Each worker
+publishes its load (:mod:`chronosd.ipc.loads`), and sends its siblings' loads with a fetch. The script
+delivers only as many tasks as keep the loads level, and withholds the rest (``fair_share.lua``). The least
+loaded worker always gets a task, and in a deep backlog every share is larger than a fetch.
 
-A blocking read takes whatever comes. So a worker polls instead while tasks are withheld from it, and for a
-moment after it has got ahead of the others.
+A blocking read ignores the loads. So a worker polls instead while tasks are withheld from it, and briefly
+after its load has risen above the average.
 
 A sibling that does not fetch its share in time is blocked or dead, and is excluded until its loop runs again.
 """
@@ -25,7 +25,7 @@ WAIT_S = 0.1
 """How long tasks are left for a sibling."""
 
 COMPUTING_WAIT_S = 1.0
-"""The same while this worker's threads compute: the machine is busy, and the tasks would gain little here."""
+"""`WAIT_S` while this worker's threads compute: the machine is busy, and the tasks would gain little here."""
 
 _COMPUTING = 0.05  # of a core; a thread that computes may get no more on a crowded machine
 _FIRST_POLL_S = 0.002
@@ -63,7 +63,7 @@ class Balancer:
             _log.warning("cannot share bursts with other workers", error=str(error))
 
     def begin(self) -> None:
-        """The worker is about to fetch for the first time."""
+        """Call just before the worker's first fetch."""
         if self._loads is not None:
             self._loads.begin()
 
@@ -74,7 +74,7 @@ class Balancer:
             self._loads.publish(load if is_available else None, self._received)
 
     def sibling_loads(self) -> Sequence[int]:
-        """For each sibling that can take a task, how many more it has than this worker."""
+        """For each sibling that can take a task, its load minus this worker's load."""
         return () if self._loads is None else [n - self._load for n in self._loads.siblings().values()]
 
     def report(self, queue: int, received: int, is_withheld: bool) -> None:
@@ -92,7 +92,7 @@ class Balancer:
                 self._wait = None
 
     def poll_s(self, without: Collection[int]) -> float | None:
-        """How soon to fetch again; None if the worker may block. Queues in ``without`` are not asked now."""
+        """Seconds until the next fetch; None if the worker may block. Ignores the queues in ``without``."""
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
             return min(max((now - self._wait.began_at) / 4, _FIRST_POLL_S), _MAX_POLL_S)

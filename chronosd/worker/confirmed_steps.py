@@ -73,7 +73,7 @@ def _take(worker: WorkerState, confirmations: Confirmations) -> list[Storing]:
 async def _confirm(
     worker: WorkerState, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
 ) -> BrokerError | None:
-    """One round trip. Returns an error if some results have to be sent again."""
+    """Rewrites and confirms a batch in one round trip. Returns an error if results have to be resent."""
     commands = []
     for one in batch:
         run = one.steps.run

@@ -1,4 +1,4 @@
-"""What a cycle sends: results of steps, the ends of tasks, marks on those that still run, and fetches."""
+"""Builds the commands of a cycle: step results, transitions of ended tasks, running marks, and fetches."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 FEW = 8
-"""Fewer tasks than this start as soon as they are here. With more of them, cycles overlap."""
+"""Fewer fetched tasks than this start at once. From this number on, cycles overlap."""
 
 MAX_UNDER_WAY = 2
-"""How many cycles may wait for their replies."""
+"""The maximum number of cycles that await their replies."""
 
 
 class FetchRequest(NamedTuple):
@@ -28,27 +28,27 @@ class FetchRequest(NamedTuple):
     most: int
     delivered: list[bytes]
     ended: Sequence[bytes] = ()
-    """The slots of the tasks that the cycle ends, in the limits of their keys."""
+    """The slots in per-key limits that the tasks ended by this cycle release."""
 
 
 class Cycle(NamedTuple):
-    """One round trip."""
+    """The commands of one round trip, and the data needed to interpret their replies."""
 
     batches: list[Batch]
     marked: list[Run]
     asks: list[FetchRequest]
     commands: list[Command[Any]]
-    """Those of the batches first, and last those of the asks."""
+    """The commands of ``batches`` come first, and the fetches last."""
     composed_at: float
 
     @property
     def asked(self) -> int:
-        """How many new tasks it may bring."""
+        """The maximum number of new tasks that the cycle fetches."""
         return sum([ask.most for ask in self.asks])
 
 
 def compose(worker: WorkerState) -> Cycle:
-    """The next cycle, without the queues that are left alone for now."""
+    """Builds the next cycle, without the queues in backoff."""
     in_backoff = worker.failures.queues_in_backoff()
     batches = worker.writes.take(in_backoff)
     marked = worker.marks.take_due(worker.executor.running)
@@ -66,14 +66,14 @@ def compose(worker: WorkerState) -> Cycle:
 
 
 def send_again(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
-    """No answer came: the next cycle sends it again, and looks for what this one may have fetched."""
+    """After a lost reply: has the next cycle resend the writes, and look for tasks that were delivered."""
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
     worker.recovery.note_lost_replies(ask.queue for ask in cycle.asks)
 
 
 def _offer_ended(worker: WorkerState, batches: Sequence[Batch]) -> None:
-    """The end of a task lets another one of a queue at its limit start, and this worker knows first."""
+    """Offers the capacity that ended tasks free under ``max_in_flight``, before the supervisor can."""
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
         ended, now = len(batch.entries), time.monotonic()
@@ -86,7 +86,7 @@ def _offer_ended(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _ended_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
-    """By queue, the slots that the batches free. Other tasks may start then, so the queue is asked."""
+    """By queue, the per-key slots that the batches free. Schedules a fetch, since other tasks may start."""
     ended: dict[int, list[bytes]] = {}
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -111,7 +111,7 @@ def _marks(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]
         queue = worker.queues[index]
         for some in in_parts(runs):
             yield consume.mark_running(queue, [(run.entry, run.message.id) for run in some])
-            # their locks may expire before the first heartbeat, or have while the tasks waited
+            # unique locks may expire before the first heartbeat, or have expired while the tasks waited
             locked = [run.entry.decode() for run in some if run.message.unique_key]
             if locked:
                 lock_s = sweep.LOCK_INTERVALS * worker.config.heartbeat_interval
@@ -128,9 +128,9 @@ def _asks(
 
 
 def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_idle: bool) -> dict[int, int]:
-    """How many new tasks to fetch of which queue, beside those ``taken`` that are delivered already."""
+    """The number of new tasks to fetch per queue. ``taken`` counts the entries already delivered."""
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
-    # beside a blocking read only those queues are asked that it leaves out
+    # during a blocking read, fetch only from the queues that it omits
     if (
         not worker.mode.is_fetching
         or worker.isolation.run is not None
@@ -138,9 +138,9 @@ def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_
     ):
         return {}
     without = {*being_read, *in_backoff, *worker.recovery.lost_replies, *worker.unfetched}
-    # what may start must not wait here: nothing is read ahead with it, nor before it
+    # an offered task must not wait in the buffer, so nothing is read ahead while there is an offer
     ahead = 0 if worker.controls.has_limits and worker.picker.has_offer(without) else worker.pace.ahead
-    # a blocking read may bring one more of every queue
+    # a blocking read may deliver one more task per queue
     coming = (
         taken
         + worker.inbox.requested
@@ -148,7 +148,7 @@ def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_
         + worker.inbox.arrived_count
         + len(worker.queues)
     )
-    # what one reply brings starts while the next are under way: each of them gets an equal part
+    # one reply's tasks start while the next cycles are under way, so each cycle gets an equal share
     most = max(worker.capacity.concurrency, FEW, (worker.capacity.concurrency + ahead) // (MAX_UNDER_WAY + 1))
     free = min(worker.room - taken + ahead, worker.entries.free_count - coming, most)
     free = min(free, worker.capacity.starts_left - worker.unstarted - taken)
@@ -161,7 +161,7 @@ def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_
 def _within_cpu(
     worker: WorkerState, free: int, taken: int, now: float, without: Collection[int], *, is_idle: bool
 ) -> dict[int, int]:
-    """Shares out the free slots, as far as ``concurrency: auto`` allows."""
+    """Divides the free slots among the queues, as far as ``concurrency: auto`` allows."""
     if worker.governor is None:
         return dict(worker.picker.share(free, now, without, is_idle=is_idle))
     rooms = {q: room - taken for q, room in worker.cpu_rooms(worker.governor).items() if q not in without}
@@ -175,7 +175,7 @@ def _within_cpu(
 def _fetch(worker: WorkerState, ask: FetchRequest, siblings: Sequence[int]) -> Command[Delivery]:
     queue, limit = worker.queues[ask.queue], worker.controls.limits[ask.queue]
     if limit is not None and worker.picker.is_single(ask.queue):
-        siblings = ()  # they have no offer
+        siblings = ()  # the siblings have not received this offer
     return consume.fetch(
         queue,
         worker.board.consumer,

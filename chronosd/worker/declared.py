@@ -1,4 +1,4 @@
-"""Reads what the application declares for the tasks which the daemon enqueues itself."""
+"""Reads the options that the application declares for the tasks which the daemon enqueues itself."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def declared_options(config: Config, report: Declared | None = None) -> Declared
 
 
 def log_schedule_warnings(config: Config, registry: Registry) -> None:
-    """Logs each likely mistake in the times of schedules once: no ``check`` needs to precede a start."""
+    """Logs each likely mistake in the times of schedules once, since ``check`` may never have been run."""
     in_code = {schedule.name: schedule.config for schedule in registry.schedules}
     names: dict[str, list[str]] = {}
     for name, schedule in (config.schedules | in_code).items():
@@ -47,7 +47,7 @@ def log_schedule_warnings(config: Config, registry: Registry) -> None:
 
 
 def _options_of(kind: Kind[Any]) -> TaskOptions:
-    # the function of a key needs arguments; the report has its result for each schedule
+    # a key function needs the task's arguments; the report has its result for each schedule
     given = kind.options | {name: None for name in KEY_OPTIONS if callable(kind.options.get(name))}
     values = {option.stored: option.validate(given.get(option.name)) for option in STORED_OPTIONS}
     return TaskOptions(**values)

@@ -1,7 +1,7 @@
-"""What of Redis fails for this worker: it is logged once, and left alone for a while.
+"""Backoff after errors of Redis. Only the first error of a series is logged.
 
-A lost connection concerns everything. An error of one queue (a key of the wrong type, a missing permission or
-group) concerns that queue: only it is left alone, and the others go on at full speed.
+A lost connection affects all queues. An error of one queue (a key of the wrong type, a missing permission or
+consumer group) puts only that queue in backoff, and the others continue at full speed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from chronosd.errors import BrokerError, ErrorClass
 FIRST_S = 0.02
 MAX_BACKOFF_S = 2.0
 SOON_S = 0.25
-"""The longest pause while the server says that it will be ready soon, or a replica takes over."""
+"""The maximum backoff while the server says that it will be ready soon, or a replica takes over."""
 
 SERVER = "redis"
 BLOCKING_READ = "blocking read"
@@ -29,13 +29,13 @@ _log = log.get_logger("chronosd.worker")
 
 
 def pause_s(failures: int, most_s: float) -> float:
-    """The wait after so many failures in a row: 10 to 20 ms, doubled up to ``most_s``, with jitter."""
+    """The backoff after consecutive failures: 10 to 20 ms, doubled up to ``max_s``, with jitter."""
     bound: float = min(FIRST_S * 2.0 ** min(failures - 1, 10), most_s)
     return random.uniform(0.5, 1.0) * bound
 
 
 class Failures:
-    """The parts of Redis that fail, and when each is tried again.
+    """Tracks which queues and connections (*parts*) are failing, and when each is tried again.
 
     Args:
         queues: their names, in the order of their indexes.
@@ -47,7 +47,7 @@ class Failures:
         self._retry_at: dict[Part, float] = {}
 
     def failed(self, part: Part, error: BrokerError) -> float:
-        """Counts a failure, and logs the first in a row. Returns how many seconds to leave the part alone."""
+        """Counts a failure, and logs the first of a series. Returns the part's backoff in seconds."""
         self._counts[part] = count = self._counts.get(part, 0) + 1
         if count == 1:
             where = part if isinstance(part, str) else f"queue {self._queues[part]}"
@@ -57,7 +57,7 @@ class Failures:
         return wait_s
 
     def worked(self, part: Part) -> bool:
-        """Ends a row of failures; False if there was none."""
+        """Records a success, which ends the part's backoff. Returns whether the part had been failing."""
         if not self._counts or not self._counts.pop(part, 0):
             return False
         del self._retry_at[part]
@@ -71,18 +71,18 @@ class Failures:
         return bool(self._counts)
 
     def is_in_backoff(self, part: Part) -> bool:
-        """Whether a part is left alone for now."""
+        """Whether a part must not be tried yet."""
         return self._retry_at.get(part, 0.0) > time.monotonic()
 
     def queues_in_backoff(self) -> Collection[int]:
-        """The queues that are left alone for now."""
+        """The queues that must not be tried yet."""
         if not self._retry_at:
             return ()
         now = time.monotonic()
         return {part for part, at in self._retry_at.items() if isinstance(part, int) and at > now}
 
     def rest_s(self) -> float:
-        """Seconds until one of those queues is tried again; infinite if there is none."""
+        """Seconds until the first queue leaves its backoff; infinite if no queue is in backoff."""
         now = time.monotonic()
         waits = [at - now for part, at in self._retry_at.items() if isinstance(part, int) and at > now]
         return min(waits, default=float("inf"))

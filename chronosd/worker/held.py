@@ -1,11 +1,13 @@
 """Tasks that were fetched and cannot start: long tasks have filled the slots, or there is no CPU time.
 
-A requeued task joins the end of its queue. The worker therefore keeps such a task while the backlog that it
-was fetched from lasts: no other worker is idle then. Afterwards it requeues the task, for any worker to take.
-It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks start.
+A requeued task joins the end of its queue. The worker therefore keeps such a task as long as the backlog from
+which it was fetched lasts, since no other worker is idle then. Afterwards it requeues the task for any worker
+to take. It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks
+start.
 
-While computing tasks keep a queue closed, the worker also looks at the kinds of the queue's next tasks, and
-fetches up to the last one that could start: it may be urgent, or the running tasks may be waiting for it.
+With ``concurrency: auto``, a queue is *closed* while there is no CPU time for its tasks. The worker then
+inspects the kinds of the queue's next tasks, and fetches up to the last task that could start: that task may
+be urgent, or the running tasks may be waiting for it.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
-    """Lets the next cycle fetch the tasks of closed queues that could start, with those before them."""
+    """Lets the next cycle fetch from each closed queue, up to the last task that could start."""
     now, since = time.monotonic(), governor.spent_since
     if since is None or now < max(since + _FIRST_LOOK_S, governor.look_at) or not worker.mode.is_fetching:
         return
@@ -75,7 +77,7 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
         try:
             steps = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
             page = await worker.redis.drive(steps)
-        except BrokerError:  # the cycles report what fails
+        except BrokerError:  # the cycles report errors
             continue
         if not page.tasks:
             worker.picker.report(queue, 1, 0)

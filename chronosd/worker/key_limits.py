@@ -1,7 +1,7 @@
 """How an idle worker learns that a key of an empty queue has been paused or limited.
 
-A fetch reports that, but an idle worker sends none, and its blocking read would claim the key's tasks. It
-therefore asks about all queues that are awake, once a second and with one script for many of them.
+A fetch would report the change, but an idle worker sends no fetch, and its blocking read would claim the
+key's tasks. The worker therefore checks all awake queues once a second, with one script for many queues.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _QUEUES_PER_SCRIPT = 100
 
 
 async def check_key_limits(worker: WorkerState) -> bool:
-    """Has the next cycle fetch from the queues that have changed. Returns whether a check was due.
+    """Schedules a fetch from each queue that has gained or lost key limits. Returns whether a check was due.
 
     Raises BrokerError.
     """
@@ -30,7 +30,7 @@ async def check_key_limits(worker: WorkerState) -> bool:
     replies = await round_trip(worker, worker.redis.run_many(commands))
     for part, reply in zip(parts, replies, strict=True):
         for place, queue in enumerate(part):
-            # the fetch also finds out which queue an error is from
+            # the fetch also reveals which queue caused an error
             if isinstance(reply, BrokerError) or reply[place] != (queue in worker.controls.key_limited):
                 worker.picker.note_non_empty(queue)
     return True

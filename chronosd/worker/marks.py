@@ -5,8 +5,8 @@ too, the recoverer has only the marks: without one, a task that kills the proces
 look unstarted, and run again without using up a retry. A worker in the application's process therefore marks
 every run first. A daemon's worker does so only for a task whose workers have died repeatedly.
 
-A crash is also charged to runs that were marked and not yet entered. So a run that this would archive is
-marked alone, in the cycle that writes the ends of the runs before it.
+A crash is also charged to runs that were marked and not yet entered. So a run that such a charge would
+archive is marked alone, in the cycle that acknowledges the runs before it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
 
 
 def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Enters the handlers after the reply, even if it rejects a mark: a full server must be drained."""
+    """Enters the handlers, even if Redis has rejected a mark: a server that is out of memory must drain."""
     if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)
         return

@@ -1,4 +1,4 @@
-"""What a worker asks Redis when others may have taken over its tasks, or a reply was lost."""
+"""Asks Redis (``XPENDING``) which tasks the worker owns, after a pause, an error or a lost reply."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ _log = log.get_logger("chronosd.worker")
 
 
 class Unwritten(NamedTuple):
-    """An end that Redis did not take, because the entry was not pending any more."""
+    """A transition that Redis did not apply, because the entry was no longer pending."""
 
     queue: int
     run: Run | None
     """None for an entry that was never a run."""
     end: CountedOutcome | None
-    """None for what was requeued."""
+    """None for a requeued task."""
 
 
 async def verify_leases(worker: WorkerState) -> None:
-    """Drops what others have taken over from the buffer, if time has passed in which they may have.
+    """Drops the buffered runs that other workers have taken over during a pause or an error.
 
-    What cannot be verified is requeued.
+    If the check fails, the buffered runs are requeued.
     """
     if not has_unverified(worker):
         return
@@ -79,10 +79,11 @@ async def verify_leases(worker: WorkerState) -> None:
 
 
 async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Cancels those of the runs whose tasks Redis still has: another worker gets them.
+    """Cancels the runs whose tasks still exist in Redis, because another worker will get those tasks.
 
-    They are not pending any more although their leases were fresh. A server that has lost its latest writes
-    may have forgotten the task itself. Then no other worker runs it, so it runs to its end.
+    The runs' entries are no longer pending although their leases were fresh. A server that has lost its
+    latest writes may have lost the task's hash too. No other worker can run such a task, so its run
+    continues.
     """
     forgotten = set()
     for run, is_known in zip(runs, await _are_known(worker, runs), strict=True):
@@ -94,7 +95,7 @@ async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
 
 
 async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> None:
-    """Logs the ends that Redis did not take: others have or had the tasks, or Redis has lost them."""
+    """Logs the transitions that Redis did not apply: other workers took the tasks, or Redis lost them."""
     runs = [one.run for one in unwritten if one.run is not None]
     known = dict(zip(runs, await _are_known(worker, runs), strict=True))
     lost: Counter[int] = Counter()
@@ -110,7 +111,7 @@ async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> 
 
 
 async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | None]:
-    """Whether Redis has the tasks of these runs; None where it does not say."""
+    """For each run, whether its task's hash exists; None if the check failed."""
     asked = [consume.is_known(worker.queues[run.queue], run.message.id) for run in runs]
     try:
         replies = await worker.redis.run_many(asked)
@@ -120,12 +121,12 @@ async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | No
 
 
 async def find_delivered(worker: WorkerState) -> None:
-    """Looks for entries that lost replies have delivered, so that the next cycle fetches their tasks.
+    """Finds the entries that were delivered in lost replies, so that the next cycle fetches their tasks.
 
-    No more at a time than can start at once. Raises BrokerUnavailable.
+    Takes no more entries than can start at once. Raises BrokerUnavailable.
     """
     queues = sorted(worker.recovery.lost_replies.difference(worker.failures.queues_in_backoff()))
-    # what is only to be requeued needs no room
+    # tasks that will only be requeued need no capacity
     room = worker.room if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
     if not queues or room <= 0:
         return
@@ -136,7 +137,7 @@ async def find_delivered(worker: WorkerState) -> None:
     known = worker.known_entries()
     for index, result in zip(queues, results, strict=True):
         if isinstance(result, BrokerError):
-            if result.trouble is ErrorClass.RECREATE:  # nothing is pending where there is no group
+            if result.trouble is ErrorClass.RECREATE:  # without a consumer group nothing is pending
                 worker.recovery.note_found(index)
                 worker.recovery.require(ErrorClass.RECREATE)
             else:
@@ -171,7 +172,7 @@ def _outcome(run: Run, end: CountedOutcome | None) -> str:
 
 
 def _not_written(message: Message, end: CountedOutcome | None) -> list[str]:
-    """What Redis would have if it had taken the end."""
+    """For the log: the data that Redis would have stored if it had applied the transition."""
     match end:
         case CountedOutcome.SUCCEEDED:
             kept = ["result"] if message.retention > 0 else []

@@ -1,27 +1,29 @@
-"""Decides how many tasks are fetched of which queue.
+"""Decides how many tasks to fetch from each queue.
 
-Smooth weighted round-robin, as nginx has it: every queue gains credit by its weight, the richest is served
-and pays. Asking for many at once does the same in one go. A queue that gave less than it was asked for is
-taken to be empty; it loses its credit, its share falls to the others, and it is asked for a single task
-every few milliseconds until it has one. (When all are empty the worker blocks on all of them instead.)
+The algorithm is nginx's smooth weighted round-robin: every queue gains credit by its weight, and the queue
+with the most credit is served and charged. Several slots are assigned in one step. A queue that delivers
+fewer tasks than requested counts as empty: it loses its credit, its share goes to the other queues, and it is
+*probed* with a fetch of one task every few milliseconds. (If all queues are empty, the worker blocks on them
+instead.)
 
-Asking an empty queue costs a slot for a round trip. Where only one is free, every other ask goes to a queue
-that has work: otherwise a worker with one slot and a distant Redis would ask empty queues for ever.
+A probe occupies a slot for a round trip. If only one slot is free, every second fetch goes to a non-empty
+queue; otherwise a worker with one slot and a distant Redis would probe forever.
 
-A blocking read or a watch shows which queues are empty, so those are not asked during or just after it.
+A blocking read or a watch shows which queues are empty, so they are not probed during or just after it.
 
-A queue with limits is asked only after an offer, which says how many of its tasks may start.
-Each ask is for no more than was offered, so that several workers share it out; what is left of the queue's
-share falls to the others. Once it gives less it is left alone until the next offer; after an offer that
-stands for a single ask, at once.
+A queue with limits is fetched from only after an *offer*, which says how many of its tasks may start. No
+fetch exceeds the offer, so that several workers share the capacity; the rest of the queue's share goes to the
+other queues. The offer ends when a fetch delivers fewer tasks than requested. A *single* offer ends after one
+fetch.
 
-Queues that are levels of one (see :mod:`chronosd.config.levels`) share its weight. While one of them is
-empty, its part falls to the other two, so that the three together have the same share as without levels.
+The priority levels of a queue (see :mod:`chronosd.config.levels`) share its weight. The part of an empty
+level goes to the other two, so that the three together have the same share as a queue without levels.
 
 A worker that is recycled after a few tasks never completes a round, and each successor would begin with the
-heaviest queue again. It draws lots by weight instead, and asks queues with limits without a first offer.
+heaviest queue again. Such a worker chooses queues by weighted random selection instead, and fetches from
+limited queues without waiting for a first offer.
 
-An idle worker asks a queue once more after the supervisor has put it to sleep, to learn its current limits,
+After the supervisor has put a queue to sleep, an idle worker probes it once more to learn its current limits,
 and then not until it wakes.
 
 A worker whose handlers are quick reads ahead, but no more than it can start within a moment.
@@ -39,37 +41,37 @@ from chronosd.config.schema import Config
 from chronosd.ipc.link import READ_AHEAD
 
 MAX_ASKED = 8
-"""How many queues that have work are asked at a time: an ask costs the server as much as two tasks do."""
+"""The maximum number of non-empty queues in one cycle: a fetch costs the server as much as two tasks do."""
 
 PROBE_S = 0.002
-"""How soon an empty queue is asked again while others have work, per queue there is: the cost is bounded."""
+"""The probe interval per queue while other queues have work; scaling it by their number bounds the cost."""
 
 _JUST_READ_S = 0.05
 
 CHECK_S = 1.0
-"""How long a worker relies on what it has learned of an empty queue's limits."""
+"""How long a worker relies on its last check of an empty queue's limits."""
 
 SHORT_LIFE = 1000
-"""A worker that runs no more tasks than this draws lots."""
+"""A worker whose ``max_tasks`` is at most this chooses queues at random."""
 
 ORDER_S = 2.5
 """How long the supervisor's list of sleeping queues is valid; it is renewed every second."""
 
 _KEEP_ALIVE = 5
-"""With every fifth list one sleeping queue is asked, so that the connection is not closed as idle."""
+"""With every fifth list one sleeping queue is probed, so that the connection is not closed as idle."""
 
 _WHOLE = 2340
-"""Can be divided by the sum of any of the parts 9, 3 and 1."""
+"""Divisible by the sum of any subset of the levels' parts 9, 3 and 1."""
 
 
 class Picker:
-    """Shares out free slots. Queues are known by their index.
+    """Divides free slots among the queues, which are identified by their index.
 
     Args:
         weights: one per queue, at least 1.
         strict: heavier queues are drained first (``strict_priority``).
-        limited: those that are asked after an offer only.
-        levels: for queues that share a weight, the first of them, and the part of each.
+        limited: the queues that are fetched from only after an offer.
+        levels: for each priority level, the first queue of its set and its part of the shared weight.
         is_short_lived: the worker is recycled after a few tasks.
     """
 
@@ -87,7 +89,7 @@ class Picker:
         self._strict = strict
         self._offered = dict.fromkeys(limited, 0)
         self._is_single = dict.fromkeys(limited, True)
-        self._credit = [0] * len(weights)  # in slots times the sum of the weights; whole, so nothing drifts
+        self._credit = [0] * len(weights)  # in slots times the total weight; integers do not drift
         self._empty = [queue in self._offered for queue in range(len(weights))]
         self._asked_at = [float("-inf")] * len(weights)
         self._read_at = list(self._asked_at)
@@ -97,10 +99,10 @@ class Picker:
         self._probe_s = 0.0 if strict else PROBE_S * len(weights)
         self._only_probed = False
         self.is_polling = False
-        """No blocking read covers all queues, so empty queues must take turns at being asked."""
+        """No blocking read covers all queues, so empty queues must be probed in turn."""
         self._asleep: set[int] = set()
         self._skipped: set[int] = set()
-        """The sleeping queues that have been asked since they fell asleep."""
+        """The sleeping queues that have been probed since they fell asleep."""
         self._order_number = 0
         self._asleep_until = 0.0
         self._lots = random.Random() if is_short_lived else None  # the application may seed the shared one
@@ -109,7 +111,7 @@ class Picker:
 
     @classmethod
     def of(cls, config: Config, queues: Sequence[str], limited: Collection[int]) -> Self:
-        """For these queues of a configuration."""
+        """Creates a picker for these queues of a configuration."""
         weights = [config.queues[name].weight for name in queues]
         levels: dict[int, tuple[int, int]] = {}
         for name in named_queues(config) if config.django is not None else ():
@@ -125,9 +127,9 @@ class Picker:
     def share(
         self, free: int, now: float, without: Collection[int] = (), *, is_idle: bool = False
     ) -> list[tuple[int, int]]:
-        """(queue, how many) for up to ``free`` slots; ``now`` is monotonic seconds.
+        """Divides up to ``free`` slots into (queue, count) pairs; ``now`` is monotonic seconds.
 
-        Queues in ``without`` are not asked now. ``is_idle``: no task has just ended.
+        Queues in ``without`` are skipped. ``is_idle`` means that no task has just ended.
         """
         if free <= 0:
             return []
@@ -148,7 +150,7 @@ class Picker:
         return asks + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
-        """The queues to ask about the limits of their keys; they then count as checked."""
+        """The queues whose key limits are due for a check; they then count as checked."""
         if now < self._check_at:
             return []
         skipped = self._skipped if now < self._asleep_until else ()
@@ -161,7 +163,7 @@ class Picker:
     def _probes(
         self, order: Sequence[int], non_empty: Sequence[int], free: int, now: float
     ) -> list[tuple[int, int]]:
-        # with no work in sight another read follows, which finds what has arrived since the last one
+        # if all queues are empty, another blocking read follows, which finds any task that has arrived
         read_before = now - (self._probe_s if non_empty else max(self._probe_s, _JUST_READ_S))
         due = [
             queue
@@ -176,7 +178,7 @@ class Picker:
                 due = [q for q in due if self._weights[q] >= self._weights[non_empty[0]]]
             free = free - 1 if free > 1 else int(not self._only_probed)
         if non_empty or self.is_polling:
-            # the one that has waited longest first: with few slots all of them get their turn
+            # least recently probed first, so that every queue gets a turn even with few slots
             due.sort(key=self._asked_at.__getitem__)
         due = due[:free]
         for queue in due:
@@ -222,14 +224,14 @@ class Picker:
             counts[queue] = count = max(credit[queue] // total, 0)
             credit[queue] -= count * total
             left -= count
-        while left:  # fractions: to the richest first
+        while left:  # rounding remainders go to the queues with the most credit
             if left > 0:
                 queue = max(non_empty, key=credit.__getitem__)
                 counts[queue] += 1
                 credit[queue] -= total
                 left -= 1
             else:
-                # of equals the first keeps its place, as in nginx
+                # on a tie the first queue keeps its slot, as in nginx
                 queue = min([q for q in reversed(non_empty) if counts[q]], key=credit.__getitem__)
                 counts[queue] -= 1
                 credit[queue] += total
@@ -237,26 +239,26 @@ class Picker:
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _richest(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
-        """Of many queues the richest few, each for its part of what those own. The others get richer."""
+        """Serves the `MAX_ASKED` queues with the most credit, in proportion to it. The others gain credit."""
         credit, weights = self._credit, self._weights_of(non_empty)
         total = sum([weights[q] for q in non_empty])
         for queue in non_empty:
             credit[queue] += free * weights[queue]
         few = sorted(non_empty, key=lambda q: -credit[q])[:MAX_ASKED]
-        # all may be in debt, where what others owned was forfeited
+        # every credit may be negative, because empty queues have forfeited theirs
         owned = {queue: credit[queue] for queue in few if credit[queue] > 0} or {few[0]: 1}
         wealth, left, counts = sum(owned.values()), free, {}
         for queue, own in owned.items():
             counts[queue] = count = free * own // wealth
             left -= count
-        for queue in list(owned)[:left]:  # fractions: to the richest first
+        for queue in list(owned)[:left]:  # rounding remainders go to the queues with the most credit
             counts[queue] += 1
         for queue, count in counts.items():
             credit[queue] -= count * total
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _weights_of(self, non_empty: Sequence[int]) -> Sequence[int]:
-        """The weights, where those of levels are parts of the weight that the non-empty ones share."""
+        """The queues' weights, with each shared weight divided among its non-empty levels."""
         if not self._levels:
             return self._weights
         parts: Counter[int] = Counter()
@@ -270,7 +272,7 @@ class Picker:
         return weights
 
     def report(self, queue: int, asked: int, got: int) -> None:
-        """How much a queue gave of what it was asked for."""
+        """Records that a fetch of ``asked`` tasks delivered ``got``."""
         self._empty[queue] = got < asked or self._is_single.get(queue, False)
         if got < asked:
             self._credit[queue] = 0
@@ -289,20 +291,20 @@ class Picker:
         return has_missed or bool(woken)
 
     def note_read(self, queues: Collection[int], ended_at: float) -> None:
-        """A blocking read reports the new tasks of these queues until that instant, which may be infinite."""
+        """Records that a blocking read covers these queues until ``ended_at``, which may be infinite."""
         for queue in queues:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Has queues asked although a read covers them."""
+        """Makes queues be probed even if a blocking read covers them."""
         self.note_read(self._order, float("-inf"))
 
     def distrust_sleep(self) -> None:
-        """Has every sleeping queue asked once more."""
+        """Makes every sleeping queue be probed once more."""
         self._skipped.clear()
 
     def awake(self, queues: Sequence[int], now: float) -> list[int]:
-        """Those of the queues that are not known to sleep."""
+        """The given queues that are not known to sleep."""
         return [queue for queue in queues if now >= self._asleep_until or queue not in self._asleep]
 
     def note_polling(self, is_polling: bool) -> None:
@@ -310,12 +312,12 @@ class Picker:
         self.is_polling = is_polling
 
     def note_non_empty(self, queue: int) -> None:
-        """A queue is known to have work; for one with limits that is not enough."""
+        """Records that a queue has work. Ignored for a queue with limits, which needs an offer."""
         if queue not in self._offered:
             self._empty[queue] = False
 
     def non_empty_queues(self) -> list[int]:
-        """The queues that are taken to have work."""
+        """The queues that are assumed to have work."""
         return [queue for queue, is_empty in enumerate(self._empty) if not is_empty]
 
     def ranked_below(self, queues: Collection[int]) -> list[int]:
@@ -329,17 +331,17 @@ class Picker:
         self.offer(queue, 1)
 
     def is_single(self, queue: int) -> bool:
-        """Whether the offer for a queue with limits stands for a single ask."""
+        """Whether the offer for a queue with limits is valid for only one fetch."""
         return self._is_single[queue]
 
     def has_offer(self, without: Collection[int]) -> bool:
-        """Whether some queue with limits is to be asked."""
+        """Whether a queue with limits has an open offer."""
         return any(not self._empty[queue] and queue not in without for queue in self._offered)
 
     def offer(self, queue: int, count: int, *, is_single: bool = False) -> None:
-        """So many tasks (at least 1) of a queue with limits may start. Ignored for a queue without.
+        """Records that ``count`` tasks (at least 1) of a queue may start. Ignored for a queue without limits.
 
-        ``is_single``: it is to be asked once for it, and not for more if it gave that much.
+        With ``is_single`` the offer is valid for one fetch, even if that fetch is full.
         """
         if queue not in self._offered:
             return
@@ -348,40 +350,40 @@ class Picker:
         self._empty[queue] = False
 
     def all_empty_but(self, without: Collection[int]) -> bool:
-        """Whether no queue, except perhaps these, is known to have work: time to block."""
+        """Whether all queues outside ``without`` count as empty, so that the worker may block."""
         return all(empty or queue in without for queue, empty in enumerate(self._empty))
 
 
 AHEAD_S = 0.010
 """Reading ahead goes only as far as the worker can start within this time."""
 
-_WEIGHT = 0.3  # of the latest cycle, in what counts as lately
+_WEIGHT = 0.3  # of the latest cycle in the moving averages
 _STALL_S = 0.1
 _REST_S = 10.0
 
 
 class Pace:
-    """Follows how many tasks end and how long they take. Begins with nothing to read ahead.
+    """Measures the rate and duration of tasks, to decide how many to read ahead. Initially none.
 
     Args:
         now: monotonic seconds.
     """
 
     def __init__(self, now: float) -> None:
-        self._rate = 0.0  # tasks ended a second, lately
-        self._held_s = 0.0  # how long a task held its slot, lately
+        self._rate = 0.0  # tasks ended per second; a moving average
+        self._held_s = 0.0  # how long a task held its slot; a moving average
         self._measured_at = self._rests_until = now
         self.ended = 0
         """Runs that have ended since the last call of :meth:`measure`."""
         self.held_ns = 0
-        """How long those held their slots, in all."""
+        """The total time for which those runs held their slots."""
         self.is_filling = False
         """Long tasks hold many of the slots, and may soon hold all."""
         self.is_full = False
-        """The last fetch brought all that was asked of some queue: more is waiting there."""
+        """The last fetch from some queue was full, so more tasks are waiting there."""
 
     def note_end(self, held_ns: int) -> None:
-        """A run has ended, which has held its slot for so long."""
+        """Records the end of a run that held its slot for ``held_ns``."""
         self.ended += 1
         self.held_ns += held_ns
 
@@ -390,7 +392,7 @@ class Pace:
         self.is_full = is_full
 
     def measure(self, now: float, *, is_filling: bool = False) -> None:
-        """A cycle is over."""
+        """Updates the moving averages at the end of a cycle."""
         self.is_filling = is_filling
         seconds, self._measured_at = now - self._measured_at, now
         if self.ended:
@@ -399,9 +401,9 @@ class Pace:
             self.ended = self.held_ns = 0
 
     def stop_reading_ahead(self, now: float, waited_s: float) -> None:
-        """What was read ahead has waited too long: no more is read ahead until the rate is measured again.
+        """Stops reading ahead until the rate is measured again, because buffered tasks have waited too long.
 
-        After a long wait, in which other workers overtake those tasks, none is read ahead for a while.
+        After a long wait, in which other workers overtake those tasks, it stops for `_BACKOFF_S`.
         """
         self._rate = 0.0
         if waited_s > _STALL_S:
@@ -409,7 +411,7 @@ class Pace:
 
     @property
     def ahead(self) -> int:
-        """How many tasks may be here beyond those that have a slot."""
+        """The number of tasks to fetch beyond the worker's free capacity."""
         if self.is_filling or self._measured_at < self._rests_until:
             return 0
         brief = self.is_full and self._held_s < AHEAD_S

@@ -1,4 +1,4 @@
-"""What the reply to a cycle means: which ends Redis has, which leases are lost, what was fetched."""
+"""Processes the replies to a cycle: acknowledged tasks, lost leases and fetched tasks."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ async def round_trip(worker: WorkerState, pending: Awaitable[list[Any]]) -> list
 
 
 async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
-    """Frees the slots of what has ended, and receives what was fetched."""
+    """Frees the board slots of acknowledged tasks, and puts fetched tasks in the inbox."""
     unwritten: list[Unwritten] = []
-    # One script of a queue may fail and the next not (it cannot store results, but its fetches work): the
-    # queue has not recovered then, or the same would be sent again at once, for as long as it fails.
+    # One script of a queue may fail while the next succeeds (results cannot be stored, but fetches work). The
+    # queue must stay in backoff then, or the failing command would be resent in a tight loop.
     pairs = list(zip(cycle.batches, replies, strict=False))
     failed = {batch.queue for batch, reply in pairs if isinstance(reply, BrokerError)}
     for batch, reply in pairs:
@@ -75,14 +75,14 @@ async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
     _take_fetched(worker, cycle.asks, replies[len(replies) - len(cycle.asks) :], failed)
     if (
         worker.recovery.answered_at - cycle.composed_at > GAP_S
-    ):  # others may have taken over what came so late
+    ):  # other workers may have taken over the tasks of so late a reply
         worker.executor.unverify()
     if unwritten:
         await log_unwritten(worker, unwritten)
 
 
 def _steps_stored(worker: WorkerState, stored: Sequence[Storing], reply: NotStored, sent_at: float) -> None:
-    """The handlers that wait for this go on, unless other workers have taken over their tasks."""
+    """Resumes the handlers that wait for these steps, unless other workers have taken over their tasks."""
     for one in stored:
         steps, run = one.steps, one.steps.run
         # no step of a missing task can be confirmed
@@ -103,7 +103,7 @@ def _steps_stored(worker: WorkerState, stored: Sequence[Storing], reply: NotStor
     if worker.step_writer.undecided:
         worker.step_writer.decide(worker.executor.running)
     if (isolated := worker.isolation.run) is not None and not isolated.crashes:
-        worker.isolation.release(isolated)  # it has got past where it crashed: others may run beside it
+        worker.isolation.release(isolated)  # it is past the step that crashed, so others may run again
 
 
 def _is_forgotten(worker: WorkerState, steps: RunSteps) -> bool:
@@ -131,7 +131,7 @@ def _unwritten(worker: WorkerState, index: int, entry: bytes) -> Unwritten:
 
 
 def _archive(worker: WorkerState, batch: Batch, retained: RetainReply) -> None:
-    """Tasks that succeeded, and are dead letters because what follows them could not be enqueued."""
+    """Logs the successful tasks and callbacks that Redis has archived because an enqueue failed."""
     for task_id, why in retained.callbacks:
         _log.error("task archived", task_id=task_id, **_callback_facts(worker, batch, task_id), error=why)
     archived = dict(retained.archived)
@@ -154,7 +154,7 @@ def _callback_facts(worker: WorkerState, batch: Batch, task_id: str) -> dict[str
 
 
 def _cancel(worker: WorkerState, batch: Batch, renewed: RequeueReply) -> None:
-    """Tasks that were to be retried, and were cancelled before this worker heard of it."""
+    """Counts and logs the tasks that were to run again, but that Redis found to be cancelled."""
     for entry in renewed.cancelled:
         run = worker.entries.runs.get((batch.queue, entry))
         if run is not None:
@@ -173,7 +173,7 @@ def _take_fetched(
             worker.executor.unverify()
             if isinstance(reply, BrokerUnavailable) and reply.maybe_enqueued:
                 worker.recovery.note_lost_replies([ask.queue])  # one node of a cluster did not answer
-            if reply.trouble is not ErrorClass.RECREATE:  # with the group all that was delivered is gone
+            if reply.trouble is not ErrorClass.RECREATE:  # pending entries vanish with their group
                 worker.inbox.add_delivered((ask.queue, entry) for entry in ask.delivered)
             continue
         if ask.queue not in failed:

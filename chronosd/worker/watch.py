@@ -1,12 +1,12 @@
-"""How an idle worker learns of new tasks in queues with limits: a blocking read that claims nothing.
+"""How an idle worker learns of new tasks in queues with limits: ``XREAD BLOCK``, which claims nothing.
 
-The read that :mod:`~chronosd.worker.blocking` uses would deliver a task that may not start. This one only
-wakes the worker, whose next fetch applies the limits. Tasks that become startable in other ways, as when a
-rate allows it, are offered by the supervisor; so are all tasks while this read fails.
+The ``XREADGROUP`` of :mod:`~chronosd.worker.blocking` would deliver a task that may not start. ``XREAD`` only
+wakes the worker, whose next fetch applies the limits. The supervisor offers the tasks that become startable
+in other ways, as when a rate limit allows it, and all tasks while this read fails.
 
-Every entry wakes all workers that watch, and one gets the task. While another daemon polls the queues, whose
-workers always watch, a worker that wakes in vain therefore pauses longer each time, and leaves what arrives
-meanwhile to others and to the offers.
+Every entry wakes all watching workers, and only one gets the task. While another daemon polls the queues,
+that daemon's workers always watch. A worker of this daemon then pauses longer after each empty fetch, and
+leaves the tasks that arrive meanwhile to other workers and to the offers.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Watcher:
                 self._newest[queues[place]] = entry
                 self._unrewarded.add(queues[place])
                 self._picker.arrived(queues[place])
-        except BrokerError:  # the cycles report what fails
+        except BrokerError:  # the cycles report errors
             self._picker.note_read(queues, -math.inf)
             await runner.aclose()  # the address may lead to another node by now
             await asyncio.sleep(WATCH_S)

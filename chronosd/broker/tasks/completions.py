@@ -1,7 +1,7 @@
-"""Runs of one queue that have ended, until they become commands.
+"""Collects the transitions of one queue's ended runs, and batches them into commands.
 
-Workers and the settlement of dead workers both collect moves here, so that one place decides the order of the
-commands, their size, and what happens to a message that cannot be written.
+Workers and the settlement of dead workers both use it, so that one place decides the order and size of the
+commands, and the handling of a message that cannot be encoded.
 """
 
 from __future__ import annotations
@@ -36,32 +36,32 @@ EndCommand = tuple[Command[Any], list[bytes]]
 """A command, and the entries whose runs it ends."""
 
 _ORDER = (Requeued, Retained, Retried, Archived, Discarded, Undecodable)
-"""Requeued before retried: what has crashed is to run again later than what has not."""
+"""Requeues precede retries, so that a task that has crashed runs again after the tasks that have not."""
 
 
 @dataclass(slots=True)
 class Completions:
-    """The moves of one queue, until :meth:`take` makes commands of them."""
+    """The transitions of one queue, until :meth:`take` turns them into commands."""
 
     queue: QueueKeys
     dead_letters: DeadLetters | None = None
-    """The task that follows a dead letter."""
+    """Adds the ``on_dead_letter`` task to transitions."""
     fetched: bool = True
     """The runs began with a fetch."""
     completed: list[tuple[bytes, str, str]] = field(default_factory=list)
-    """The `Completed` moves. A plain tuple will do, and takes a tenth of the time to make."""
+    """The `Completed` transitions. A plain tuple suffices, and takes a tenth of the time to create."""
     moves: dict[type[Transition], list[Any]] = field(default_factory=dict)
-    """All others, by their type."""
+    """All other transitions, by type."""
 
     def add(self, move: Transition) -> None:
-        """Notes how a run ends."""
+        """Adds the transition of one run."""
         if isinstance(move, Completed):
             self.completed.append(move)
         else:
             self.moves.setdefault(type(move), []).append(move)
 
     def take(self) -> list[EndCommand]:
-        """Everything, as commands of at most 500 tasks; nothing is left here afterwards."""
+        """Removes all transitions, and returns them as commands of at most 500 tasks."""
         moves, self.moves = self.moves, {}
         completed, self.completed = self.completed, []
         made: list[EndCommand] = [
@@ -75,8 +75,8 @@ class Completions:
         return made
 
     def _commands(self, kind: type[Transition], moves: Sequence[Any]) -> Iterator[EndCommand]:
-        """One command, or several where a message cannot be written: its task alone is archived, with the
-        message as it stands. All others would wait for it for ever."""
+        """Yields one command, or several if a message cannot be encoded. That task alone is archived with its
+        stored message; otherwise it would block the rest of the batch forever."""
         try:
             yield self._command(kind, moves), [move.entry for move in moves]
         except MessageError as error:
@@ -106,7 +106,7 @@ class Completions:
         return archive_undecodable(queue, *undecodable)
 
     def entries(self) -> Iterable[bytes]:
-        """The entries of all moves."""
+        """The entries of all transitions."""
         others = [move.entry for moves in self.moves.values() for move in moves]
         return [entry for entry, _, _ in self.completed] + others
 
@@ -116,6 +116,6 @@ class Completions:
 
 def _unwritable(move: Retained | Retried | Archived, why: str) -> Archived:
     message = move.message
-    assert message is not None  # there would have been nothing to write
+    assert message is not None  # otherwise there would have been nothing to encode
     dead = move if isinstance(move, Archived) else Archived(move.entry, message.id, message)
     return replace(dead, message=None, kind=message.kind, fields={**dead.fields, Field.ERROR: why})

@@ -1,8 +1,8 @@
-"""Fetching tasks for a worker, and what it asks of those that it has.
+"""A worker's commands to fetch tasks (``XREADGROUP``) and to check that it owns them (``XPENDING``).
 
-A task that :func:`fetch` delivers is active from then on, and its hash names the entry. An entry that
-a blocking read (:func:`block`) delivers is only pending; :func:`arrivals` or the next fetch makes its task
-active. How a run ends is in :mod:`chronosd.broker.tasks.finish`.
+A task that :func:`fetch` delivers is active from then on, and its hash names the stream entry. A blocking
+read (:func:`block`) only adds the entry to the consumer's pending entries list; :func:`arrivals` or the next
+fetch makes its task active. The acknowledgement is in :mod:`chronosd.broker.tasks.finish`.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ _UNLIMITED = Limit().words
 
 
 class FlowFacts(NamedTuple):
-    """What flow control knows of a delivered task."""
+    """The flow control data of a delivered task."""
 
     key: str | None = None
     expires_at: int = 0
     """Unix milliseconds by the server's clock; 0 for never. 1 if it had expired when it was delivered: then
     it has used no rate and no slot."""
     slot: bytes = b""
-    """Its place in the limit of its key, for the fetch that follows its end to release; empty for none."""
+    """Its slot in its key's limit, which the fetch after its end releases; empty for none."""
 
 
 NO_FLOW = FlowFacts()
@@ -42,13 +42,13 @@ class Fetched(NamedTuple):
     task_id: str
     """Empty for an entry that names no task; ``msg`` then holds its fields as text."""
     msg: bytes | int | list[bytes]
-    """Its length where it would have made the reply too long. A list where steps are stored with the task:
-    :func:`~chronosd.broker.tasks.steps.found_in` reads both."""
+    """The encoded message; only its length if it would have made the reply too long; a list if the task has
+    stored steps, which :func:`~chronosd.broker.tasks.steps.found_in` separates from the message."""
     crashes: int
     unknown_since: float
-    """Unix seconds; 0 if its kind has always been known."""
+    """When a worker first had no handler for it, in Unix seconds; 0 for never."""
     free_starts: int = 0
-    """Starts that were not charged."""
+    """Earlier starts that used up no retry."""
     trace: str = ""
     """Its trace context (see :mod:`chronosd.trace`); empty for none."""
     headers: Mapping[str, str] | None = None
@@ -58,12 +58,12 @@ class Fetched(NamedTuple):
     requeues: int = 0
     """How often it was requeued uncharged after a worker's death."""
     timeout_s: float | None = None
-    """The time limit that its call has set."""
+    """The time limit that its enqueue call has set."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """What one fetch brought."""
+    """The result of one fetch."""
 
     tasks: list[Fetched]
     gone: list[str]
@@ -77,16 +77,16 @@ class Delivery:
     indexed_to: bytes = b""
     """The newest indexed entry; empty without an index. With one, ``tasks`` are not in the stream's order."""
     newest: bytes = b""
-    """In a queue with limits, the newest entry (``0-0`` for none), if new tasks were asked for."""
+    """In a queue with limits, the newest entry (``0-0`` for none), if new tasks were requested."""
 
 
 def create_group(queue: QueueKeys) -> Command[bool]:
-    """Makes the stream and its group, from its first entry on. True if it was not there before."""
+    """Creates the stream and its consumer group (``XGROUP CREATE``). True if the group is new."""
     return call("create_group", (queue.stream,), [GROUP], lambda reply: text(reply) == "created")
 
 
 def id_and_message(task_id: bytes | None, msg: Any) -> tuple[str, Any]:
-    """A task's id and message; for an entry that names none, or not in UTF-8, no id and what it held."""
+    """A task's id and message. If the id is missing or not UTF-8, an empty id and the entry's content."""
     if not task_id:
         return "", msg
     try:
@@ -96,7 +96,7 @@ def id_and_message(task_id: bytes | None, msg: Any) -> tuple[str, Any]:
 
 
 def parse_delivery(reply: Any) -> Delivery:
-    """The reply of a script that fetches."""
+    """Parses the reply of ``fetch.lua``, or one queue's part of the reply of ``arrivals.lua``."""
     rows, gone, *more = reply
     tasks = []
     for entry, task_id, msg, details in zip(*[iter(rows)] * 4, strict=True):
@@ -154,16 +154,18 @@ def fetch(
     needs_key_limits: bool = False,
     ended: Sequence[bytes] = (),
 ) -> Command[Delivery]:
-    """Delivers up to ``count`` ready tasks and takes in entries that a blocking read has delivered.
+    """Delivers up to ``count`` pending tasks (``XREADGROUP`` in ``fetch.lua``), and makes them active.
 
-    Not repeatable: a lost reply leaves its entries pending for the consumer, to be handed back.
+    Not repeatable: after a lost reply the entries stay pending for the consumer, which has to find them.
 
     Args:
-        siblings: for each other worker that can take tasks, how many more it has than this one. The consumer
-            gets no more than leaves them level.
-        limit: the queue's own limits. Those per key or kind are stored in Redis.
+        delivered: entries that are already pending for the consumer, such as those of a blocking read.
+            Their tasks are returned too.
+        siblings: for each other worker that can take tasks, its load minus this worker's load. The consumer
+            gets no more tasks than keep the loads level.
+        limit: the queue's own limits. Limits per key or kind are stored in Redis.
         needs_key_limits: deliver nothing new while no limits per key or kind are stored.
-        ended: the slots (`FlowFacts.slot`) of tasks whose ends were sent before this command.
+        ended: the slots (`FlowFacts.slot`) of tasks that were acknowledged before this command.
     """
     args = [GROUP, consumer, count, queue.task_prefix, BATCH_BYTES, " ".join(map(str, siblings))]
     args += _UNLIMITED if limit is None else limit.words
@@ -172,9 +174,9 @@ def fetch(
 
 
 def watch(after: Mapping[QueueKeys, bytes], block_ms: int) -> Command[list[tuple[int, bytes]]]:
-    """Waits until a queue has an entry after the given one (``$``: a new one), and claims nothing.
+    """Waits in ``XREAD BLOCK`` for an entry after the given one (``$``: a new entry). Claims nothing.
 
-    For each such queue: its place in ``after``, and the entry.
+    The result has, for each queue with such an entry, the queue's index in ``after`` and the entry.
     """
     return redis_command(
         *("XREAD", "COUNT", 1, "BLOCK", block_ms, "STREAMS", *(queue.stream for queue in after)),
@@ -192,10 +194,10 @@ def _entries_read(queues: Sequence[QueueKeys], reply: Any) -> list[tuple[int, by
 
 
 def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[list[tuple[int, bytes]]]:
-    """Waits for work in any of the queues. For each entry delivered: the queue's index, the entry.
+    """Waits in ``XREADGROUP ... BLOCK`` for work in any queue. The result has (queue index, entry) pairs.
 
-    At most one entry per queue. No script may block, so the entries' tasks are read by :func:`arrivals`,
-    which is sent along, or else by :func:`fetch`.
+    At most one entry per queue is delivered. A script cannot block, so the entries' tasks are read by
+    :func:`arrivals`, which is pipelined behind this command, or else by :func:`fetch`.
     """
     return redis_command(
         *("XREADGROUP", "GROUP", GROUP, consumer, "COUNT", 1, "BLOCK", block_ms),
@@ -207,19 +209,19 @@ def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """What a blocking read has brought, read by the server when it happened."""
+    """The tasks that a blocking read has delivered, as ``arrivals.lua`` read them right afterwards."""
 
     at_ms: int
-    """When that was: unix milliseconds by the server's clock."""
+    """When the script ran, in Unix milliseconds by the server's clock."""
     deliveries: dict[int, Delivery]
-    """By the queue's place among those that were asked; of each one entry at most."""
+    """By the queue's index in the request; at most one entry per queue."""
 
 
 def arrivals(queues: Sequence[QueueKeys], consumer: str, seen: Sequence[bytes]) -> Command[Arrivals]:
-    """Takes in what a :func:`block` sent just before it delivers, so that no further round trip is needed.
+    """Reads and activates the tasks of a :func:`block` in the same pipeline, which saves a round trip.
 
     Args:
-        seen: of each queue the newest entry that the consumer knows of; empty for none.
+        seen: for each queue, the newest entry that the consumer knows; empty for none.
     """
     keys = tuple(key for queue in queues for key in (queue.stream, *queue.sets))
     args: list[Any] = [GROUP, consumer, BATCH_BYTES]
@@ -235,7 +237,7 @@ def arrivals(queues: Sequence[QueueKeys], consumer: str, seen: Sequence[bytes]) 
 
 
 def is_newer(entry: bytes, other: bytes) -> bool:
-    """Whether an entry came into its stream after another; anything is newer than none."""
+    """Whether ``entry`` is later in its stream than ``other``, or ``other`` is empty."""
     return not other or _order(entry) > _order(other)
 
 
@@ -245,12 +247,12 @@ def _order(entry: bytes) -> tuple[int, int]:
 
 
 def is_known(queue: QueueKeys, task_id: str) -> Command[bool]:
-    """Whether anything is stored of a task."""
+    """Whether a task's hash exists."""
     return redis_command("EXISTS", queue.task(task_id), parse=bool)
 
 
 def mark_running(queue: QueueKeys, runs: Iterable[tuple[bytes, str]]) -> Command[int]:
-    """Notes on (entry, task id) pairs that their runs outlived the cycle they were fetched in."""
+    """Marks (entry, task id) pairs as running, so that a recoverer charges them if the worker dies."""
     args: list[Any] = [queue.task_prefix]
     for run in runs:
         args += run
@@ -258,7 +260,7 @@ def mark_running(queue: QueueKeys, runs: Iterable[tuple[bytes, str]]) -> Command
 
 
 def not_owned(queue: QueueKeys, consumer: str, entries: Sequence[bytes]) -> Command[list[bytes]]:
-    """Those of the entries that are not pending for the consumer any more."""
+    """The given entries that are no longer pending for the consumer (``XPENDING``)."""
     return call("not_owned", (queue.stream,), [GROUP, consumer, *entries], list)
 
 
@@ -271,5 +273,5 @@ def pending_for(queue: QueueKeys, consumer: str, count: int = BATCH) -> Command[
 
 
 def unblock(client_id: int) -> Command[int]:
-    """Has the server answer a blocking read of another connection at once, as if its time were up."""
+    """Ends another connection's blocking read at once, as if it had timed out."""
     return redis_command("CLIENT", "UNBLOCK", client_id, "TIMEOUT")

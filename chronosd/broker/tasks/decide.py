@@ -1,7 +1,8 @@
 """Decides whether the task of a dead worker runs again, is archived or has ended. No I/O.
 
-A crash is charged to the task that ran, for it may be the cause. A task that had not started is requeued
-uncharged, however often that happens, unless reading its message may be what ends its workers.
+A crash is *charged* to a task that was running, since it may be the cause: the task uses up a retry. A task
+that had not started is requeued uncharged, however often that happens, unless reading its message may be the
+cause of the crashes.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ NOT_RENEWED = "its lease was not renewed"
 """The cause of a death that another host has noticed."""
 
 OVERRAN = "ran past its timeout, so its worker was killed"
-"""In `Death.culprits`."""
+"""A value of `Death.culprits`."""
 
 SPIN_ADVICE = (
     "`concurrency: auto` had no CPU time for further tasks; if this task spins until others have started,"
@@ -46,38 +47,38 @@ SPIN_ADVICE = (
 OVERRAN_AT_CPU_LIMIT = f"{OVERRAN}; {SPIN_ADVICE}"
 
 MAX_REQUEUES = 3
-"""A task whose worker has died this often is suspected of causing it outside its handler, or before Redis
-has its start: see `due_action` and `is_suspect`."""
+"""After this many worker deaths, a task is suspected of causing them outside its handler, or before Redis has
+recorded its start: see `due_action` and `is_suspect`."""
 
 
 class Action(Enum):
     """What to do with an entry of a dead worker.
 
-    The values are those of earlier versions: a supervisor that ends leaves them to the next one in a file.
+    The values must not change: an exiting supervisor saves them in a file, which another version may read.
     """
 
     COMPLETE = "acknowledge"
-    """It had succeeded and left nothing to do."""
+    """It had succeeded, and only the acknowledgement was missing."""
     CHARGE = "charge"
     """It was running: the crash counts as an attempt."""
     REQUEUE = "return"
-    """It had ended in a way that only its worker knew: it runs again, uncharged."""
+    """It had ended, but its outcome was lost with the worker: it runs again, uncharged."""
     REQUEUE_UNSTARTED = "unstarted"
     """It had not started, as far as is known: it is requeued, uncharged."""
     REQUEUE_UNCOUNTED = "restore"
-    """Either of them after a death whose cause is known, which does not count towards `MAX_REQUEUES`."""
+    """Requeued after a death whose cause is known; this does not count towards `MAX_REQUEUES`."""
     CANCEL = "cancel"
     """Its run was cancelled: it does not run again."""
 
 
 class PendingEntry(NamedTuple):
-    """A pending entry with what is stored of its task."""
+    """A pending stream entry, with the fields of its task's hash."""
 
     entry: bytes
     task_id: str | None
     """None: the entry is deleted. Empty: it names no task."""
     msg: bytes | int | None
-    """A number is its length: it was too long for the reply."""
+    """The encoded message, or its length if it was too long for the reply."""
     state: bytes | None
     sid: bytes | None
     run: bytes | None
@@ -92,7 +93,7 @@ class PendingEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """How an owner ended, as its tasks will record it."""
+    """How a worker died, as its tasks will record it."""
 
     cause: str
     """E.g. "killed by signal 9 (SIGKILL)"."""
@@ -100,37 +101,38 @@ class Death:
     at: float = field(default_factory=time.time)
     """Unix seconds."""
     stack: str = ""
-    """Where the tasks were that have ended it."""
+    """The stack trace of the tasks that caused the death."""
     culprits: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """Those tasks by queue and entry, and how they did it, e.g. "crashed its worker: ..."."""
+    """Those tasks by queue and entry, each with its error, e.g. "crashed its worker: ..."."""
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
-    """By queue and entry: how long the tasks had run that were running."""
+    """By queue and entry, how long each running task had run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The part of the configuration that decides."""
+    """The settings that `decide` needs."""
 
     max_crashes: int
     backoff: Callable[[str, int], float]
-    """Seconds until the next attempt of a kind, given how many were charged."""
+    """Seconds until the next attempt, given the kind and the number of retries used."""
     dead_letters: DeadLetters | None = None
-    """The task that follows a dead letter."""
+    """Adds the ``on_dead_letter`` task to transitions."""
     final_timeouts: frozenset[str] = frozenset()
     """The kinds whose ``retry_on`` leaves out TimeoutError."""
 
 
 How = Literal["succeeded", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
-"""How an attempt ended; crashed: it runs again. The last two end none: requeued, or its task was deleted."""
+"""How an attempt ended. A ``crashed`` task runs again. ``requeued`` and ``dropped`` (the task was deleted) do
+not count as attempts."""
 
 
 class RecoveryDecision(NamedTuple):
-    """What becomes of one entry."""
+    """The transition of one entry, and how it is reported."""
 
     move: Transition
     how: How
     message: Message | None = None
-    """Of the attempt that ended; None where it cannot be read."""
+    """The message of the attempt that ended; None if it cannot be read."""
 
 
 def due_action(row: PendingEntry, action: Action) -> Action:
@@ -166,7 +168,7 @@ def _is_hard_to_read(row: PendingEntry) -> bool:
 def decide(
     queue: QueueKeys, row: PendingEntry, action: Action, death: Death, policy: Policy
 ) -> RecoveryDecision:
-    """Decides by the due action and the whole message, if the action needs it."""
+    """Chooses an entry's transition. ``row.msg`` must be the whole message if the action needs it."""
     entry, task_id = row.entry, row.task_id
     if task_id is None or (task_id and row.msg is None):
         return RecoveryDecision(Completed(entry, task_id or ""), "dropped")
@@ -182,7 +184,7 @@ def decide(
         fields = {Field.ERROR: f"undecodable message: {error}"}
         return RecoveryDecision(Archived(entry, task_id, None, fields), "archived")
     if action is Action.COMPLETE:
-        if is_followed(message):  # the worker died before it had enqueued what follows: only a new run does
+        if is_followed(message):  # the worker died before enqueueing the follow-ups, which need a new run
             return RecoveryDecision(Requeued(entry, task_id, True, message=message), "requeued")
         return RecoveryDecision(Completed(entry, task_id, message.unique_key), "succeeded", message)
     if action is Action.CANCEL:
@@ -210,7 +212,7 @@ def _charge(
         error = f"{MAX_REQUEUES} workers died before starting it: {death.cause}"
     else:
         error = f"{_WAS_RUNNING}: {death.cause}"
-    # Go may have stored a new task under the old id: crashes that were never charged are not its own.
+    # chronos-go may have stored a new task under an old id: crashes beyond its retries are the old task's.
     fits = number(row.crashes) <= message.retried
     crashes = (number(row.crashes) if fits else 0) + 1
     fields: dict[str, Any] = {
@@ -234,12 +236,12 @@ def _charge(
 
 
 def attempt_number(row: PendingEntry, message: Message) -> int:
-    """Of the attempt that has ended; the first is 1."""
+    """The number of the attempt that has ended, from 1."""
     return message.retried + number(row.free_starts) + 1
 
 
 def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:
-    """The attempt to note with a task that was running and is not charged; empty for one that was not."""
+    """The attempt record of an uncharged task that was running; empty if it was not running."""
     if (queue.name, text(row.entry)) not in death.ran_s:
         return b""
     try:

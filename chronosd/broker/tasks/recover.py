@@ -1,4 +1,4 @@
-"""Takes over tasks from workers on other hosts that no longer renew their leases."""
+"""Takes over (``XAUTOCLAIM``) the tasks of workers on other hosts whose leases are no longer renewed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chronosd.config.durations import span
 
 @dataclass(slots=True)
 class Recovered:
-    """What one pass over a part of the stream did."""
+    """The result of one pass over a part of the stream's pending entries list."""
 
     cursor: str
     """Where the next pass continues; "0-0" is the start."""
@@ -41,9 +41,9 @@ def recover(
     """Takes over entries whose leases were not renewed for ``min_idle_s``, and settles them.
 
     Args:
-        own: the entries that workers of this host have, with their consumers. These are alive, although an
-            outage can make their leases look old, so they get their entries back.
-        latest_at: the latest time that the server's clock can show, in unix seconds, unless it has jumped.
+        own: the entries that this host's workers hold, with their consumers. Those workers are alive,
+            although an outage can make their leases look old, so they get their entries back.
+        latest_at: the latest time that the server's clock can show, in Unix seconds, unless it has jumped.
 
     Raises:
         BrokerError: the old cursor stays valid.
@@ -69,7 +69,7 @@ _LOCKS, _MAX_CALLS = 200, 200
 
 
 def hold_locks(queue: QueueKeys) -> Operation[None]:
-    """Sets the unique locks of up to 40,000 tasks in retry to their full time again.
+    """Resets the expiry of the unique locks of up to 40,000 tasks in retry to its full duration.
 
     chronos-go shortens the locks of the tasks that it runs. Raises BrokerError.
     """
@@ -80,7 +80,7 @@ def hold_locks(queue: QueueKeys) -> Operation[None]:
 
 
 def _action(row: PendingEntry) -> Action:
-    """Charges tasks that were marked as running. Of tasks that chronos-go ran only the state is known."""
+    """Charges a task that was marked as running. A task of chronos-go has no mark, so its state decides."""
     has_started = row.run == row.entry if row.sid == row.entry else row.state == b"2"
     return Action.CHARGE if has_started else Action.REQUEUE_UNSTARTED
 
@@ -88,9 +88,10 @@ def _action(row: PendingEntry) -> Action:
 def _claim(
     queue: QueueKeys, consumer: str, min_idle_s: float, cursor: str, count: int, latest_at: float | None
 ) -> Command[tuple[str, list[bytes], int, bool] | None]:
-    """Next cursor, entries claimed, number of those that were deleted, whether chronos-go has the queue too.
+    """Runs ``XAUTOCLAIM`` in ``recover.lua``.
 
-    None if the clock has jumped.
+    The result is the next cursor, the claimed entries, the number of deleted entries, and whether chronos-go
+    serves the queue too. It is None if the server's clock has jumped.
     """
 
     def parse(reply: Any) -> tuple[str, list[bytes], int, bool] | None:

@@ -1,7 +1,8 @@
-"""Requeues, retries or archives what a dead worker has left pending.
+"""Settles the entries that a dead worker has left pending: completes, requeues, retries or archives them.
 
-Messages are rewritten here, not in scripts, so this is a procedure: it reads, decides (:mod:`.decide`), and
-writes with scripts whose first write is the XACK that proves that the entry has not been moved meanwhile.
+Messages are rewritten in Python, not in scripts, so this is an `Operation`: it reads the entries
+(``XPENDING``), decides (:mod:`.decide`), and writes. The first write of each script is an ``XACK``, which
+succeeds only if no other daemon has settled the entry meanwhile.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from chronosd.trace import stored
 
 
 class Ended(NamedTuple):
-    """An attempt that a settlement has brought to its end."""
+    """An attempt that a settlement has ended."""
 
     queue: str
     entry: str
@@ -49,7 +50,7 @@ class Ended(NamedTuple):
 
 @dataclass(slots=True)
 class Settled:
-    """What became of the entries. ``errors`` names queues that could not be settled, with the reason."""
+    """The counts of a settlement. ``errors`` names the queues that could not be settled, with the reason."""
 
     completed: int = 0
     requeued: int = 0
@@ -60,16 +61,16 @@ class Settled:
     dropped: int = 0
     """Entries whose task had been deleted."""
     lost: int = 0
-    """Moved by another daemon meanwhile; they count nowhere else."""
+    """Settled by another daemon meanwhile; not included in any other count."""
     archived_ids: list[str] = field(default_factory=list)
     retried_ids: list[str] = field(default_factory=list, compare=False)
-    """For the log, like the others."""
+    """For the log, like ``archived_ids``."""
     ends: list[Ended] = field(default_factory=list, compare=False)
     """For the log and the counters."""
     moved: dict[tuple[str, str], bool] = field(default_factory=dict, compare=False)
-    """By queue and entry, all that were pending: False for those that were lost."""
+    """By queue and entry, every entry that was pending: True if it was settled here, False if lost."""
     by_queue: dict[str, int] = field(default_factory=dict, compare=False)
-    """How many were settled."""
+    """The number of settled entries in each queue."""
     errors: dict[str, BrokerError] = field(default_factory=dict)
 
     @property
@@ -78,7 +79,7 @@ class Settled:
         return self.completed + self.requeued + self.retried + self.archived + self.discarded + self.dropped
 
     def count(self, queue: str, row: PendingEntry, decision: RecoveryDecision) -> None:
-        """Counts what became of one entry."""
+        """Counts the decision for one entry."""
         move, how, message = decision
         if how == "cancelled":
             counter = "discarded" if message and message.no_archive else "archived"
@@ -100,13 +101,13 @@ _COUNTERS = {"succeeded": "completed", "crashed": "retried"}
 
 
 def read_pending(queue: QueueKeys, consumer: str, first: str = "-") -> Command[list[PendingEntry]]:
-    """Up to 500 entries pending for a consumer, from ``first`` on, with what is stored of each."""
+    """Reads up to 500 of a consumer's pending entries (``XPENDING``) from ``first`` on, with their tasks."""
     args = [GROUP, consumer, first, BATCH, BATCH_BYTES, queue.task_prefix]
     return call("read_pending", (queue.stream,), args, _rows)
 
 
 def read_entries(queue: QueueKeys, entries: Sequence[bytes]) -> Command[list[PendingEntry]]:
-    """The same for given entries."""
+    """Reads the given entries with their tasks."""
     return call("read_entries", (queue.stream,), [queue.task_prefix, BATCH_BYTES, *entries], _rows)
 
 
@@ -128,13 +129,13 @@ def settle(
     death: Death,
     policy: Policy,
 ) -> Operation[Settled]:
-    """Settles all that is pending for a dead consumer, in two round trips per 500 entries of each queue.
+    """Settles all pending entries of a dead consumer, in two round trips per 500 entries of each queue.
 
-    A repeat does no harm: what was moved is not pending any more.
+    It is idempotent, because a settled entry is no longer pending.
 
     Args:
-        actions: by queue name and entry id, as the worker's board says.
-        otherwise: for entries that are pending and not on the board.
+        actions: by queue name and entry id, derived from the worker's board.
+        otherwise: the action for entries that are pending but not on the board.
     """
     settled = Settled()
     first = dict.fromkeys(queues, "-")
@@ -162,13 +163,13 @@ def settle_rows(
     policy: Policy,
     settled: Settled,
 ) -> Operation[None]:
-    """Decides, moves and counts: one round trip for all, and one more for each very long message."""
+    """Decides, applies and counts the transitions in one round trip, plus one per very long message."""
     decided: dict[
         tuple[str, bytes], tuple[PendingEntry, RecoveryDecision]
     ] = {}  # two queues may have equal entries
     made: list[tuple[str, Command[Any], list[bytes]]] = []
     for queue, rows in found:
-        # only a run that began with our fetch has left its entry with the task
+        # only `consume.fetch` writes the entry's id to the task's hash
         ours, others = (
             Completions(queue, policy.dead_letters),
             Completions(queue, policy.dead_letters, fetched=False),

@@ -1,9 +1,12 @@
-"""Renews the leases of all tasks that the workers have, whatever the workers are doing.
+"""The heartbeat: renews the leases of all tasks that this daemon's workers hold.
 
-The supervisor reads the boards of its workers and vouches for them, so a handler that blocks its event loop
-or holds the interpreter lock keeps its task as long as its process lives. The script renews only what is
-still pending for the worker; the worker is told of the rest. If the lease had run out, another worker has the
-task and this one drops it. If it was fresh, the server may have lost its newest writes: the worker finds out.
+A lease is an entry's idle time in the pending entries list; ``renew_leases.lua`` resets it with ``XCLAIM ...
+JUSTID``. The supervisor reads the entries from the workers' boards, so a handler that blocks its event loop
+or holds the interpreter lock keeps its task as long as its process lives.
+
+The script renews only entries that are still pending for the worker, and the worker is told about the others.
+If such a lease had expired, another worker has the task, and this worker drops it. If the lease was fresh,
+the server may have lost its newest writes, and the worker checks whether the task still exists.
 """
 
 from __future__ import annotations
@@ -34,14 +37,14 @@ Lease = tuple[str, str, str]
 
 
 def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, SlotState]]:
-    """What the workers have, as it stands on their boards."""
+    """Yields the lease and state of every task on the workers' boards."""
     for worker in workers:
         for slot in worker.board.read():
             yield (worker.board.consumer, slot.queue, slot.entry), slot.state
 
 
 class Heartbeat:
-    """One pass renews every entry on every board, and its unique lock, at most a batch per round trip."""
+    """Each pass renews every entry on every board, and its unique lock, one batch per round trip."""
 
     name = "heartbeat"
     action = "renew leases"
@@ -84,7 +87,7 @@ class Heartbeat:
                 renewed += len(entries) - len(reply)
                 missing.update((consumer, queue, text(entry)) for entry in reply)
         is_fresh = self._grace.is_fresh(self._clock())  # only now: the host may freeze during a pass
-        # One queue whose key has the wrong type must not end the recovery of all others.
+        # One queue whose key has the wrong type must not keep the recoverer from all other queues.
         if renewed or not errors:
             self._grace.renewed(began_at)
         # An entry may be missing because its task has just been completed, and its slot not yet freed. So it

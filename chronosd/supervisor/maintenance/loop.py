@@ -1,10 +1,10 @@
-"""How maintenance runs: each kind of work in a loop of its own, one bounded round trip to Redis at a time.
+"""Runs each kind of maintenance work in its own loop, one bounded round trip to Redis at a time.
 
-A kind of work (moving due tasks, renewing leases ...) is an object with a method ``run_once``: a generator of
-commands that returns a :class:`PassResult`. :class:`MaintenanceLoop` drives it. Every
-:meth:`MaintenanceLoop.advance` is one round trip, after which the supervisor looks at its signals and workers
-again. An error ends the pass, never the loop: it is logged when it begins and when it is over, and the work
-is tried again after a delay.
+A kind of work, such as forwarding due tasks or renewing leases, is an object with a method ``run_once``: an
+`Operation` that performs one *pass* and returns a :class:`PassResult`. Each call of
+:meth:`MaintenanceLoop.advance` makes one round trip of the pass, after which the supervisor checks its
+signals and workers again. An error ends the pass but never the loop: it is logged when it begins and when it
+is over, and the work is retried after a backoff.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Work(Protocol):
 
     @property
     def name(self) -> str:
-        """In the status and in metrics."""
+        """The loop's name in the status and in metrics."""
         ...
 
     @property
@@ -80,7 +80,7 @@ class MaintenanceLoop:
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)
         self._asked_at = math.inf
-        """When :meth:`run_soon` wants a pass that has not begun yet."""
+        """The time that :meth:`run_soon` has requested for the next pass."""
 
     @property
     def name(self) -> str:
@@ -97,7 +97,7 @@ class MaintenanceLoop:
         return bool(self.errors) or self._backoff.failures > 0
 
     def run_soon(self, now: float) -> None:
-        """Makes it due now. A pass that is under way may have missed the reason, so another one follows."""
+        """Makes the loop due at ``now``. A pass under way may have missed the cause, so another follows."""
         self._asked_at = min(self._asked_at, now)
         self.due_at = min(self.due_at, now)
 
@@ -106,14 +106,14 @@ class MaintenanceLoop:
         self.run_soon(time.monotonic())
 
     def replace_work(self, work: Work, now: float) -> None:
-        """Goes on with other work of the same name; a pass under way is dropped between two round trips."""
+        """Replaces the work with new work of the same name, and drops any pass under way."""
         self.work = work
         self._pass = None
         self.returned_at = now
         self.run_soon(now)
 
     def wait_for_redis(self, now: float) -> None:
-        """Redis is away: drops a pass under way. The loop does not count as stuck meanwhile."""
+        """Drops any pass under way while Redis is unreachable. The loop does not count as stuck meanwhile."""
         self._pass = None
         self.returned_at = now
 
@@ -182,7 +182,7 @@ def succeeded(
     errors: dict[str, BrokerError],
     queue: Callable[[T], str] = str,
 ) -> Iterator[tuple[T, Any]]:
-    """Yields each question with its reply, except where the reply is an error: that goes into ``errors``.
+    """Yields each item with its reply. A reply that is an error goes into ``errors`` instead.
 
     Args:
         asked: one item for each reply; queue names, unless ``queue`` is given.
@@ -196,10 +196,10 @@ def succeeded(
 
 
 def run_together(works: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
-    """Runs generators of commands side by side, so that they share their round trips.
+    """Runs operations side by side, so that they share their round trips.
 
-    Returns their results, and the errors of those that failed: one queue whose key has the wrong type does
-    not hold up the others.
+    Returns the results and the errors by key, so that one failing queue, such as a queue whose key has the
+    wrong type, does not hold up the others.
     """
     results: dict[K, T] = {}
     errors: dict[K, BrokerError] = {}

@@ -1,8 +1,8 @@
-"""Recovers tasks whose owner on another host is silent.
+"""The recoverer: takes over (``XAUTOCLAIM``) and settles the tasks of dead workers on other hosts.
 
-Such an owner is known only by its leases, which are not renewed. That misleads after an outage: while no
-daemon could renew a lease, those of live workers grew old too. So after an outage the recoverer waits for one
-`recover_min_idle`, in which this host and all others renew their leases.
+The only sign of such a death is that the worker's leases have not been renewed for `recover_min_idle`. After
+an outage that sign is misleading, because no daemon could renew the leases of live workers either. The
+recoverer then waits for a *grace period* of one `recover_min_idle`, in which all hosts renew their leases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ log = get_logger("chronosd.supervisor")
 
 _START = "0-0"
 _JUMP_S = 2.0
-"""More than a round trip to a busy server takes."""
+"""A larger change of the server's clock offset is a jump; a round trip to a busy server takes less."""
 
 
 class GracePeriod:
@@ -43,7 +43,7 @@ class GracePeriod:
         self._server_ahead_s: float | None = None
 
     def begin(self, reason: str, now: float) -> None:
-        """Nothing is recovered until the leases of this host are renewed and one length has passed."""
+        """Suspends recovery until this host's leases are renewed and ``length_s`` has passed."""
         if now >= self._until:
             log.info("recovery of other hosts' tasks waits", reason=reason, seconds=self.length_s)
         self._until = now + self.length_s
@@ -51,20 +51,20 @@ class GracePeriod:
         self.wake()
 
     def renewed(self, now: float) -> None:
-        """Every lease of this host is renewed; the other hosts have one length for theirs."""
+        """Records that this host's leases are renewed. After an outage, other hosts get ``length_s`` more."""
         self._renewed_at = now
         if not self._is_renewed:
             self._is_renewed = True
             self._until = max(self._until, now + self.length_s)
 
     def note_server(self, run_id: str, now: float) -> None:
-        """Redis was reached. If it is another server than before, no lease can have run out while there was
-        none."""
+        """Records the server's ``run_id``. On a new server the leases count as fresh, since no host can have
+        recovered them while there was no server."""
         if run_id != self._run_id:
             self._run_id, self._renewed_at = run_id, now
 
     def note_clock(self, server_ahead_s: float, now: float) -> None:
-        """The server's clock is that far ahead of the monotonic one; after a jump every lease looks old."""
+        """Records the server's clock offset. A jump makes every lease look old, so it suspends recovery."""
         known, self._server_ahead_s = self._server_ahead_s, server_ahead_s
         if known is not None and abs(server_ahead_s - known) > _JUMP_S:
             self.begin("the server's clock jumped", now)
@@ -75,7 +75,7 @@ class GracePeriod:
         return None if self._server_ahead_s is None else now + self._server_ahead_s + _JUMP_S
 
     def is_fresh(self, now: float) -> bool:
-        """Whether the leases of this host were renewed so lately that no other host can have its tasks."""
+        """Whether this host's leases were renewed so recently that no other host can have its tasks."""
         return now - self._renewed_at < self.length_s
 
     def is_over(self, now: float) -> bool:
@@ -86,11 +86,11 @@ class GracePeriod:
 
 
 class Recoverer:
-    """One pass reads a part of every queue's pending list; the next one goes on from there.
+    """Each pass scans a part of every queue's pending entries list, from the previous pass's cursor.
 
     Until the interval is over, further passes visit only the queues whose list was not read to its end.
 
-    In queues that chronos-go serves too, it also sets unique locks to their full time again. Other
+    In queues that chronos-go serves too, it also resets the expiry of unique locks (`hold_locks`). Other
     queues are visited at most once after they have fallen asleep.
     """
 

@@ -1,4 +1,4 @@
-"""The places of workers: how many each pool has, and their numbers.
+"""Worker places: the numbered positions in each pool, each of which is filled by one worker at a time.
 
 Numbers are unique in the daemon, so "worker 3" means one worker in logs, metrics and consumer names. A pool
 keeps at least its first place, so there is always exactly one worker 0: it relays the outbox.
@@ -19,14 +19,14 @@ from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 @dataclass(slots=True, eq=False)
 class WorkerPlace:
-    """The place of one worker after the other."""
+    """A numbered position in a pool. When its worker exits or is replaced, the successor takes it over."""
 
     index: int
     pool: Pool
     worker: SupervisedWorker | None = None
     backoff: Backoff = field(default_factory=Backoff)
     spawn_at: float | None = 0.0
-    """When the next worker is due here; None while there is one."""
+    """When to fork the next worker; monotonic. None while the place is occupied."""
 
     @property
     def is_ready(self) -> bool:

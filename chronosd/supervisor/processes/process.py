@@ -1,4 +1,4 @@
-"""What the fleet needs of a worker's process, or of the threads that take its place, and how it ends."""
+"""The fleet's interface to a worker's process, or to an in-process worker's threads, and the exit status."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Process(Protocol):
     def unwatch(self, selector: Selector) -> None: ...
 
     def send(self, signum: int) -> bool:
-        """Sends a signal; False if it cannot get one."""
+        """Sends a signal; False if the signal cannot be delivered."""
 
     def resume(self) -> None:
         """Makes it continue if it was stopped."""
@@ -63,7 +63,7 @@ class Process(Protocol):
         """How it ended, or None while it is running."""
 
     def close(self) -> None:
-        """Forgets it."""
+        """Releases its descriptors, without reaping it."""
 
 
 def signal_name(signum: int) -> str:

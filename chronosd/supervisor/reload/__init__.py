@@ -1,7 +1,7 @@
 """A reload replaces all workers with workers that run the edited chronos.yaml. If it fails, nothing changes.
 
-``preflight`` validates the new configuration in a child process. ``generation`` starts the new workers, which
-wait until all of them are ready. ``reload`` then lets them take over; each old worker exits after its last
-task. ``upgrade`` detects that another version of chronosd was installed. ``stored_schedules`` is part of
-the preflight.
+SIGHUP and ``chronosd reload`` request a reload; start reading with ``reload``. ``preflight`` validates the
+new configuration in a child process. ``generation`` starts the new workers, which wait until all of them are
+ready. ``reload`` then lets them take over; each old worker exits after its last task. ``upgrade`` detects
+that another version of chronosd was installed. ``stored_schedules`` is part of the preflight.
 """

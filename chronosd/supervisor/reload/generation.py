@@ -16,11 +16,11 @@ from chronosd.supervisor.processes.stacks import innermost
 from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, EXIT_RUNTIME, Phase, SupervisedWorker
 
 STACKS_BEFORE_S = 0.2
-"""How long before the time limit processes that hang are asked for their stacks."""
+"""How long before the time limit the processes that are still loading are asked for their stacks."""
 
 
 class ReloadFailed(Exception):
-    """Why the running configuration stays, as lines, and the exit code for that."""
+    """A reload has failed, so the running configuration stays. Has the problems and an exit code."""
 
     def __init__(
         self, problems: Sequence[str], code: int = EXIT_RUNTIME, *, needs_restart: bool = False
@@ -47,12 +47,12 @@ class Generation:
 
     @property
     def count(self) -> int:
-        """How many workers it is to have, in all pools."""
+        """The number of workers that it will have, in all pools."""
         return len(self.layout.places)
 
     @property
     def workers(self) -> list[SupervisedWorker]:
-        """Those that have been forked."""
+        """The workers that have been forked so far."""
         return [place.worker for place in self.layout.places if place.worker is not None]
 
     @property
@@ -109,6 +109,6 @@ class Generation:
         raise ReloadFailed(["the new queues were not created in Redis in time"])
 
     def discard(self) -> None:
-        """Ends all of them. None has ever fetched, so no task is lost."""
+        """Ends all new workers. None has fetched, so no task is lost."""
         for worker in self.workers:
             self._fleet.discard(worker, Reason.ROLLBACK)

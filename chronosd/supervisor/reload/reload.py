@@ -81,7 +81,7 @@ class Result:
 
 ReloadCallback = Callable[[Result], None]
 _Stages = Generator[None, None, None]
-"""Goes on after every ``yield`` at the next tick, and raises ReloadFailed."""
+"""A generator that is resumed at each tick. It raises ReloadFailed."""
 
 
 class Reload:
@@ -104,7 +104,7 @@ class Reload:
         self._selector = selector
         self.stage = Stage.IDLE
         self.last: Result | None = None
-        """How the last one ended."""
+        """The result of the last reload."""
         self.is_asked = False
         """Whether a reload has been requested that has not begun."""
         self._replies: list[ReloadCallback] = []
@@ -123,7 +123,7 @@ class Reload:
         selector.on_fork(self._close_in_child)
 
     def ask(self, reply: ReloadCallback | None = None) -> None:
-        """Reloads as soon as that is possible; ``reply`` is called with the result."""
+        """Requests a reload, which begins as soon as possible; ``reply`` is called with its result."""
         self.is_asked = True
         if reply is not None:
             self._next_replies.append(reply)
@@ -171,9 +171,9 @@ class Reload:
             self._finish(failure.problems, failure.code)
 
     def _is_stuck(self, now: float) -> bool:
-        """Whether the imports probably hang, and the file has been fixed since.
+        """Whether the imports probably hang, so that a newer request may cancel this reload.
 
-        The next reload cannot be cancelled like this: else frequent requests would let none of them finish.
+        The next reload cannot be cancelled in turn; otherwise frequent requests would let none finish.
         """
         is_loading = self.stage in (Stage.CHECKING, Stage.STARTING)
         return is_loading and not self._has_cancelled and now - self._began_at > _HANGS_AFTER_S
@@ -232,7 +232,7 @@ class Reload:
             yield
 
     def _check(self, limit_at: float, python: str | None) -> Generator[None, None, Config]:
-        """Has a child process check the configuration, and returns that."""
+        """Checks the configuration in a child process, and returns it."""
         running, kinds = self._fleet.config, self._fleet.kinds
         try:
             preflight = Preflight(

@@ -1,16 +1,16 @@
-"""Calls the handlers, and turns what they return or raise into outcomes.
+"""Calls the handlers, and turns their return values and exceptions into outcomes.
 
-Whatever a handler raises, also a BaseException, ends its own task and nothing else. When the worker cancels a
-run it first notes why. So a CancelledError that the handler raised by itself is not taken for a timeout, a
-drain or a lost lease.
+Any exception of a handler, even a BaseException, ends only its own task. The worker records the reason before
+it cancels a run, so a CancelledError that the handler raised itself is not mistaken for a timeout, a drain or
+a lost lease.
 
 While the event loop is blocked, the supervisor requeues runs whose handlers were not entered, for other
-workers to start. So the lease is checked once more at the last moment before a handler is entered: a run that
-was claimed before the loop was blocked goes back to the buffer, and Redis is asked whose it is.
+workers to start. So the lease is checked once more just before a handler is entered: a run that was claimed
+before the loop was blocked returns to the buffer until Redis has confirmed its owner.
 
-Validators, serialisers and exceptions run the application's code, as handlers do. Meanwhile the board says
-that the task is running and has the event loop: if such code never ends, or crashes the process, its own task
-is charged and no other.
+Validators, serialisers and exceptions run the application's code, as handlers do. Meanwhile the board shows
+that the task is running and holds the event loop. If such code never returns, or crashes the process, only
+its own task is charged.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ _THREADS_AT = int(Cell.THREADS_AT)
 def hide(task: asyncio.Task[Any]) -> None:
     """Keeps one of the worker's own tasks out of ``asyncio.all_tasks()``.
 
-    Shut-down code that is often copied cancels everything there. In a handler it would end the worker, and
-    all that it runs would be charged with a crash.
+    Commonly copied shutdown code cancels every task in that set. In a handler it would end the worker, and
+    all running tasks would be charged with a crash.
     """
     asyncio.tasks._unregister_task(task)
     if (hidden := hidden_tasks.get()) is not None:
@@ -95,14 +95,14 @@ class Executor:
     """Starts runs and reports how they ended.
 
     Args:
-        board: shows every start.
-        limit: how many runs there may be at once.
-        finished: called on the loop with each run and its outcome; None for one whose lease was lost or
-            that the drain cut short.
+        board: records every start.
+        limit: the maximum number of concurrent runs.
+        finished: called on the loop with each run and its outcome. The outcome is None if the lease was
+            lost or the drain interrupted the run.
         unstarted: called on the loop with each run that was cancelled, or may be lost, before its start.
         main_thread: runs sync handlers instead of a pool of threads.
-        is_guest: the process is the application's, and outlives the worker. The caller decides whether
-            `default_pool` becomes the loop's executor.
+        is_in_process: the process is the application's, and outlives the worker. The caller decides
+            whether `default_pool` becomes the loop's executor.
     """
 
     def __init__(
@@ -130,11 +130,11 @@ class Executor:
         self.new_context = context_factory()
         """Returns the context in which an attempt begins."""
         self.state: Any = None
-        """What the lifespan has yielded."""
+        """The value that the lifespan has yielded."""
         self.async_client: Any = None
         self.sync_client: Any = None
         self.max_payload = 0
-        """That of the clients; it also raises the limit of results."""
+        """The clients' ``max_payload``, which also raises the size limit of results."""
         self._keeps_logs = False
         self._is_verbose = log.enabled("debug")
         self.running: set[Run] = set()
@@ -142,7 +142,7 @@ class Executor:
         self._returning: set[str] = set()
         """Kinds whose unused results were checked once."""
         self.unverified_ns = 0
-        """Leases that were verified before may be lost: they are verified again before anything starts."""
+        """A lease last verified before this time may be lost, and is verified again before its run starts."""
 
     def keep_logs(self) -> None:
         """Collects the log lines of the runs that start from now on."""
@@ -151,11 +151,11 @@ class Executor:
         attempt_log.watch_structlog()
 
     def unverify(self) -> None:
-        """Time has passed in which others may have taken over what has not started."""
+        """Requires all unstarted runs to be verified again, since other workers may have taken them over."""
         self.unverified_ns = time.monotonic_ns()
 
     def equip(self, state: Any, sync_client: Any, async_client: Any, max_payload: int) -> None:
-        """Sets what handlers find in their tasks. Call it within the lifespan, which yields ``state``."""
+        """Sets ``task.state`` and ``task.client``. Call it within the lifespan, which yields ``state``."""
         self.state, self.sync_client, self.async_client = state, sync_client, async_client
         self.max_payload = max_payload
         self.new_context = context_factory()  # with the variables that the lifespan has set
@@ -165,7 +165,7 @@ class Executor:
         self.running.add(run)
 
     def unreserve(self, run: Run) -> None:
-        """The run will not be started."""
+        """Undoes `reserve` for a run that will not be started."""
         self.running.discard(run)
 
     def start(self, run: Run) -> None:
@@ -215,8 +215,8 @@ class Executor:
     def _validate_for_thread(self, run: Run, task: Task[Any]) -> bool:
         """Validates the arguments of a sync handler; False if they are not valid, which ends the run.
 
-        On the loop and not in the handler's thread: the board names the task that has the loop, but a thread
-        that never lets go of the interpreter lock cannot be told from the others.
+        This runs on the event loop, not in the handler's thread: the board names the task that holds the
+        loop, but a thread that never releases the GIL cannot be told from the other threads.
         """
         board, handler = self._board, run.handler
         now_ns = time.monotonic_ns()
@@ -246,7 +246,7 @@ class Executor:
         return False
 
     def _enter(self, run: Run, task: Task[Any]) -> bool:
-        """Notes the start, at the last moment before the handler is called. False: it must not be called."""
+        """Records the start just before the handler is called. Returns False if it must not be called."""
         running_task.set(task)
         if run.trace:
             trace.bind(run.trace)
@@ -314,7 +314,7 @@ class Executor:
             forks.exit_child(error)
 
     def _pass_on_interrupt(self, run: Run, error: BaseException) -> None:
-        """A signal is meant for the application, whichever task it hits. The task is requeued."""
+        """Passes a signal's exception on to the application, whichever task it hit. The task is requeued."""
         if is_interrupt(error):
             run.cancelled = run.cancelled or Cancelled.DRAIN
             self._loop.call_soon(_raise, error)
@@ -333,8 +333,8 @@ class Executor:
         self._finished(run, None if run.dropped else outcome)
 
     def _of_value(self, run: Run, value: Any) -> Outcome:
-        """The outcome of a returned value. One that is neither kept nor passed on need not be JSON: the first
-        of each kind is encoded, to warn of it."""
+        """The outcome of a returned value. A value that is neither kept nor passed on need not be JSON; only
+        the first such value of each kind is encoded, to warn if it is not."""
         message = run.message
         if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
             outcome = self._of_result(run, value)
@@ -352,9 +352,12 @@ class Executor:
         return from_result(value, run.handler.result_type, max_bytes)
 
     def _outcome_of(self, run: Run, task: Task[Any], error: BaseException) -> Outcome | None:
-        """The outcome of an exception. After the worker has cancelled the run its reason counts, whatever the
-        handler, or a library in between, has made of the CancelledError. A retry or rejection that the
-        handler asks for stands."""
+        """The outcome of an exception.
+
+        If the worker has cancelled the run, the reason for that decides, even if the handler or a library has
+        turned the CancelledError into another exception. An explicit retry or rejection by the handler
+        stands.
+        """
         if run.cancelled is None:
             return _uncharged_if_terminated(run.handler.outcome_of(task, error), error)
         outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
@@ -410,11 +413,11 @@ class Executor:
             self._unstarted(run)
             return
         if not isinstance(outcome, Succeeded) and run.cancelled is Cancelled.REQUEST:
-            outcome = CANCELLED  # also of one that wanted to be run again
+            outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)
 
     def beat(self) -> None:
-        """Notes that the event loop turns. To be called at least twice in `GAP_S`."""
+        """Records on the board that the event loop is responsive. Call it at least twice per `GAP_S`."""
         now_ns, cells = time.monotonic_ns(), self._board.cells
         if 0 < cells[_LOOP_BEAT] < now_ns - _GAP_NS:
             self.unverify()
@@ -422,7 +425,7 @@ class Executor:
         self.expiry_log.write_if_due()
         if self._keeps_logs:  # an in-process worker has no import hook that would report a late import
             attempt_log.watch_structlog()
-        for run in self.running:  # also while Redis is away, and no cycle ends
+        for run in self.running:  # also during an outage of Redis, when no cycle ends
             self.arm_timeout(run)
             if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
                 steps, run.opened = run.opened(), None
@@ -430,16 +433,17 @@ class Executor:
                     steps.time_out()
 
     def arm_timeout(self, run: Run) -> None:
-        """Arms the timeout of a run, unless it has one. What ends within its first cycle needs none."""
+        """Arms a run's timeout, unless it is armed. A run that ends within its first cycle needs no timer."""
         if run.timer is not None or not run.started_ns or not run.handler.is_async:
             return  # `MainThread` has its own timer; for other threads the supervisor ends the process
         left = run.started_ns / 1e9 + run.handler.timeout - time.monotonic()
         run.timer = self._loop.call_later(max(left, 0.0), self.cancel, run, Cancelled.TIMEOUT)
 
     def cancel(self, run: Run, why: Cancelled) -> None:
-        """Cancels a handler. One in a pool thread runs on, but its result is dropped if its lease is lost.
+        """Cancels a handler. A pool thread cannot be stopped, but its result is dropped if the lease is lost.
 
-        A handler that has not been entered will not be. After a request nothing but a success counts.
+        A handler that has not been entered will not be. After `Cancelled.REQUEST`, every outcome except a
+        success counts as a cancellation.
         """
         if why is Cancelled.LOST:
             run.dropped = True
@@ -448,7 +452,7 @@ class Executor:
                 return  # sent again, by a supervisor that has just reloaded: the handler may be cleaning up
             run.cancelled = why
         if not run.started_ns:
-            # Only noted: an asyncio task that is cancelled before it begins ends without having run any code.
+            # Only recorded: an asyncio task that is cancelled before it begins would run none of our code.
             run.cancelled = run.cancelled or why
         elif run.aio is not None and not run.aio.done():
             cancellation.cancel(run, why, self._loop)
@@ -457,7 +461,7 @@ class Executor:
 
 
 def _uncharged_if_terminated(outcome: Outcome, error: BaseException) -> Outcome:
-    # Rejected: by `retry_on`, which does not list the errors of a platform's stop
+    # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
     if isinstance(outcome, Failed | Rejected) and termination.explains(error):
         return Postponed(MIN_DELAY_S, False, safe_str(f"interrupted by a stop: {outcome.error}"))
     return outcome

@@ -1,4 +1,4 @@
-"""One delivered task on its way through a worker."""
+"""`Run`, the state of one attempt of a task, from its delivery to its outcome."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Cancelled(Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Run:
-    """One attempt at a task. It has slots, because one is made per task."""
+    """One attempt of a task. It uses ``__slots__``, because one is created per task."""
 
     slot: int
     entry: bytes
@@ -44,7 +44,7 @@ class Run:
     trace: str = ""
     open_steps: Callable[[Run], Steps] | None = None
     stored: Mapping[str, bytes] | None = None
-    """What earlier attempts have stored, by field of the task's hash; None for nothing."""
+    """The steps that earlier attempts have stored, by field of the task's hash; None if there are none."""
     unknown_since: float = 0.0
     headers: Mapping[str, str] | None = None
     task_key: str | None = None
@@ -66,13 +66,13 @@ class Run:
     dropped: bool = False
     """Its lease is lost: its outcome is not written."""
     thread: int = 0
-    """The number of the thread that is in its sync handler; 0 before and afterwards."""
+    """The number of the thread that runs its sync handler; 0 before and afterwards."""
     is_measured: bool = False
-    """It counts for ``concurrency: auto``. Brief runs do not: to read the CPU time takes a system call."""
+    """Whether ``concurrency: auto`` measures it. Brief runs are exempt: reading CPU time is a system call."""
     thread_began_s: float | None = None
-    """The CPU time of its thread when that entered the handler, if it is known."""
+    """Its thread's CPU time on entering the handler, if known."""
     cpu_s: float = 0.0
-    """The CPU time that the thread has used for the handler, once that has returned."""
+    """The CPU time that its thread has used in the handler; set when the handler returns."""
     log_lines: deque[tuple[float, str, str, str]] | None = None
     """Time, level, logger and text of its last log lines; see `chronosd.worker.execution.attempt_log`."""
     log_count: int = 0
@@ -86,7 +86,7 @@ class Run:
 
     @property
     def attempt(self) -> int:
-        """Its number, from 1."""
+        """The attempt's number, from 1."""
         return self.message.retried + self.free_starts + 1
 
     def open(self) -> Steps:
@@ -99,7 +99,7 @@ class Run:
 
 
 def facts_of(run: Run, now_ns: int = 0) -> dict[str, Any]:
-    """The fields that a log line has about a run; with ``now_ns``, also how long it took."""
+    """The log fields of a run; with ``now_ns``, also its duration."""
     message = run.message
     facts: dict[str, Any] = {
         "task_id": message.id,

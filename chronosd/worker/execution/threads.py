@@ -20,7 +20,7 @@ Job = Callable[[int], tuple[Run, Outcome | None]]
 
 
 def _refuse_greenlets() -> None:
-    """Raises RuntimeError if a task has patched threads, for example by an import: a new one would hang."""
+    """Raises RuntimeError if a task has monkey-patched threading, since a new thread would then hang."""
     if library := green_threads.patching_library():
         problem = green_threads.explain(library, "the worker cannot start threads for sync handlers")
         _log_once(problem)
@@ -35,8 +35,8 @@ def _log_once(problem: str) -> None:
 class Threads:
     """A pool of at most ``limit`` threads, started as they are needed.
 
-    Not daemon threads: a thread that a handler starts would inherit that, and not be joined at exit.
-    An in-process worker's threads are daemon threads, so that a stuck handler cannot block the exit.
+    They are not daemon threads: a thread that a handler starts would inherit the flag, and not be joined at
+    exit. Only an in-process worker uses daemon threads, so that a stuck handler cannot block the exit.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Threads:
         count = len(self.started)
         if count <= self._active and count < self._limit:
             number = count + 1
-            # The stack of a crash has no names of threads, but those of functions: see processes/stacks.py.
+            # A crash dump shows function names but no thread names: see processes/stacks.py.
             work = FunctionType(Threads._work.__code__.replace(co_name=f"handler_thread_{number}"), globals())
             name = f"handler-{number}"
             try:
@@ -73,7 +73,7 @@ class Threads:
                 )
                 thread.start()
                 self.started.append(thread)
-            except RuntimeError:  # such as a limit of the system: fewer threads have to do
+            except RuntimeError:  # such as a system limit: continue with the existing threads
                 if not count:
                     raise
         self._active += 1

@@ -1,4 +1,4 @@
-"""Does for the application what ``asyncio.run`` and the interpreter do when a program ends.
+"""Runs the application's cleanup, as ``asyncio.run`` and the interpreter do when a program ends.
 
 A worker cannot exit the ordinary way: it is a fork, and would run the supervisor's exit hooks. Python has no
 public interface for this part of its shutdown; ``multiprocessing`` calls the same private functions in its
@@ -63,7 +63,7 @@ def _register_library_hooks() -> None:
 
 
 def _forget_finalizers() -> list[Any]:
-    """Returns those that would have been called at exit."""
+    """Disables the ``weakref.finalize`` objects that would be called at exit, and returns them."""
     found = [one for one in list(weakref.finalize._registry) if one.atexit]  # type: ignore[attr-defined]
     for one in found:
         one.atexit = False
@@ -73,8 +73,9 @@ def _forget_finalizers() -> list[Any]:
 class SharedHooks:
     """Divides the exit hooks of the imports between a template and its workers.
 
-    Workers call the ``atexit`` functions, with which libraries send what a process has buffered. The template
-    calls only the hooks that destroy what its workers share: the others would save its outdated state.
+    Workers call the ``atexit`` functions, with which libraries flush a process's buffers. The template calls
+    only the hooks that delete resources which its workers share; the other hooks would save its outdated
+    state.
 
     Args:
         objects: all that the imports have created.

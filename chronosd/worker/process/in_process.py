@@ -88,7 +88,7 @@ class InProcessWorker(Lifecycle):
 
     def poll(self) -> int | None:
         """The exit code, once the worker has ended and none of its handlers runs."""
-        if self._code is None and self._loop.is_closed():  # by the application, without waiting for us
+        if self._code is None and self._loop.is_closed():  # the application has closed it
             self._end(1)
         threads = [self._loop_thread, *(self._handler_threads.started if self._handler_threads else ())]
         return None if any(thread and thread.is_alive() for thread in threads) else self._code
@@ -100,7 +100,7 @@ class InProcessWorker(Lifecycle):
     # -- on the loop --------------------------------------------------------------------------------
 
     def _run_own_loop(self) -> None:
-        # The runner ends what handlers have left on the loop, and waits for the default executor.
+        # The runner cancels the tasks that handlers have left, and waits for the default executor.
         with asyncio.Runner(loop_factory=lambda: self._loop):
             while self._code is None:
                 try:
@@ -116,7 +116,7 @@ class InProcessWorker(Lifecycle):
         hide(self._keeper)
 
     async def _outlive(self, life: asyncio.Task[int]) -> None:
-        """Waits for the end of `_main`, and does what the exit of a process would."""
+        """Waits for `_main` to end, and releases the resources that a process's exit would release."""
         code = 1
         try:
             await self._has_ended.wait()
@@ -135,7 +135,7 @@ class InProcessWorker(Lifecycle):
     async def _clean_up(self) -> None:
         worker, executor = self._worker, self._worker.executor
         worker.mode.quiet()
-        worker.buffer.clear()  # the supervisor requeues what is on the board
+        worker.buffer.clear()  # the supervisor requeues the tasks on the board
         if self._outbox is not None:
             self._outbox.stop()
         while tasks := [task for task in self._tasks if not task.done() and task is not self._keeper]:
@@ -154,7 +154,7 @@ class InProcessWorker(Lifecycle):
         await asyncio.sleep(0)  # transports close their sockets in the next turn
 
     def _end(self, code: int) -> None:
-        """From now on the supervisor may close the board."""
+        """Marks the worker as ended. From then on the supervisor may close the board."""
         if self._code is not None:
             return
         if self._next_beat is not None:
@@ -182,12 +182,12 @@ class InProcessWorker(Lifecycle):
         if self._loop_thread is not None:
             loop.set_default_executor(executor.default_pool)
         self._link.on_message = partial(self._call, self._read_link)
-        loop.call_soon(self._read_link)  # what was sent before
+        loop.call_soon(self._read_link)  # for messages that were sent earlier
         return executor
 
     def _end_run(self, run: Run, outcome: Outcome | None) -> None:
         finish(self._worker, run, outcome)
-        if outcome is None and not run.dropped:  # cut short: it must not wait for handlers that are stuck
+        if outcome is None and not run.dropped:  # interrupted; requeued without waiting for stuck handlers
             self._worker.writes.requeue(run.key, run.message.id, run.message)
 
     def _read_link(self) -> None:
@@ -209,10 +209,10 @@ class InProcessWorker(Lifecycle):
         self._overdue = overdue
 
     def _end_late_handlers(self) -> None:
-        """They go on, and so do the cycles: a step would otherwise wait for ever to be stored."""
+        """Does nothing: late handlers continue, and so do the cycles, which must store their steps."""
 
     def _join_siblings(self) -> None:
-        """It is the only worker of its pool."""
+        """Does nothing: this is the only worker of its pool."""
 
     async def _flush_spans(self) -> None:
-        """The application's tracer outlives the worker."""
+        """Does nothing: the application's tracer outlives the worker."""

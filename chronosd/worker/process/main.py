@@ -35,8 +35,8 @@ from chronosd.worker.process.lifecycle import LAST_WORDS_S, Lifecycle, new_clien
 from chronosd.worker.state.worker import WorkerState
 
 FLUSH_S = 2.0
-"""How long a drained worker waits until its last spans are sent. If their collector is down, exporters go on
-trying for half a minute."""
+"""How long a drained worker waits for its last spans to be sent. If the collector is down, exporters would
+retry for half a minute."""
 
 _log = log.get_logger("chronosd.worker")
 
@@ -68,9 +68,9 @@ def run(spec: WorkerSpec, registry: Registry | None = None) -> int:
 
 
 def import_application(config: Config, redis_url: str) -> Registry:
-    """Makes this fork of the supervisor fit for the application, and imports it. Raises as `load.load`."""
+    """Prepares this fork of the supervisor for the application, and imports it. Raises as `load.load`."""
     global _client
-    sys.dont_write_bytecode = True  # a stale .pyc hides an edit of the same second
+    sys.dont_write_bytecode = True  # a stale .pyc would hide an edit made within the same second
     log.allow_basic_config()
     exit_hooks.forget_inherited()
     forks.prepare()
@@ -164,7 +164,7 @@ class _Process(Lifecycle):
 
 
 def _complain(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """An exception that was never awaited, from a task that a handler created: logged, and nothing else."""
+    """Logs and reports an exception that was never awaited, from a task that a handler created."""
     error = context.get("exception")
     if isinstance(error, BaseException) and isinstance(from_exception(error), Sleeping):
         return  # a branch of a handler that has gone to sleep

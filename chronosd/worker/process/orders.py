@@ -1,4 +1,4 @@
-"""What the supervisor tells a worker to do."""
+"""Carries out the supervisor's orders to a worker."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from chronosd.worker.state.worker import WorkerState
 
 
 def quiet(worker: WorkerState) -> None:
-    """Stops fetching. What has not started is requeued, what runs goes on."""
+    """Stops fetching. Unstarted tasks are requeued, and running tasks continue."""
     worker.mode.quiet()
     admit(worker)
     worker.wake.set()
@@ -27,19 +27,19 @@ def quiet(worker: WorkerState) -> None:
 
 
 def resume(worker: WorkerState) -> None:
-    """Fetches again, unless the worker drains."""
+    """Resumes fetching, unless the worker is draining."""
     worker.mode.resume()
     worker.wake.set()
 
 
 def drain(worker: WorkerState) -> None:
-    """Stops fetching for good. The loop ends once every task has ended and Redis has been told."""
+    """Stops fetching permanently. The loop ends once every task has ended and is acknowledged."""
     worker.mode.drain()
     quiet(worker)
 
 
 def pause(worker: WorkerState, names: Collection[str]) -> None:
-    """These queues are paused, and no others: what has not started of them is requeued, what runs goes on."""
+    """Pauses exactly these queues. Their unstarted tasks are requeued, and running tasks continue."""
     paused = frozenset(i for i, queue in enumerate(worker.queues) if queue.name in names)
     for index in worker.mode.pause_only(paused):
         worker.picker.note_non_empty(index)
@@ -49,7 +49,7 @@ def pause(worker: WorkerState, names: Collection[str]) -> None:
 
 
 def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
-    """So many tasks of these queues, which have limits or an index, may start."""
+    """Records how many tasks may start in each of these queues, which have limits or an index."""
     for index, queue in enumerate(worker.queues):
         if queue.name in counts:
             worker.picker.offer(index, counts[queue.name])
@@ -60,7 +60,7 @@ def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
 
 
 def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) -> None:
-    """These queues are awake, and the others sleep; with None all are awake."""
+    """Records that these queues are awake and the others sleep; None means that all are awake."""
     awake = set(names or ())
     asleep = {i for i, queue in enumerate(worker.queues) if names is not None and queue.name not in awake}
     if worker.picker.note_sleep(asleep, number, time.monotonic()):
@@ -68,9 +68,10 @@ def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) 
 
 
 def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool) -> None:
-    """The supervisor found that leases are lost: async handlers are cancelled, outcomes are not written.
+    """Drops the runs whose leases are lost: async handlers are cancelled, and outcomes are not written.
 
-    ``was_fresh``: no other worker can have taken over the tasks, so Redis is asked about those that run.
+    With ``was_fresh`` the leases had not expired, so Redis may have lost the tasks. A started run is then
+    dropped only if its task still exists (`lose_known`).
     """
     running: list[Run] = []
     for key, run in _find(worker, entries):
@@ -86,18 +87,18 @@ def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool)
 
 
 def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
-    """These tasks were cancelled. Those that have ended meanwhile have ended."""
+    """Cancels the runs of these entries. Runs that have already ended are unaffected."""
     for key, run in _find(worker, entries):
         if run is not None:
             cancel(worker, run)
         else:
             worker.writes.requeue(
                 key, stop_reading(worker, key)
-            )  # which finds that it is cancelled, and ends it
+            )  # the script finds that the task is cancelled, and ends it
 
 
 def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
-    """Those of the entries that are still here: with their runs, or None while their bodies are read."""
+    """The given entries that the worker still holds, each with its run, or None while its body is read."""
     admit(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}
     for name, entry in entries:

@@ -95,7 +95,7 @@ class PreloadedApplication:
 
 
 def _warm_up(config: Config, redis_url: str) -> None:
-    """Loads what each worker would otherwise load at first use, such as certificates. Opens no connection."""
+    """Loads resources that each worker would load at first use, such as certificates. Opens no connection."""
     with suppress(OSError):  # workers report it
         async_runner(redis_url).target.ssl_context()
     if config.outbox.connect or config.django:
@@ -111,7 +111,7 @@ def _restart(listener: Any) -> None:
 
 
 def _renew(executor: Any) -> None:
-    """Gives a module's executor threads or processes of this worker's own.
+    """Gives an inherited executor new threads or processes in this worker.
 
     A used thread pool would wait for threads that only the template has. Even an unused process pool has
     pipes, through which one worker would get the results of another.

@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 _log = log.get_logger("chronosd.worker")
 
 _FIRST_PASS_S = 1.5
-"""How long after its start a pass may go on although the worker ends. With a low ``max_tasks`` and a backlog,
-no worker would otherwise live long enough to connect."""
+"""How long the first pass may continue although the worker is stopping. With a low ``max_tasks`` and a
+backlog, no worker would otherwise live long enough to connect."""
 _CLOSE_S = 0.4
 """How long a worker that ends waits for the thread to close an async connection."""
 
 
 def databases(config: Config, connect: Connect | None) -> dict[str, Connect]:
-    """The databases that may have an outbox: that of ``outbox.connect``, and all of a Django project."""
+    """The databases that may have an outbox: ``outbox.connect``, and every database of a Django project."""
     found = {} if connect is None else {str(config.outbox.connect): connect}
     if config.django is not None and (project := framework.current()):
         found |= project.databases()
@@ -72,7 +72,7 @@ class OutboxThread:
             self._thread.start()
 
     def stop(self) -> None:
-        """Begins no further pass, and waits for nothing."""
+        """Prevents further passes, without waiting for the current one."""
         self._stopped.set()
 
     async def wait_closed(self) -> None:

@@ -1,4 +1,4 @@
-"""The state of one worker. `Worker` holds the parts below, and answers questions that concern several.
+"""The state of one worker. `WorkerState` holds the parts below, and answers questions that concern several.
 
 Each part owns its attributes: other modules read them, and change them only through the part's methods. No
 part does I/O, and all run on the event loop's thread. A task passes through the first five in this order::

@@ -147,7 +147,7 @@ class WorkerState:
 
     @property
     def unstarted(self) -> int:
-        """How many tasks are here, or on their way, and have not started."""
+        """The number of tasks that are buffered, in the inbox or requested, and have not started."""
         return len(self.buffer.runs) + self.inbox.count
 
     @property
@@ -185,7 +185,7 @@ class WorkerState:
         return key in self.entries.runs or key in self.entries.unrunnable or key in self.inbox.body_reads
 
     def known_entries(self) -> set[EntryKey]:
-        """Every entry that is here, at whatever stage."""
+        """Every entry that the worker holds, at any stage."""
         held = self.entries
         return {*self.inbox.entry_keys(), *held.runs, *held.unrunnable, *self.writes.entry_keys()}
 
