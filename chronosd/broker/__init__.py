@@ -4,7 +4,7 @@ Operations perform no I/O. Each returns a :class:`~chronosd.broker.commands.Comm
 commands if it needs several round trips. A runner sends them, synchronously or asynchronously, to one server
 or a cluster. Each operation is therefore written once::
 
-    commands       commands, procedures of several round trips, and write confirmation
+    commands       commands, operations of several round trips, and write confirmation
     keys           every Redis key
     message        the JSON message in a task's hash
     follow         the tasks that a script enqueues when a task ends

@@ -1,10 +1,10 @@
 """The tally: a worker's counters and histograms, on its board, where they outlive the worker.
 
-A worker counts the end of a task when Redis has confirmed it, together with freeing the task's slot: a few
+A worker counts a task's outcome when Redis has confirmed it, together with freeing the task's slot: a few
 stores into shared memory, and no message. The supervisor reads the tallies of living workers when it needs
-them, adds those of dead ones to its own totals, and counts the ends that they did not live to count
-(:mod:`chronosd.supervisor.maintenance.counters`). So no counter goes down while the daemon runs, and no end
-is counted twice.
+them, adds those of dead ones to its own totals, and counts the outcomes that they did not live to count
+(:mod:`chronosd.supervisor.maintenance.counters`). So no counter goes down while the daemon runs, and no
+outcome is counted twice.
 
 Layout of the board's tally, in 64-bit cells::
 
@@ -75,14 +75,14 @@ class Tally:
         self._next = rows_at + queues * _ROW
 
     def counter(self, queue: int, kind: str, outcome: int) -> int:
-        """The cell that counts such an end."""
+        """The cell that counts this outcome."""
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         return row + _COUNTS + outcome
 
     def ended(self, queue: int, kind: str, outcome: int, slot: int, started_ns: int, now_ns: int) -> int:
         """A handler has ended: observes how long it took, and how long its task had been pending before.
 
-        Returns the cell that counts the end once Redis has confirmed it. Instants are monotonic.
+        Returns the cell that counts the outcome once Redis has confirmed it. Instants are monotonic.
         """
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         cells = self._cells
@@ -111,7 +111,7 @@ class Tally:
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """The counter of the same queue and kind for another end."""
+        """The counter of the same queue and kind for another outcome."""
         _, rows_at = _places(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
@@ -208,7 +208,7 @@ def ends(board: Board) -> list[int]:
 
 
 def end_of(board: Board, counter: int) -> tuple[str, CountedOutcome] | None:
-    """The kind and the end that a cell counts; None if it is no counter."""
+    """The kind and the outcome that a cell counts; None if it is no counter."""
     if not _has_tally(board):
         return None
     _, rows_at = _places(board)

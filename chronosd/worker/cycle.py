@@ -44,7 +44,7 @@ class Cycle(NamedTuple):
     @property
     def asked(self) -> int:
         """The maximum number of new tasks that the cycle fetches."""
-        return sum([ask.most for ask in self.asks])
+        return sum([request.most for request in self.asks])
 
 
 def compose(worker: WorkerState) -> Cycle:
@@ -56,20 +56,20 @@ def compose(worker: WorkerState) -> Cycle:
         _offer_ended(worker, batches)
     ended = _ended_slots(worker, batches) if worker.controls.key_limited else {}
     worker.publish_load()
-    asks = _asks(worker, in_backoff, ended, is_idle=not batches)
+    requests = _fetch_requests(worker, in_backoff, ended, is_idle=not batches)
     commands = [batch.command for batch in batches]
     commands += _marks(worker, marked)
-    if asks:
+    if requests:
         siblings = worker.balancer.sibling_loads()
-        commands += [_fetch(worker, ask, siblings) for ask in asks]
-    return Cycle(batches, marked, asks, commands, time.monotonic())
+        commands += [_fetch(worker, request, siblings) for request in requests]
+    return Cycle(batches, marked, requests, commands, time.monotonic())
 
 
 def send_again(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
     """After a lost reply: has the next cycle resend the writes, and look for tasks that were delivered."""
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
-    worker.recovery.note_lost_replies(ask.queue for ask in cycle.asks)
+    worker.recovery.note_lost_replies(request.queue for request in cycle.asks)
 
 
 def _offer_ended(worker: WorkerState, batches: Sequence[Batch]) -> None:
@@ -118,7 +118,7 @@ def _marks(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]
                 yield sweep.renew_leases(queue, worker.board.consumer, locked, lock_s=lock_s)
 
 
-def _asks(
+def _fetch_requests(
     worker: WorkerState, in_backoff: Collection[int], ended: Mapping[int, Sequence[bytes]], *, is_idle: bool
 ) -> list[FetchRequest]:
     delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
@@ -149,8 +149,10 @@ def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_
         + len(worker.queues)
     )
     # one reply's tasks start while the next cycles are under way, so each cycle gets an equal share
-    most = max(worker.capacity.concurrency, FEW, (worker.capacity.concurrency + ahead) // (MAX_UNDER_WAY + 1))
-    free = min(worker.room - taken + ahead, worker.entries.free_count - coming, most)
+    max_per_cycle = max(
+        worker.capacity.concurrency, FEW, (worker.capacity.concurrency + ahead) // (MAX_UNDER_WAY + 1)
+    )
+    free = min(worker.room - taken + ahead, worker.entries.free_count - coming, max_per_cycle)
     free = min(free, worker.capacity.starts_left - worker.unstarted - taken)
     if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
         worker.picker.distrust_sleep()
@@ -172,17 +174,17 @@ def _within_cpu(
     return {queue: within for queue, count in shares if (within := min(count, rooms.get(queue, count))) > 0}
 
 
-def _fetch(worker: WorkerState, ask: FetchRequest, siblings: Sequence[int]) -> Command[Delivery]:
-    queue, limit = worker.queues[ask.queue], worker.controls.limits[ask.queue]
-    if limit is not None and worker.picker.is_single(ask.queue):
+def _fetch(worker: WorkerState, request: FetchRequest, siblings: Sequence[int]) -> Command[Delivery]:
+    queue, limit = worker.queues[request.queue], worker.controls.limits[request.queue]
+    if limit is not None and worker.picker.is_single(request.queue):
         siblings = ()  # the siblings have not received this offer
     return consume.fetch(
         queue,
         worker.board.consumer,
-        ask.most,
-        ask.delivered,
+        request.most,
+        request.delivered,
         siblings,
         limit=limit,
-        needs_key_limits=worker.controls.needs_key_limits[ask.queue],
-        ended=ask.ended,
+        needs_key_limits=worker.controls.needs_key_limits[request.queue],
+        ended=request.ended,
     )

@@ -28,9 +28,9 @@ Part = int | str
 _log = log.get_logger("chronosd.worker")
 
 
-def pause_s(failures: int, most_s: float) -> float:
+def pause_s(failures: int, max_s: float) -> float:
     """The backoff after consecutive failures: 10 to 20 ms, doubled up to ``max_s``, with jitter."""
-    bound: float = min(FIRST_S * 2.0 ** min(failures - 1, 10), most_s)
+    bound: float = min(FIRST_S * 2.0 ** min(failures - 1, 10), max_s)
     return random.uniform(0.5, 1.0) * bound
 
 
@@ -81,7 +81,7 @@ class Failures:
         now = time.monotonic()
         return {part for part, at in self._retry_at.items() if isinstance(part, int) and at > now}
 
-    def rest_s(self) -> float:
+    def backoff_left_s(self) -> float:
         """Seconds until the first queue leaves its backoff; infinite if no queue is in backoff."""
         now = time.monotonic()
         waits = [at - now for part, at in self._retry_at.items() if isinstance(part, int) and at > now]

@@ -75,8 +75,8 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
         can_keep = not worker.controls.is_timed(queue) and queue not in worker.controls.indexed
         depth = worker.room if can_keep else 1
         try:
-            steps = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
-            page = await worker.redis.drive(steps)
+            operation = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
+            page = await worker.redis.drive(operation)
         except BrokerError:  # the cycles report errors
             continue
         if not page.tasks:

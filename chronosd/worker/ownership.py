@@ -29,7 +29,7 @@ class Unwritten(NamedTuple):
     queue: int
     run: Run | None
     """None for an entry that was never a run."""
-    end: CountedOutcome | None
+    counted: CountedOutcome | None
     """None for a requeued task."""
 
 
@@ -99,11 +99,11 @@ async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> 
     runs = [one.run for one in unwritten if one.run is not None]
     known = dict(zip(runs, await _are_known(worker, runs), strict=True))
     lost: Counter[int] = Counter()
-    for queue, run, end in unwritten:
+    for queue, run, counted in unwritten:
         if run is None or known[run] is not False:
             lost[queue] += 1
         else:
-            _log_gone(worker, run, end)
+            _log_gone(worker, run, counted)
     for queue, count in lost.items():
         worker.board.cells[Cell.LEASES_LOST] += count
         ids = [run.message.id for run in runs if run.queue == queue and known[run] is not False]
@@ -130,9 +130,9 @@ async def find_delivered(worker: WorkerState) -> None:
     room = worker.room if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
     if not queues or room <= 0:
         return
-    most = worker.board.capacity + BATCH
+    max_entries = worker.board.capacity + BATCH
     results = await worker.redis.run_many(
-        [consume.pending_for(worker.queues[i], worker.board.consumer, most) for i in queues]
+        [consume.pending_for(worker.queues[i], worker.board.consumer, max_entries) for i in queues]
     )
     known = worker.known_entries()
     for index, result in zip(queues, results, strict=True):
@@ -150,30 +150,30 @@ async def find_delivered(worker: WorkerState) -> None:
         room -= min(room, len(found))
 
 
-def _log_gone(worker: WorkerState, run: Run, end: CountedOutcome | None) -> None:
+def _log_gone(worker: WorkerState, run: Run, counted: CountedOutcome | None) -> None:
     """Logs a run whose task's hash is gone. The worker cannot know why, so it counts as a lost lease."""
     worker.board.cells[Cell.LEASES_LOST] += 1
     _log.warning(
         "task is not in redis: another worker has ended it, or redis has lost it",
         **facts_of(run),
-        outcome=_outcome(run, end),
-        not_written=_not_written(run.message, end),
+        outcome=_outcome(run, counted),
+        not_written=_not_written(run.message, counted),
     )
 
 
-def _outcome(run: Run, end: CountedOutcome | None) -> str:
-    match end:
+def _outcome(run: Run, counted: CountedOutcome | None) -> str:
+    match counted:
         case None:
             return "interrupted" if run.started_ns else "not started"
         case CountedOutcome.RETRIED | CountedOutcome.ARCHIVED | CountedOutcome.DISCARDED:
             return "failed"
         case _:
-            return end.label
+            return counted.label
 
 
-def _not_written(message: Message, end: CountedOutcome | None) -> list[str]:
+def _not_written(message: Message, counted: CountedOutcome | None) -> list[str]:
     """For the log: the data that Redis would have stored if it had applied the transition."""
-    match end:
+    match counted:
         case CountedOutcome.SUCCEEDED:
             kept = ["result"] if message.retention > 0 else []
             return [*kept, "what follows it"] if is_followed(message) else kept

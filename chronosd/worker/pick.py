@@ -137,17 +137,17 @@ class Picker:
         non_empty = [q for q in order if not self._empty[q]]
         if is_idle and not non_empty and now < self._asleep_until:
             order = [q for q in order if q not in self._skipped]
-        asks = [] if len(non_empty) == len(order) else self._probes(order, non_empty, free, now)
-        free -= len(asks)
-        self._only_probed = bool(asks) and not free
+        probes = [] if len(non_empty) == len(order) else self._probes(order, non_empty, free, now)
+        free -= len(probes)
+        self._only_probed = bool(probes) and not free
         if not non_empty or not free:
-            return asks
+            return probes
         if self._strict:
-            return asks + self._heaviest(non_empty, free)
+            return probes + self._heaviest(non_empty, free)
         shares = self._weighted(non_empty, free)
         if self._offered:
             shares = self._within_offers(shares, non_empty)
-        return asks + shares
+        return probes + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
         """The queues whose key limits are due for a check; they then count as checked."""
@@ -359,7 +359,7 @@ AHEAD_S = 0.010
 
 _WEIGHT = 0.3  # of the latest cycle in the moving averages
 _STALL_S = 0.1
-_REST_S = 10.0
+_BACKOFF_S = 10.0
 
 
 class Pace:
@@ -372,7 +372,7 @@ class Pace:
     def __init__(self, now: float) -> None:
         self._rate = 0.0  # tasks ended per second; a moving average
         self._held_s = 0.0  # how long a task held its slot; a moving average
-        self._measured_at = self._rests_until = now
+        self._measured_at = self._backoff_until = now
         self.ended = 0
         """Runs that have ended since the last call of :meth:`measure`."""
         self.held_ns = 0
@@ -407,12 +407,12 @@ class Pace:
         """
         self._rate = 0.0
         if waited_s > _STALL_S:
-            self._rests_until = now + _REST_S
+            self._backoff_until = now + _BACKOFF_S
 
     @property
     def ahead(self) -> int:
         """The number of tasks to fetch beyond the worker's free capacity."""
-        if self.is_filling or self._measured_at < self._rests_until:
+        if self.is_filling or self._measured_at < self._backoff_until:
             return 0
         brief = self.is_full and self._held_s < AHEAD_S
         return min(int(self._rate * AHEAD_S), READ_AHEAD) if brief else 0

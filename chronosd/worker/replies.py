@@ -164,30 +164,30 @@ def _cancel(worker: WorkerState, batch: Batch, renewed: RequeueReply) -> None:
 
 
 def _take_fetched(
-    worker: WorkerState, asks: list[FetchRequest], replies: list[Any], failed: set[int]
+    worker: WorkerState, requests: list[FetchRequest], replies: list[Any], failed: set[int]
 ) -> None:
     is_full = has_asked = False
-    for ask, reply in zip(asks, replies, strict=True):
+    for request, reply in zip(requests, replies, strict=True):
         if isinstance(reply, BrokerError):
-            _failed(worker, ask.queue, reply)
+            _failed(worker, request.queue, reply)
             worker.executor.unverify()
             if isinstance(reply, BrokerUnavailable) and reply.maybe_enqueued:
-                worker.recovery.note_lost_replies([ask.queue])  # one node of a cluster did not answer
+                worker.recovery.note_lost_replies([request.queue])  # one node of a cluster did not answer
             if reply.trouble is not ErrorClass.RECREATE:  # pending entries vanish with their group
-                worker.inbox.add_delivered((ask.queue, entry) for entry in ask.delivered)
+                worker.inbox.add_delivered((request.queue, entry) for entry in request.delivered)
             continue
-        if ask.queue not in failed:
-            worker.failures.worked(ask.queue)
-        if ask.most:
-            brought = len(reply.tasks) + len(reply.gone) - len(ask.delivered)
+        if request.queue not in failed:
+            worker.failures.worked(request.queue)
+        if request.most:
+            brought = len(reply.tasks) + len(reply.gone) - len(request.delivered)
             is_non_empty = reply.is_withheld or reply.has_more
-            worker.picker.report(ask.queue, ask.most, ask.most if is_non_empty else brought)
+            worker.picker.report(request.queue, request.most, request.most if is_non_empty else brought)
             has_asked = True
-            is_full |= brought >= ask.most
-        worker.controls.note_fetch(ask.queue, reply)
+            is_full |= brought >= request.most
+        worker.controls.note_fetch(request.queue, reply)
         if reply.newest:
-            worker.watcher.report(ask.queue, reply)
-        receive(worker, ask.queue, reply)
+            worker.watcher.report(request.queue, reply)
+        receive(worker, request.queue, reply)
     if has_asked:
         worker.pace.note_fetch(is_full=is_full)
         worker.publish_load()

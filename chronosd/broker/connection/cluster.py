@@ -283,7 +283,7 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
     def _lost(self, node: str, error: BrokerError) -> _Silence:
-        """A node does not answer: it rests, and another one may have its slots soon.
+        """Puts a node that does not answer in backoff. Another node may have its slots soon.
 
         One that has only closed a connection is asked again at once, over a new one. Callers decide by the
         result, because a concurrent call may find the node answering at any time.

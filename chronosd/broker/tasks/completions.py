@@ -53,69 +53,69 @@ class Completions:
     moves: dict[type[Transition], list[Any]] = field(default_factory=dict)
     """All other transitions, by type."""
 
-    def add(self, move: Transition) -> None:
+    def add(self, transition: Transition) -> None:
         """Adds the transition of one run."""
-        if isinstance(move, Completed):
-            self.completed.append(move)
+        if isinstance(transition, Completed):
+            self.completed.append(transition)
         else:
-            self.moves.setdefault(type(move), []).append(move)
+            self.moves.setdefault(type(transition), []).append(transition)
 
     def take(self) -> list[EndCommand]:
         """Removes all transitions, and returns them as commands of at most 500 tasks."""
-        moves, self.moves = self.moves, {}
+        transitions, self.moves = self.moves, {}
         completed, self.completed = self.completed, []
         made: list[EndCommand] = [
             (complete(self.queue, part, fetched=self.fetched), [entry for entry, _, _ in part])
             for part in in_parts(completed)
         ]
-        for kind in _ORDER if moves else ():
-            of_kind = moves.get(kind, [])
+        for kind in _ORDER if transitions else ():
+            of_kind = transitions.get(kind, [])
             for part in in_parts(of_kind, 1 if kind is Undecodable else BATCH):
                 made += self._commands(kind, part)
         return made
 
-    def _commands(self, kind: type[Transition], moves: Sequence[Any]) -> Iterator[EndCommand]:
+    def _commands(self, kind: type[Transition], transitions: Sequence[Any]) -> Iterator[EndCommand]:
         """Yields one command, or several if a message cannot be encoded. That task alone is archived with its
         stored message; otherwise it would block the rest of the batch forever."""
         try:
-            yield self._command(kind, moves), [move.entry for move in moves]
+            yield self._command(kind, transitions), [transition.entry for transition in transitions]
         except MessageError as error:
-            if len(moves) > 1:
-                half = len(moves) // 2
-                yield from self._commands(kind, moves[:half])
-                yield from self._commands(kind, moves[half:])
+            if len(transitions) > 1:
+                half = len(transitions) // 2
+                yield from self._commands(kind, transitions[:half])
+                yield from self._commands(kind, transitions[half:])
             else:
-                archived = _unwritable(moves[0], str(error))
+                archived = _unwritable(transitions[0], str(error))
                 yield self._command(Archived, [archived]), [archived.entry]
 
-    def _command(self, kind: type[Transition], moves: Sequence[Any]) -> Command[Any]:
+    def _command(self, kind: type[Transition], transitions: Sequence[Any]) -> Command[Any]:
         queue, fetched = self.queue, self.fetched
         if self.dead_letters is not None:
-            moves = self.dead_letters.after(moves, queue)
+            transitions = self.dead_letters.after(transitions, queue)
         if kind is Requeued:
-            return requeue(queue, moves)
+            return requeue(queue, transitions)
         if kind is Discarded:
-            return discard(queue, moves, fetched=fetched)
+            return discard(queue, transitions, fetched=fetched)
         if kind is Retried:
-            return retry(queue, moves, fetched=fetched)
+            return retry(queue, transitions, fetched=fetched)
         if kind is Retained:
-            return retain(queue, moves)
+            return retain(queue, transitions)
         if kind is Archived:
-            return archive(queue, moves, fetched=fetched)
-        (undecodable,) = moves
+            return archive(queue, transitions, fetched=fetched)
+        (undecodable,) = transitions
         return archive_undecodable(queue, *undecodable)
 
     def entries(self) -> Iterable[bytes]:
         """The entries of all transitions."""
-        others = [move.entry for moves in self.moves.values() for move in moves]
+        others = [transition.entry for transitions in self.moves.values() for transition in transitions]
         return [entry for entry, _, _ in self.completed] + others
 
     def __len__(self) -> int:
         return len(self.completed) + sum(map(len, self.moves.values()))
 
 
-def _unwritable(move: Retained | Retried | Archived, why: str) -> Archived:
-    message = move.message
+def _unwritable(transition: Retained | Retried | Archived, why: str) -> Archived:
+    message = transition.message
     assert message is not None  # otherwise there would have been nothing to encode
-    dead = move if isinstance(move, Archived) else Archived(move.entry, message.id, message)
+    dead = transition if isinstance(transition, Archived) else Archived(transition.entry, message.id, message)
     return replace(dead, message=None, kind=message.kind, fields={**dead.fields, Field.ERROR: why})

@@ -80,50 +80,64 @@ class DeadLetters:
         also = tuple(reason for reason in OPTIONAL_REASONS if getattr(given, reason))
         return cls(given.kind, namespace.queue(given.queue), also=also)
 
-    def after(self, moves: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
-        """The same moves, each with the task that follows if it makes a dead letter."""
+    def after(self, transitions: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
+        """The same transitions, each with its follow-up task if it makes a dead letter."""
         made: dict[str, Sequence[NextTask]] = {}  # once for each group
         followed: list[Transition] = []
-        for move in moves:
-            match move:
-                case Archived() if move.withdrawal:
-                    more = self.withdrawn(queue, move.task_id, *move.withdrawal, crashes=move.crashes)
-                    move = replace(move, follow=more)
-                case Discarded() if move.withdrawal:
-                    move = move._replace(follow=self.withdrawn(queue, move.task_id, *move.withdrawal))
-                case Requeued():
-                    move = move._replace(
-                        if_cancelled=self.withdrawn(queue, move.task_id, CANCELLED, move.message)
+        for transition in transitions:
+            match transition:
+                case Archived() if transition.withdrawal:
+                    more = self.withdrawn(
+                        queue, transition.task_id, *transition.withdrawal, crashes=transition.crashes
                     )
-                case Retried() if self.also or move.failure:
-                    more = self.withdrawn(queue, move.task_id, CANCELLED, move.message, move.crashes)
-                    move = replace(move, if_expired=self._if_expired(queue, move), if_cancelled=more)
+                    transition = replace(transition, follow=more)
+                case Discarded() if transition.withdrawal:
+                    transition = transition._replace(
+                        follow=self.withdrawn(queue, transition.task_id, *transition.withdrawal)
+                    )
+                case Requeued():
+                    transition = transition._replace(
+                        if_cancelled=self.withdrawn(queue, transition.task_id, CANCELLED, transition.message)
+                    )
+                case Retried() if self.also or transition.failure:
+                    more = self.withdrawn(
+                        queue, transition.task_id, CANCELLED, transition.message, transition.crashes
+                    )
+                    transition = replace(
+                        transition, if_expired=self._if_expired(queue, transition), if_cancelled=more
+                    )
                 case Archived(message=Message() as known):
-                    facts = (known.kind, known.last_err, known.payload, known.retried, move.crashes)
-                    move = replace(move, follow=self.following(queue, move.task_id, *facts))
+                    facts = (known.kind, known.last_err, known.payload, known.retried, transition.crashes)
+                    transition = replace(transition, follow=self.following(queue, transition.task_id, *facts))
                 case Archived():
-                    error = str(move.fields.get(Field.ERROR, ""))
-                    more = self.following(queue, move.task_id, move.kind, error, crashes=move.crashes)
-                    move = replace(move, follow=more)
+                    error = str(transition.fields.get(Field.ERROR, ""))
+                    more = self.following(
+                        queue, transition.task_id, transition.kind, error, crashes=transition.crashes
+                    )
+                    transition = replace(transition, follow=more)
                 case Undecodable(record=known):
                     more = self.following(queue, known.id, known.kind, known.last_err)
-                    move = move._replace(follow=more)
+                    transition = transition._replace(follow=more)
                 case Retained(follow=[MemberDone(group=group) as done]):
                     if group.id not in made:
                         callback = group.callback
                         made[group.id] = self.following(
                             callback.queue, callback.task_id, group.kind, TOO_LONG, group.payload
                         )
-                    move = replace(move, follow=[replace(done, then=made[group.id])])
-            followed.append(move)
+                    transition = replace(transition, follow=[replace(done, then=made[group.id])])
+            followed.append(transition)
         return followed
 
-    def _if_expired(self, queue: QueueKeys, move: Retried) -> Sequence[NextTask]:
-        known = move.message
-        if known and move.failure and not known.no_archive:
-            facts = (known.kind, move.failure, known.payload, known.retried, move.crashes)
-            return self.following(queue, move.task_id, *facts)
-        return self.withdrawn(queue, move.task_id, EXPIRED, known, move.crashes) if move.may_expire else ()
+    def _if_expired(self, queue: QueueKeys, transition: Retried) -> Sequence[NextTask]:
+        known = transition.message
+        if known and transition.failure and not known.no_archive:
+            facts = (known.kind, transition.failure, known.payload, known.retried, transition.crashes)
+            return self.following(queue, transition.task_id, *facts)
+        return (
+            self.withdrawn(queue, transition.task_id, EXPIRED, known, transition.crashes)
+            if transition.may_expire
+            else ()
+        )
 
     def withdrawn(
         self,

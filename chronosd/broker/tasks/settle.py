@@ -80,7 +80,7 @@ class Settled:
 
     def count(self, queue: str, row: PendingEntry, decision: RecoveryDecision) -> None:
         """Counts the decision for one entry."""
-        move, how, message = decision
+        transition, how, message = decision
         if how == "cancelled":
             counter = "discarded" if message and message.no_archive else "archived"
         else:
@@ -92,7 +92,7 @@ class Settled:
             (self.archived_ids if counter == "archived" else self.retried_ids).append(row.task_id)
         task_id = row.task_id or (message.id if message else "")
         kind, attempt = (message.kind, attempt_number(row, message)) if message else ("", 0)
-        left = move.message if isinstance(move, Retried | Archived) else None
+        left = transition.message if isinstance(transition, Retried | Archived) else None
         error = left.last_err if left else ""
         self.ends.append(Ended(queue, text(row.entry), task_id, kind, how, attempt, stored(row.trace), error))
 

@@ -145,18 +145,18 @@ class MaintenanceLoop:
             self.due_at = min(self.due_at, self._asked_at)
         return None
 
-    def _end_pass(self, done: PassResult, now: float) -> None:
+    def _end_pass(self, result: PassResult, now: float) -> None:
         self._pass = None
         self.returned_at = now
-        self._log_changes(done.errors)
-        if done.errors and not done.has_progress:
+        self._log_changes(result.errors)
+        if result.errors and not result.has_progress:
             self.due_at = now + self._backoff.after_failure()
             return
         self._backoff.failures = 0
-        if done.next_in_s is None:
+        if result.next_in_s is None:
             self.due_at = align_to_tick(now + self.work.interval_s, now)
         else:
-            self.due_at = now + done.next_in_s
+            self.due_at = now + result.next_in_s
 
     def _log_changes(self, errors: Mapping[str, BrokerError]) -> None:
         """Logs errors that are new since the last pass, and those that are over."""
@@ -195,7 +195,7 @@ def succeeded(
             yield item, reply
 
 
-def run_together(works: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
+def run_together(operations: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
     """Runs operations side by side, so that they share their round trips.
 
     Returns the results and the errors by key, so that one failing queue, such as a queue whose key has the
@@ -207,13 +207,13 @@ def run_together(works: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T],
 
     def resume(key: K, replies: list[Any] | None) -> None:
         try:
-            waiting[key] = works[key].send(replies)  # type: ignore[arg-type] # None begins it
+            waiting[key] = operations[key].send(replies)  # type: ignore[arg-type] # None begins it
         except StopIteration as end:
             results[key] = end.value
         except BrokerError as error:
             errors[key] = error
 
-    for key in works:
+    for key in operations:
         resume(key, None)
     while waiting:
         batch, waiting = waiting, {}

@@ -44,7 +44,7 @@ class PollingLease:
         owner: the name of this run of the daemon.
         is_fit: whether this daemon can poll for others.
         on_change: called after `is_standby` has changed.
-        is_guest: it runs in an application's process, which may stall it, so no daemon relies on it.
+        is_in_process: it runs in an application's process, which may stall it, so no daemon relies on it.
     """
 
     name = "polling_lease"

@@ -69,29 +69,29 @@ class Entries:
             self.free(run.slot)
             run.slot = -1
 
-    def add_unrunnable(self, key: EntryKey, kind: str, end: CountedOutcome) -> None:
+    def add_unrunnable(self, key: EntryKey, kind: str, counted: CountedOutcome) -> None:
         """Holds an entry that ends without a run.
 
         It takes a slot like a run, so that the supervisor can count it if the worker dies. If no slot is
         free, such a death leaves it uncounted.
         """
-        counter = self._tally.counter(key[0], kind, end)
+        counter = self._tally.counter(key[0], kind, counted)
         slot = self.claim(key, time.monotonic_ns())
         if slot >= 0:
             self._board.finish(slot, counter)
         self.unrunnable[key] = UnrunnableEntry(slot, counter)
 
-    def recount(self, keys: Iterable[EntryKey], end: CountedOutcome) -> None:
+    def recount(self, keys: Iterable[EntryKey], counted: CountedOutcome) -> None:
         """Changes the outcome as which these entries will be counted."""
         for key in keys:
             unrunnable = self.unrunnable.get(key)
             if unrunnable is not None:
-                unrunnable.counter = self._tally.instead(unrunnable.counter, end)
+                unrunnable.counter = self._tally.instead(unrunnable.counter, counted)
             holder = unrunnable or self.runs.get(key)
             if holder is not None and holder.slot >= 0:
                 counter = self._board.counter(holder.slot)
                 if counter:  # else it is requeued, which is not counted
-                    self._board.finish(holder.slot, self._tally.instead(counter, end))
+                    self._board.finish(holder.slot, self._tally.instead(counter, counted))
 
     def acknowledged(self, queue: int, entries: Iterable[bytes]) -> None:
         """Redis has ended these entries: counts their outcomes and frees their slots."""
@@ -112,7 +112,7 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Redis has refused to end these entries: those without a run give up their slots.
+        """Redis has refused to acknowledge these entries. Entries without a run give up their slots.
 
         Otherwise a queue that is full of undecodable messages, and whose dead letters Redis refuses, would
         fill the board and keep all other tasks from running.

@@ -60,7 +60,7 @@ class Inbox:
         yield from self.body_reads
 
     def request(self, count: int) -> None:
-        """A cycle that asks for so many tasks was sent ahead."""
+        """Records that an overlapping cycle has requested this many tasks."""
         self.requested += count
 
     def end_request(self, count: int) -> None:

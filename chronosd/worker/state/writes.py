@@ -1,4 +1,4 @@
-"""What a worker has yet to write to Redis: the transitions of ended tasks, and the steps of running ones."""
+"""A worker's pending writes to Redis: the transitions of ended tasks, and the steps of running ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from chronosd.worker.steps import StepWriter, Storing
 
 @dataclass(slots=True)
 class Batch:
-    """A command that ends entries or stores steps. It is resent until Redis has executed it."""
+    """A command that acknowledges entries or stores steps. It is resent until Redis has executed it."""
 
     queue: int
     command: Command[Any]
