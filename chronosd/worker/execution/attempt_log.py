@@ -52,6 +52,8 @@ def _shown(text: str, most: int) -> str:
 
 
 def _add(run: Run, at: float, level: str, name: str, text: str) -> None:
+    """Raises for values of other types, which an application may put into a record: `stored_log` must not."""
+    at, level, name, text = float(at), str.__str__(level), str.__str__(name), str.__str__(text)
     if len(text) > _HELD:
         text = mask(text)[:_HELD]
     if run.log_lines is None:
@@ -67,11 +69,18 @@ def _with_exception(text: str, exc_info: Any) -> str:
     return text if error is None else f"{text}\n{describe(error)}"
 
 
+def _value_text(value: Any) -> str:
+    """With ``__structlog__``, a class chooses what structlog's JSON shows instead of its ``repr``."""
+    if type(value) in _SCALARS:
+        return repr(value)
+    return log.safe_repr(value.__structlog__() if hasattr(type(value), "__structlog__") else value)
+
+
 def _event_text(event: Mapping[str, Any]) -> str:
     text = str(event.get("event", ""))
     for name, value in event.items():
         if name not in _NOT_FIELDS:
-            text += f" {name}={value!r}" if type(value) in _SCALARS else f" {name}={log.safe_repr(value)}"
+            text += f" {name}={_value_text(value)}"
     if event.get("exc_info"):
         return _with_exception(text, event["exc_info"])
     if isinstance(formatted := event.get("exception"), str):  # by the processor `format_exc_info`
@@ -103,22 +112,27 @@ def watch_logging() -> None:
 
 
 def _add_record(run: Run, logger: logging.Logger, record: logging.LogRecord) -> None:
-    if record.name.startswith("chronosd.") or _is_below_handlers(logger, record.levelno):
+    if record.name.startswith("chronosd.") or _is_silenced(logger, record.levelno):
         return
     fields = record.__dict__
     if isinstance(record.msg, dict) and "event" in record.msg:  # from structlog's `wrap_for_formatter`
         text = _event_text(record.msg)
     else:
-        text = fields.get("message") or log.message_of(record)  # formatted once, if a handler has done so
+        formatted = fields.get("message")  # by a handler; a JSON formatter may leave a dict there
+        text = formatted if isinstance(formatted, str) else log.message_of(record)
         if len(fields) > _PLAIN_RECORD or "message" not in fields:
             text += _extra_text(fields)
     if record.exc_info:
         text = _with_exception(text, record.exc_info)
-    _add(run, record.created, str(record.levelname), record.name, text)
+    at = record.created if isinstance(record.created, float) else time.time()
+    _add(run, at, str(record.levelname), record.name, text)
 
 
-def _is_below_handlers(logger: logging.Logger | None, level: int) -> bool:
-    """Whether there are handlers, and all have a higher level, as under a root logger at DEBUG."""
+def _is_silenced(logger: logging.Logger | None, level: int) -> bool:
+    """Whether the application has configured that no handler emits such a record.
+
+    Either all handlers have a higher level, or the logger does not propagate and has only a NullHandler.
+    """
     has_handlers = False
     while logger is not None:
         for handler in logger.handlers:
@@ -126,7 +140,9 @@ def _is_below_handlers(logger: logging.Logger | None, level: int) -> bool:
                 if level >= handler.level:
                     return False
                 has_handlers = True
-        logger = logger.parent if logger.propagate else None
+        if not logger.propagate:
+            return has_handlers or bool(logger.handlers)
+        logger = logger.parent
     return has_handlers
 
 

@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from chronosd import SkipRetry, State, TaskFailed
-from chronosd.testing import make_task
+from chronosd import Chain, SkipRetry, State, TaskFailed
+from chronosd.testing import RecordingClient, make_task
 from tests.support import limited_jobs as jobs
 from tests.support.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
@@ -55,6 +55,15 @@ def test_a_task_that_a_cancellation_has_archived_says_so(form):
 def test_too_much_data_archives_the_task_at_once(form):
     with pytest.raises(TaskFailed, match=r"progress data.*8"):
         form.result(form.enqueue(jobs.report.bind(9000)), timeout=LONG_S)
+
+
+@pytest.mark.parametrize("is_recording", [False, True])
+def test_a_cancelled_workflow_says_so(client, is_recording):
+    client = RecordingClient() if is_recording else client
+    chain = client.enqueue_chain(Chain().then("a").then("b"))
+    assert not client.status(chain).cancel_requested
+    client.cancel_workflow(chain)
+    assert client.status(chain).cancel_requested
 
 
 def test_data_that_is_no_json_is_rejected():

@@ -53,6 +53,22 @@ SETUPS = {
         "logging.root.addHandler(FindsCaller())",
         ["warning", "event card='4242'"],
     ),
+    "a silenced logger": (
+        "shop = logging.getLogger('shop'); shop.addHandler(logging.NullHandler()); shop.propagate = False",
+        ["event card='4242'"],
+    ),
+    "a formatter that changes the types of a record's fields": (
+        "own = logging.StreamHandler(); own.format = lambda r: vars(r).update(**odd) or r.msg;"
+        " odd = dict(message=dict(order=7), created='now'); logging.root.addHandler(own)",
+        ["warning", "event card='4242'"],
+    ),
+    "a value with __structlog__": (
+        "Card = type('Card', (), dict(__structlog__=lambda _: '****'));"
+        " structlog.configure([lambda _, __, event: dict(event, card=Card()),"
+        " structlog.processors.JSONRenderer()],"
+        " logger_factory=structlog.PrintLoggerFactory(sys.stderr))",
+        ["warning", "event card='****'"],
+    ),
     "structlog's processors": (
         PRINTED.format("structlog.PrintLoggerFactory(sys.stderr)"),
         ["warning", "event card='****' func_name='charge'"],
@@ -84,4 +100,4 @@ def test_lines_are_kept_and_the_application_s_output_is_unchanged(program, name)
         assert json.loads(kept) == (expected if mode == "on" else None)
         outputs[mode] = [line.partition("[")[2] for line in printed], errors  # without structlog's time
     assert outputs["on"] == outputs["off"]
-    assert "warning" in outputs["on"][1]
+    assert ("warning" in outputs["on"][1]) == ("warning" in expected)
