@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Compares the rate of empty tasks, and of tasks that log one line, with that of another installation.
 
-    python -m tests.bench.task_logs OTHER/bin/python [--tasks N] [--rounds N]
+    python -m tests.bench.task_logs OTHER/bin/python [--tasks N] [--rounds N] [--concurrency N] [--empty]
 
-Each installation has a server, and a daemon with one worker at concurrency 64 that logs to a file. They take
+Each installation has a server, and a daemon with one worker that logs to a file. They take
 short turns, so that a change in the machine's speed affects both. The figures are medians.
 Exit code 1 if a kind runs at less than 0.95 of the other installation's rate.
 """
@@ -54,7 +54,7 @@ Side = tuple[Lab, "subprocess.Popen[bytes]"]
 
 
 @contextmanager
-def side(python: str) -> Iterator[Side]:
+def side(python: str, concurrency: int) -> Iterator[Side]:
     """A server, and a daemon that this interpreter runs."""
     with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Lab(Path(name)) as lab:
         handlers = (
@@ -64,7 +64,7 @@ def side(python: str) -> Iterator[Side]:
         )
         (lab.folder / "compared.py").write_text(HANDLERS + "".join(handlers))
         config = {"redis": lab.server.url, "namespace": NAMESPACE, "queues": [QUEUE]}
-        config |= {"workers": 1, "concurrency": 64, "handlers": ["compared"], "pythonpath": [name]}
+        config |= {"workers": 1, "concurrency": concurrency, "handlers": ["compared"], "pythonpath": [name]}
         (lab.folder / "chronos.yaml").write_text(yaml.safe_dump(config))
         env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
         env |= {VARIABLE: str(lab.folder / "tally"), "RUNTIME_DIRECTORY": str(lab.folder / "run")}
@@ -105,11 +105,13 @@ def main() -> int:
     parser.add_argument("python", help="the interpreter of the other installation")
     parser.add_argument("--tasks", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=11)
+    parser.add_argument("--concurrency", type=int, default=64)
+    parser.add_argument("--empty", action="store_true", help="only the tasks that log nothing")
     given = parser.parse_args()
     with ExitStack() as stack:
         pythons = (sys.executable, os.path.abspath(given.python))
-        sides = [stack.enter_context(side(python)) for python in pythons]
-        kinds = [f"{sort} {name}" for name in STATEMENTS for sort in SORTS]
+        sides = [stack.enter_context(side(python, given.concurrency)) for python in pythons]
+        kinds = [f"{sort} {name}" for name in (["empty"] if given.empty else STATEMENTS) for sort in SORTS]
         ratios = [compare(sides, kind, given.tasks, given.rounds) for kind in kinds]
     return 0 if min(ratios) >= MIN_RATIO else 1
 

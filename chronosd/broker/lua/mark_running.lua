@@ -3,13 +3,15 @@
 -- ARGV     1 task key prefix, then per task: entry, id
 -- Returns  how many were marked
 -- Note     started_at is valid while run is equal to sid. A cycle takes milliseconds, so now is near enough.
+--          A run that was marked before its start is marked again later, and keeps the first time.
 --#include clock
 local prefix, marked = ARGV[1], 0
 
 for i = 2, #ARGV, 2 do
   local entry, key = ARGV[i], prefix .. ARGV[i + 1]
-  if redis.pcall('HGET', key, 'sid') == entry then
-    redis.call('HSET', key, 'run', entry, 'started_at', now_ms)
+  local task = redis.pcall('HMGET', key, 'sid', 'run')
+  if task[1] == entry then
+    if task[2] ~= entry then redis.call('HSET', key, 'run', entry, 'started_at', now_ms) end
     marked = marked + 1
   end
 end

@@ -52,6 +52,8 @@ _STACKS_S = 60.0
 _QUEUES_S = 1.0
 _DAEMONS_S = 2.0
 _HISTORY_S = 15.0
+_STALE_S = 10.0
+"""A value that has been due for so long had no viewer, and a page must not show it as current."""
 """Daemons write a minute a few seconds after it has ended."""
 
 SPANS = {"1": 3600, "3": 3 * 3600, "24": 86_400, "168": 7 * 86_400}
@@ -110,8 +112,8 @@ class Recent(Generic[T]):
 
     Args:
         read: reads it, given the previous value.
-        patience_s: how long a page waits for the first value, and for a new one after `outdate`. Otherwise it
-            gets the previous value at once.
+        patience_s: how long a page waits for the first value, and for a new one after `outdate` or after a
+            time without viewers. Otherwise it gets the previous value at once.
     """
 
     def __init__(
@@ -138,6 +140,8 @@ class Recent(Generic[T]):
     async def get(self) -> T | None:
         """The value; None if there is none yet."""
         until = time.monotonic() + self._patience_s
+        if self._task is None and 0 < self._due_at < time.monotonic() - _STALE_S:
+            self.outdate()
         while True:
             now = time.monotonic()
             if self._task is None and now >= self._due_at:

@@ -247,11 +247,11 @@ def test_a_thread_that_is_interrupted_in_a_call_leaves_no_reply_for_the_next_one
 
 INTERRUPTED = """
 import signal, sys
-from chronosd.broker.commands import call, plain
+from chronosd.broker.commands import call, redis_command
 from chronosd.broker.connection.sync_runner import SyncRunner
 
 runner, numbers = SyncRunner(sys.argv[1], timeout_s=60), [*range(50_000), 0.5]
-command = plain("EXISTS", *numbers)
+command = redis_command("EXISTS", *numbers)
 assert runner.run(command) == 0
 interrupts = 0
 

@@ -144,7 +144,7 @@ def test_a_task_that_is_to_run_alone_is_put_off_beside_one_that_lasts_and_keeps_
 ) -> None:
     """The worker fetched nothing until all it ran had ended: beside a handler of many minutes it stood idle
     for as long, and with one such task per worker the whole daemon did."""
-    hasty = SOURCE + "from chronosd.worker import state\nstate.SOLO_WAIT_S = 0.2\n"
+    hasty = SOURCE + "from chronosd.worker.state import isolation\nisolation.FIRST_WAIT_S = 0.2\n"
     one = daemon(handlers=hasty, config=CONFIG | {"workers": 1}).start()
     lasting = client.enqueue("lasts", {}).id
     wait_until(lambda: one.ledger.starts()[lasting] == 1, what="the task that lasts")

@@ -13,7 +13,7 @@ from chronosd.ipc import tally
 from chronosd.ipc.board import Cell, SlotState
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
-from chronosd.worker import state
+from chronosd.worker.state import isolation
 from tests.support.waiting import wait_until
 from tests.support.worker import MakeWorker, WorkerProcess
 
@@ -70,7 +70,7 @@ def runs_others(one: WorkerProcess, queue: str = "default") -> None:
 def test_one_that_is_put_off_is_as_it_was_and_counts_as_nothing(
     worker: MakeWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "SOLO_WAIT_S", 0.2)
+    monkeypatch.setattr(isolation, "FIRST_WAIT_S", 0.2)
     one = worker(HANDLERS, max_crashes=3)
     beside_one_that_lasts(one)
     message = suspect(one, "s")
@@ -106,7 +106,7 @@ def test_while_it_has_not_rested_it_waits_for_no_other(
     worker: MakeWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One after the other, many of them would have kept it from fetching anything all the time."""
-    monkeypatch.setattr(state, "SOLO_WAIT_S", 2.0)
+    monkeypatch.setattr(isolation, "FIRST_WAIT_S", 2.0)
     one = worker(HANDLERS, max_crashes=3)
     beside_one_that_lasts(one)
     ids = {f"s{number}" for number in range(6)}

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from datetime import datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import unquote
 
@@ -357,6 +358,24 @@ def test_a_value_is_read_once_for_all_pages_and_again_after_a_change() -> None:
         value.outdate()
         assert await value.get() == 2
         assert reads == [None, 1]
+
+    asyncio.run(run())
+
+
+def test_after_a_time_without_viewers_a_page_waits_for_a_new_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now, time=time.time)
+    monkeypatch.setattr("chronosd.web.console.sources.time", clock)
+    now = 100.0
+
+    async def read(previous: int | None) -> int:
+        return (previous or 0) + 1
+
+    async def run() -> None:
+        nonlocal now
+        value = Recent(read, every_s=1, patience_s=1000)
+        assert await value.get() == 1
+        now += 900
+        assert await value.get() == 2
 
     asyncio.run(run())
 
