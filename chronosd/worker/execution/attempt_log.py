@@ -40,11 +40,14 @@ def stored_log(run: Run) -> bytes:
     """The run's lines as the value of the hash field; empty if it has logged nothing."""
     if run.log_lines is None:
         return b""
-    lines = [
-        LogLine(at, _shown(level, 20).lower(), _shown(name, _MAX_NAME), _shown(text, MAX_LINE))
-        for at, level, name, text in run.log_lines.copy()  # a thread may still be logging
-    ]
-    return encode_log(run.attempt, lines, run.log_count)
+    try:
+        lines = [
+            LogLine(at, _shown(level, 20).lower(), _shown(name, _MAX_NAME), _shown(text, MAX_LINE))
+            for at, level, name, text in run.log_lines.copy()  # a thread may still be logging
+        ]
+        return encode_log(run.attempt, lines, run.log_count)
+    except Exception:  # the application may put anything into a record, and the outcome must still be written
+        return b""
 
 
 def _shown(text: str, most: int) -> str:
@@ -52,8 +55,6 @@ def _shown(text: str, most: int) -> str:
 
 
 def _add(run: Run, at: float, level: str, name: str, text: str) -> None:
-    """Raises for values of other types, which an application may put into a record: `stored_log` must not."""
-    at, level, name, text = float(at), str.__str__(level), str.__str__(name), str.__str__(text)
     if len(text) > _HELD:
         text = mask(text)[:_HELD]
     if run.log_lines is None:
@@ -69,10 +70,8 @@ def _with_exception(text: str, exc_info: Any) -> str:
     return text if error is None else f"{text}\n{describe(error)}"
 
 
-def _value_text(value: Any) -> str:
+def _object_text(value: Any) -> str:
     """With ``__structlog__``, a class chooses what structlog's JSON shows instead of its ``repr``."""
-    if type(value) in _SCALARS:
-        return repr(value)
     return log.safe_repr(value.__structlog__() if hasattr(type(value), "__structlog__") else value)
 
 
@@ -80,7 +79,7 @@ def _event_text(event: Mapping[str, Any]) -> str:
     text = str(event.get("event", ""))
     for name, value in event.items():
         if name not in _NOT_FIELDS:
-            text += f" {name}={_value_text(value)}"
+            text += f" {name}={value!r}" if type(value) in _SCALARS else f" {name}={_object_text(value)}"
     if event.get("exc_info"):
         return _with_exception(text, event["exc_info"])
     if isinstance(formatted := event.get("exception"), str):  # by the processor `format_exc_info`

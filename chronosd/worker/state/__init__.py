@@ -1,7 +1,8 @@
 """The state of one worker. `WorkerState` holds the parts below, and answers questions that concern several.
 
-Each part owns its attributes: other modules read them, and change them only through the part's methods. No
-part does I/O, and all run on the event loop's thread. A task passes through the first five in this order::
+Each part owns its attributes: other modules read them, and change them only through the part's methods. The
+one exception is ``buffer.is_starting``, for speed. No part does I/O, and all run on the event loop's thread.
+A task passes through the first five in this order::
 
     inbox       delivered by Redis, and not yet decoded
     entries     has a slot on the board, from here until Redis has acknowledged it

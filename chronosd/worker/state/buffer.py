@@ -9,12 +9,20 @@ from chronosd.worker.execution.run import Run
 
 
 class Buffer:
-    """Runs in the order in which they start. The hot path reads ``runs`` directly, which saves a call."""
+    """Runs in the order in which they start.
+
+    The hot path reads ``runs`` directly, and the methods that it calls for every task are the deque's own.
+    With a Python method for each change to each part, empty tasks ran 4 % slower.
+    """
 
     def __init__(self) -> None:
         self.runs: deque[Run] = deque()
+        self.append = self.runs.append
+        """Adds a run that starts after all others."""
+        self.remove_at = self.runs.__delitem__
+        """Removes the run at a position of ``runs``."""
         self.is_starting = False
-        """`chronosd.worker.start.start` is at work. A run that ends at once calls it again."""
+        """Guards `chronosd.worker.start.start` against re-entry. That function assigns it, for every task."""
         self.wakes_when_empty = False
         """The end of a run wakes the loop only once the buffer is empty, so that the next cycle is full."""
         self.review_at = 0.0
@@ -29,17 +37,9 @@ class Buffer:
     def __contains__(self, run: Run) -> bool:
         return run in self.runs
 
-    def append(self, run: Run) -> None:
-        """Adds a run that starts after all others."""
-        self.runs.append(run)
-
     def put_back(self, run: Run) -> None:
         """Adds a run that starts before all others."""
         self.runs.appendleft(run)
-
-    def remove_at(self, position: int) -> None:
-        """Removes the run at a position of ``runs``."""
-        del self.runs[position]
 
     def discard(self, run: Run) -> bool:
         """Removes a run; False if it is not here."""
@@ -61,14 +61,6 @@ class Buffer:
     def clear(self) -> None:
         """Removes all runs."""
         self.runs.clear()
-
-    def begin_starting(self) -> None:
-        """Sets ``is_starting``."""
-        self.is_starting = True
-
-    def end_starting(self) -> None:
-        """Clears ``is_starting``."""
-        self.is_starting = False
 
     def wake_only_when_empty(self, is_on: bool) -> None:
         """Sets ``wakes_when_empty``."""

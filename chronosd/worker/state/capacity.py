@@ -34,6 +34,10 @@ class Capacity:
         self.active -= 1
         self.starts_left += 1
 
+    def occupy(self) -> None:
+        """Counts a run as active that ends at once without a start, which does not count as a task."""
+        self.active += 1
+
     def end(self) -> None:
         """The handler of an active run has ended."""
         self.active -= 1

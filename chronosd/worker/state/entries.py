@@ -38,6 +38,8 @@ class Entries:
         self._free_slots = list(range(board.capacity - 1, -1, -1))
         self.runs: dict[EntryKey, Run] = {}
         """Every run, whether it is buffered, running or awaits its acknowledgement."""
+        self.add = self.runs.__setitem__
+        """Holds a run whose slot has been claimed, under its entry's key."""
         self.unrunnable: dict[EntryKey, UnrunnableEntry] = {}
 
     @property
@@ -57,10 +59,6 @@ class Entries:
         """Takes an entry off the board."""
         self._board.free(slot)
         self._free_slots.append(slot)
-
-    def add(self, key: EntryKey, run: Run) -> None:
-        """Holds a run whose slot has been claimed."""
-        self.runs[key] = run
 
     def forget(self, run: Run) -> None:
         """Takes a run off the board whose outcome this worker will not write."""

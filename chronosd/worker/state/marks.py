@@ -17,6 +17,8 @@ class PendingMarks:
         """Active runs whose handlers are entered once they are marked."""
         self._started: list[Run] = []
         """Runs that have started since the last cycle was composed."""
+        self.add_started = self._started.append
+        """Has the cycle after the next mark a run, unless it has ended by then."""
         self._due: list[Run] = []
         """Runs that started before that."""
 
@@ -35,14 +37,11 @@ class PendingMarks:
         del self.waiting[:count]
         return taken
 
-    def add_started(self, run: Run) -> None:
-        """The run is marked by the cycle after the next, unless it has ended by then."""
-        self._started.append(run)
-
     def take_due(self, running: Collection[Run]) -> list[Run]:
         """The runs that a new cycle marks. To be called once for each cycle."""
         due = [run for run in self._due if run in running]
-        self._due, self._started = self._started, []
+        self._due = self._started.copy()
+        self._started.clear()
         return due
 
     def unanswered(self, runs: list[Run]) -> None:

@@ -64,6 +64,7 @@ class WorkerState:
         self.tally = Tally(board, handlers)
         self.handlers = handlers
         self.queues = [Namespace(config.namespace).queue(name) for name in board.queues]
+        self.max_payload = config.max_payload
         self.success_level = log.success_level(config.log.successes)
         self.confirm = Confirm.of(config.redis.confirm)
 

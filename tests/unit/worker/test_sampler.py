@@ -33,7 +33,7 @@ def test_a_process_counts_for_the_task_that_started_it(work):
 
 
 @pytest.mark.parametrize(
-    ("options", "is_shared"), [({}, True), ({"root": "/nonexistent"}, True), ({"is_guest": True}, False)]
+    ("options", "is_shared"), [({}, True), ({"root": "/nonexistent"}, True), ({"is_in_process": True}, False)]
 )
 def test_other_threads_count_for_all_tasks_unless_the_process_is_the_applications(options, is_shared):
     with sampling([thread_pool], **options) as take:
