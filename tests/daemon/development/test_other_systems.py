@@ -226,6 +226,6 @@ def test_without_unix_a_folder_that_looks_like_proc_is_not_sampled(daemon):
     code = (
         "import ctypes; del ctypes.PyDLL\n"  # on Windows it cannot load the C library
         "from chronosd.worker.auto.sampler import Sampler\n"
-        "Sampler([], is_guest=True, root='.').sample([])"
+        "Sampler([], is_in_process=True, root='.').sample([])"
     )
     assert manage(windows, "-c", code).stderr == ""
