@@ -474,7 +474,9 @@ def test_every_command_that_is_used_is_asked_for() -> None:
     used = {
         name
         for path in (*broker.rglob("*.lua"), *broker.rglob("*.py"), *inspector.rglob("*.py"))
-        for name in re.findall(r"(?:redis\.p?call|plain)\(\s*(?:\*\()?['\"]([A-Z]+)", path.read_text())
+        for name in re.findall(
+            r"(?:redis\.p?call|redis_command)\(\s*(?:\*\()?['\"]([A-Z]+)", path.read_text()
+        )
     }
     asked = {str(words[0]) for words in commands_used("k")}
     # the first three ask for the rights, SCAN is doctor's own, and without CLUSTER no node of one is found
