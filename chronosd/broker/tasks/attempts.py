@@ -90,7 +90,7 @@ def read_stack(fields: Mapping[str, Any]) -> str:
 def read_evidence(fields: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """The worker crashes that count against a task, oldest first, for ``TaskDetails.evidence``."""
     attempts = [_attempt(one) for one in _objects(fields.get(Field.ATTEMPTS))]
-    # The hash has only the newest stack, and an interrupted attempt stores none.
+    # Only the newest stack can be matched to its attempt, and an interrupted attempt stores none.
     with_stack = next((one for one in reversed(attempts) if one.outcome != "interrupted"), None)
     stack = text(fields.get(Field.STACK))
     deaths = [

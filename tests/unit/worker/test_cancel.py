@@ -134,7 +134,7 @@ def test_a_thread_that_has_not_begun_does_not_and_one_that_has_goes_on(board: Bo
         await rig.until(lambda: good.started_ns and bad.started_ns)
         for run in (good, bad):
             cancel(rig.worker, run)
-        assert rig.worker.capacity.active == 2, "nobody can interrupt a thread"
+        assert rig.worker.capacity.active == 2, "a thread cannot be interrupted"
         release.set()
         await rig.until(lambda: rig.worker.capacity.active == 0)
         assert [move.task_id for move in rig.done] == ["t0"], "it has succeeded"
