@@ -1,10 +1,12 @@
 """The handlers of the recorded project. Those that fail or hang succeed once the file ``upgraded`` exists."""
 
 import asyncio
+import logging
 import os
 import resource
 import signal
 import sqlite3
+import time
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -216,3 +218,115 @@ async def gatherer(task):
         values = await asyncio.gather(*waits)
     await task.step("after", note, f"{task.id}: after")
     return values
+
+
+class Declined(Exception):
+    def __init__(self, message, code):
+        super().__init__(message)
+        self.code = code
+
+
+def _charge(task):
+    note(f"{task.id}: charge")
+    if not is_upgraded():
+        raise Declined("no funds, zoë", 402) from KeyError("card")
+
+
+def _mail(task):
+    if not is_upgraded():
+        raise SkipRetry("not before the upgrade")
+    note(f"{task.id}: mail")
+
+
+def sync_catcher(task):
+    caught = None
+    try:
+        task.step("charge", _charge, task)
+    except Declined as error:
+        caught = [str(error), error.code, repr(error.__cause__)]
+        task.step("cancel", note, f"{task.id}: cancel")
+    if task.args == "sleeps":
+        task.sleep("wait", "1h")
+    task.step("mail", _mail, task)
+    return caught
+
+
+async def async_catcher(task):
+    caught = None
+    try:
+        await task.step("charge", _charge, task)
+    except Declined as error:
+        caught = [str(error), error.code, repr(error.__cause__)]
+        await task.step("cancel", note, f"{task.id}: cancel")
+    if task.args == "sleeps":
+        await task.sleep("wait", "1h")
+    await task.step("mail", _mail, task)
+    return caught
+
+
+async def impatient(task):
+    async def slow():
+        note(f"{task.id}: slow")
+        await asyncio.Event().wait()
+
+    try:
+        async with asyncio.timeout(0.2):
+            await task.step("slow", slow)
+    except TimeoutError:
+        await task.sleep("wait", "1h")
+    return "gave up"
+
+
+def _late_child(task):
+    return Chain().then("effect", f"{task.id}: late child", delay="30d")
+
+
+async def racer(task):
+    from chronosd import Signal
+
+    child = _child(task, "child") if task.args["child"] else _late_child(task)
+    options = {"stop": Signal("stop"), "go": Signal("go"), "child": child}
+    winner = await task.first("race", options, timeout=task.args["timeout"])
+    await task.step("after", note, f"{task.id}: after")
+    if task.args["sleeps"]:
+        await task.sleep("wait", "1h")
+    return winner
+
+
+def listener(task):
+    lines = []
+    while line := task.wait_for(f"line:{len(lines)}", signal="line", timeout="1d"):
+        task.step(f"note:{len(lines)}", note, f"{task.id}: {line}")
+        lines.append(line)
+    return lines
+
+
+async def picky(task):
+    return await task.wait_for("go", timeout=None, type=dict)
+
+
+async def branches(task):
+    async def branch(name):
+        value = await task.wait_for(name, timeout=None)
+        await task.step(f"after {name}", note, f"{task.id}: {name}")
+        return value
+
+    return await asyncio.gather(*map(branch, task.args))
+
+
+async def parent(task):
+    await task.run("wait", _late_child(task))
+
+
+async def time_limit(task):
+    note(f"{task.args}: {round((task.deadline_at - time.time()) / 3600)} h")
+
+
+async def talkative(task):
+    if is_upgraded():
+        return task.args
+    task.progress(1, 2, "parcels", data=task.args)
+    logging.getLogger("shop").warning("attempt %d for zoë", task.attempt)
+    if task.attempt == 1:
+        raise ValueError("the first failure")
+    raise SkipRetry("the second failure")

@@ -10,6 +10,7 @@ import re
 import sys
 import tarfile
 import time
+from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
 
@@ -23,6 +24,8 @@ _DAY_S = 86_400
 _INSTANT = re.compile(rb"\d{10,16}(\.\d+)?|\d\.\d+e\+?\d\d?")
 _DEADLINE = re.compile(rb'(?<="until":)[\d.]+(?=.*}\n$)|^[\d.]+(?= $)')
 """In the step of a wait for a signal, or of a sleep."""
+_START = re.compile(rb"(?<=s from )\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d")
+"""In the definition of an interval. A recorded start that is near the recording must be in UTC."""
 
 
 def pack(directory, archive):
@@ -64,14 +67,21 @@ def unpack(archive, directory):
 def _shifted(word, packed_at, shift_s):
     """Moves a word that is an instant near the recording, in seconds, milliseconds or microseconds.
 
-    Also moves the deadline inside a stored wait or sleep.
+    Also moves the deadline inside a stored wait or sleep, and the start of an interval.
     """
     if _INSTANT.fullmatch(word):
         number = Decimal(word.decode())
         for unit in (1, 1000, 1_000_000):
             if -_DAY_S < number / unit - packed_at < 400 * _DAY_S:
                 return f"{number + shift_s * unit:f}".encode()
+    word = _START.sub(lambda start: _shifted_start(start[0], packed_at, shift_s), word)
     return _DEADLINE.sub(lambda deadline: _shifted(deadline[0], packed_at, shift_s), word)
+
+
+def _shifted_start(start, packed_at, shift_s):
+    start_at = int(datetime.fromisoformat(start.decode()).replace(tzinfo=UTC).timestamp())
+    shifted_at = int(_shifted(b"%d" % start_at, packed_at, shift_s))
+    return f"{datetime.fromtimestamp(shifted_at, UTC):%Y-%m-%dT%H:%M:%S}".encode()
 
 
 def _with_words(append_only_file, change):
