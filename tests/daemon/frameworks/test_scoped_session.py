@@ -1,0 +1,84 @@
+"""The recipe for SQLAlchemy's `scoped_session` on the page "celery", with a pool of the default size."""
+
+import pytest
+
+from chronosd import State
+from tests.support.documents import DOCUMENTS, blocks
+from tests.support.waiting import LONG_S, wait_until
+
+SECTION = "SQLAlchemy's `scoped_session`"
+CONNECTIONS = 15
+THREADS = 20
+DB = """
+from sqlalchemy import create_engine
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+engine = create_engine("sqlite:///app.db", pool_timeout={pool_timeout_s})
+Session = scoped_session(sessionmaker(engine))
+"""
+TASKS = f"""
+import threading
+from sqlalchemy import event, text
+from chronosd import handler
+from db import Session, engine
+
+together = threading.Barrier({THREADS})
+queried_in, returned_in = [], []
+
+@event.listens_for(engine, "checkin")
+def note_return(*_):
+    returned_in.append(threading.get_ident())
+
+@handler("query", retention="1h", max_retry=0)
+def query(fails: bool):
+    together.wait({LONG_S})  # each task gets a thread of its own, as in a backlog
+    Session.execute(text("SELECT 1")).all()
+    queried_in.append(threading.get_ident())
+    if fails:
+        raise ValueError("after the query")
+
+@handler("probe", retention="1h")
+async def probe():
+    return engine.pool.checkedout(), sorted(queried_in), sorted(returned_in)
+"""
+
+
+def start(project, *, has_recipe, pool_timeout_s):
+    recipe = blocks("celery", "yaml", SECTION) if has_recipe else []
+    app = project("celery", ["handlers: [tasks]\nqueues: [default]\n", *recipe])
+    app.append("db.py", DB.format(pool_timeout_s=pool_timeout_s))
+    app.append("sessions.py", *blocks("celery", "python", SECTION))
+    app.append("tasks.py", TASKS)
+    app.daemon.start()
+
+
+def run_queries(client, *, fails=False):
+    """The errors of the tasks that have failed, once all have ended."""
+    tasks = [client.enqueue("query", {"fails": fails}, retention="1h", max_retry=0) for _ in range(THREADS)]
+    wait_until(lambda: all(client.status(task).done for task in tasks))
+    return [status.error for status in map(client.status, tasks) if status.state is not State.COMPLETED]
+
+
+def probe(client):
+    """The number of connections in use, the threads that have queried, and those that have returned one."""
+    return client.result(client.enqueue("probe", retention="1h"), timeout=LONG_S)
+
+
+def test_without_the_recipe_idle_threads_keep_all_connections(project, client):
+    start(project, has_recipe=False, pool_timeout_s=0.1)
+    errors = run_queries(client)
+    assert len(errors) == THREADS - CONNECTIONS
+    symptom = "QueuePool limit of size 5 overflow 10 reached"
+    assert all(symptom in error for error in errors)
+    assert symptom in DOCUMENTS["troubleshooting"]
+    in_use, queried_in, returned_in = probe(client)
+    assert (in_use, len(queried_in), returned_in) == (CONNECTIONS, CONNECTIONS, [])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_with_the_recipe_each_thread_returns_its_connection(project, client, fails):
+    start(project, has_recipe=True, pool_timeout_s=LONG_S)
+    assert run_queries(client, fails=fails) == ["ValueError: after the query"] * (THREADS if fails else 0)
+    in_use, queried_in, returned_in = probe(client)
+    assert (in_use, len(set(queried_in))) == (0, THREADS)
+    assert returned_in == queried_in
