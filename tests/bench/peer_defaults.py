@@ -10,10 +10,16 @@ Handlers append the start and the end of each attempt to a file, so the figures 
     timeouts         attempts that ran until the time limit or beyond
     killed_workers   processes that started a task and did not survive the run
     tasks_per_s      finished tasks, between the first start and the last end
-    peak_mib         the highest PSS of all the queue's processes and their children, sampled twice a second
     most_at_once     the most attempts in one process at one time
     most_computing   the same for the part of the attempts that computes
     took_s           the time from the first start to the last end
+
+Every workload also reports the PSS of all the queue's processes and their children:
+
+    start_mib        when idle before any task, measured in a separate start
+    peak_mib         the highest value during the run, sampled twice a second
+    after_mib        ten seconds after the last task; tasks that remain when a run is stopped are empty
+    retained_mib     after_mib less start_mib
 
 The row `baseline` is the installation of chronosd that `--baseline` names.
 """
@@ -38,6 +44,7 @@ from tests.bench.peer_workloads import RIVALS, Trial, medians
 
 CODE = Path(__file__).with_name("default_code")
 SAMPLE_S = 0.5
+SETTLE_S = 10
 BASELINE = "baseline"
 TIMER_LEAD_S = 0.1
 """A queue starts its timer shortly before the handler records its start."""
@@ -54,7 +61,7 @@ class Observer:
         self._attempts = {}
         self.finished = set()
         self.died_at = {}
-        self.peak_pss = 0
+        self.peak_mib = 0
 
     def watch(self):
         """All attempts in the order of their starts, once all tasks have finished or the run's time is up.
@@ -65,8 +72,7 @@ class Observer:
         self._trial.wait(self._events.peek)
         until = time.monotonic() + load.limit_s
         while len(self.finished) < load.tasks and time.monotonic() < until:
-            pss = self._trial.total(lambda process: process.memory_full_info().pss)
-            self.peak_pss = max(self.peak_pss, pss)
+            self.peak_mib = max(self.peak_mib, self._trial.pss_mib())
             time.sleep(SAMPLE_S)
             self._read_events()
         return self._with_ends(self._attempts)
@@ -77,6 +83,13 @@ class Observer:
         if len(self.finished) < self._trial.shape.tasks:
             raise RuntimeError(f"only {len(self.finished)} of {self._trial.shape.tasks} tasks finished")
         return attempts
+
+    def settle(self):
+        """Ends the backlog, and waits until no attempt has started or ended for SETTLE_S."""
+        with (self._trial.folder / "is_over").open("r+b") as file:
+            file.write(b"\1")
+        events = self._trial.folder / "events"
+        self._trial.wait(lambda: time.time() - events.stat().st_mtime >= SETTLE_S)
 
     def has_timed_out(self, attempt):
         return attempt.ended_at - attempt.started_at >= self._trial.shape.timeout_s - TIMER_LEAD_S
@@ -128,11 +141,10 @@ def first_attempts(attempts):
     return first.values()
 
 
-def backlog(trial):
+def backlog(trial, observer):
     """The workers start with all tasks waiting."""
     trial.enqueue()
     trial.start()
-    observer = Observer(trial)
     attempts = observer.watch()
     return {
         "started": len(attempts),
@@ -141,17 +153,15 @@ def backlog(trial):
         "timeouts": sum(map(observer.has_timed_out, attempts)),
         "killed_workers": len(observer.died_at),
         "tasks_per_s": len(observer.finished) / duration_s(attempts),
-        "peak_mib": observer.peak_pss / 2**20,
         "most_at_once": most_at_once(attempts),
         "most_computing": most_at_once(observer.computations()),
     }
 
 
-def reload(trial):
+def reload(trial, observer):
     """The same backlog on a new daemon, and on the new workers of a reload."""
     trial.enqueue()
     trial.start()
-    observer = Observer(trial)
     first = observer.watch_all()
     trial.parent.send_signal(signal.SIGHUP)
     trial.wait(lambda: not any(psutil.pid_exists(attempt.pid) for attempt in first))
@@ -161,15 +171,14 @@ def reload(trial):
     return {"took_s": duration_s(first), "after_reload_took_s": duration_s(second)}
 
 
-def fleet(trial):
-    """Tasks arrive together at four idle daemons: how many each one takes."""
+def fleet(trial, observer):
+    """Tasks arrive together at several idle daemons: how many each one takes."""
     daemons = []
-    for _ in range(4):
+    for _ in range(trial.shape.daemons):
         trial.start()
         trial.wait(trial.is_idle)
         daemons.append({child.pid for child in psutil.Process(trial.parent.pid).children(recursive=True)})
     trial.enqueue()
-    observer = Observer(trial)
     attempts = observer.watch()
     shares = [sum(attempt.pid in pids for attempt in first_attempts(attempts)) for pids in daemons]
     return {
@@ -180,12 +189,12 @@ def fleet(trial):
     }
 
 
-def order(trial):
+def order(trial, observer):
     """For the tasks of a backlog, how many later tasks start before them."""
     trial.enqueue()
     trial.start()
     started, overtakers = [], []
-    for attempt in first_attempts(Observer(trial).watch_all()):
+    for attempt in first_attempts(observer.watch_all()):
         overtakers.append(len(started) - bisect.bisect(started, attempt.task))
         bisect.insort(started, attempt.task)
     return {
@@ -194,12 +203,12 @@ def order(trial):
     }
 
 
-def result_delay(trial):
+def result_delay(trial, observer):
     """The time from the end of a handler until `result` returns."""
     trial.start()
     trial.wait(trial.is_idle)
     returned_at = json.loads(trial.call("results"))
-    delays_s = [returned_at[attempt.task] - attempt.ended_at for attempt in Observer(trial).watch_all()]
+    delays_s = [returned_at[attempt.task] - attempt.ended_at for attempt in observer.watch_all()]
     return {"median_ms": statistics.median(delays_s) * 1000, "worst_ms": max(delays_s) * 1000}
 
 
@@ -231,8 +240,19 @@ WORKLOADS = {
         replace(_COMPUTING, tasks=300, limit_s=20, makes_thumbnail=True),
         (OURS, BASELINE, "celery"),
     ),
-    "numpy": (backlog, _SVD, (OURS, "celery")),
-    "numpy-one-thread": (backlog, replace(_SVD, blas_threads=1), (OURS, "celery")),
+    "numpy": (backlog, _SVD, (OURS, BASELINE, "celery")),
+    "numpy-one-thread": (backlog, replace(_SVD, blas_threads=1), (OURS, BASELINE, "celery")),
+    "arrays": (
+        backlog,
+        replace(_COMPUTING, tasks=400, limit_s=20, uses_arrays=True),
+        (OURS, BASELINE, "celery"),
+    ),
+    "pandas": (
+        backlog,
+        replace(_COMPUTING, tasks=200, limit_s=20, uses_pandas=True),
+        (OURS, BASELINE, "celery"),
+    ),
+    "holding": (backlog, Load(tasks=400, limit_s=20, wait_s=1, held_mib=30), (OURS, BASELINE, *RIVALS)),
     "requests": (
         backlog,
         Load(tasks=8_000, limit_s=15, request_s=0.08),
@@ -240,13 +260,13 @@ WORKLOADS = {
     ),
     "long-waits": (reload, Load(tasks=200, limit_s=60, wait_s=2), (OURS, BASELINE)),
     "empty": (backlog, Load(tasks=100_000, limit_s=15), (OURS, BASELINE)),
-    "fleet": (fleet, replace(_COMPUTING, tasks=64), (OURS,)),
+    "fleet": (fleet, replace(_COMPUTING, tasks=64, daemons=4), (OURS, BASELINE)),
     "order": (
         order,
         Load(tasks=10_000, limit_s=60, wait_s=0.5, wait_every=40),
-        (OURS, f"{OURS} concurrency=4"),
+        (OURS, BASELINE, f"{OURS} concurrency=4"),
     ),
-    "result": (result_delay, Load(tasks=15, limit_s=10, wait_s=0.7), (OURS,)),
+    "result": (result_delay, Load(tasks=15, limit_s=10, wait_s=0.7), (OURS, BASELINE)),
 }
 
 
@@ -264,16 +284,39 @@ def slow_server(delay_s):
             server.kill()
 
 
+def idle_mib(trial):
+    """The memory of workers without tasks. They are stopped again: a backlog must meet new workers."""
+    for _ in range(trial.shape.daemons):
+        trial.start()
+        trial.wait(trial.is_idle)
+    memory_mib = trial.pss_mib()
+    trial.stop()
+    return memory_mib
+
+
 def run_trial(method, name, load, baseline, *, aof):
     queue, *options = name.split()
     queue, python = (OURS, baseline) if queue == BASELINE else (queue, None)
     path = [CODE]
     if load.request_s or load.makes_thumbnail or load.blas_threads is not None:
         path.append(libraries("real-work", ("requests", "pillow", "numpy")))
+    if load.uses_arrays or load.uses_pandas:
+        path.append(libraries("frames", ("pandas",)))
     with slow_server(load.request_s) as url:
         load = replace(load, options=tuple(options), url=url)
         with Trial(queue, load, path, aof=aof, python=python) as trial:
-            return method(trial)
+            (trial.folder / "is_over").write_bytes(b"\0")
+            start_mib = idle_mib(trial)
+            observer = Observer(trial)
+            figures = method(trial, observer)
+            observer.settle()
+            after_mib = trial.pss_mib()
+    return figures | {
+        "start_mib": start_mib,
+        "peak_mib": max(observer.peak_mib, after_mib),
+        "after_mib": after_mib,
+        "retained_mib": after_mib - start_mib,
+    }
 
 
 def measure(workload, peers, repeat, *, aof, scale=1, baseline=None):

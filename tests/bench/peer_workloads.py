@@ -38,6 +38,7 @@ class Trial(ExitStack):
     def __init__(self, queue, shape, path, *, aof, python=None):
         super().__init__()
         self.shape = shape
+        self.parents = []
         program = f"import work, {queue}_app as app; work.main(app)"
         self._command = [python or interpreter(queue), "-c", program]
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
@@ -69,6 +70,7 @@ class Trial(ExitStack):
             self.parent = subprocess.Popen(
                 words, env=env, cwd=self.folder, stdout=log, stderr=log, start_new_session=True
             )
+        self.parents.append(self.parent)
         self.callback(end, self.parent)
         return started_at
 
@@ -80,9 +82,20 @@ class Trial(ExitStack):
                 raise RuntimeError(f"the workers exited, or took more than {LIMIT_S:g} s: {log}")
             time.sleep(0.1)
 
-    def total(self, measure):
-        """A sum over all processes of the queue."""
-        parent, total = psutil.Process(self.parent.pid), 0
+    def stop(self):
+        while self.parents:
+            end(self.parents.pop())
+
+    def pss_mib(self):
+        """The memory of all workers that were started, with their parents and children."""
+        return (
+            sum(self.total(lambda process: process.memory_full_info().pss, parent) for parent in self.parents)
+            / 2**20
+        )
+
+    def total(self, measure, parent=None):
+        """A sum over all processes of one start of the queue, by default the last."""
+        parent, total = psutil.Process((parent or self.parent).pid), 0
         for process in [parent, *parent.children(recursive=True)]:
             with suppress(psutil.NoSuchProcess):
                 total += measure(process)
@@ -158,7 +171,7 @@ def footprint(trial):
 
     found["start_s"] = max(map(first_task_at, pids)) - started_at
     trial.wait(lambda: len(trial.records()) >= 2_000)
-    found["memory_mib"] = trial.total(lambda process: process.memory_full_info().pss) / 2**20
+    found["memory_mib"] = trial.pss_mib()
     killed_at = time.monotonic()
     os.kill(min(pids), signal.SIGKILL)
     trial.wait(lambda: trial.pids() - pids or trial.parent.poll() is not None)

@@ -21,11 +21,18 @@ class Load:
     """The computation is that of Pillow for a JPEG of 6 megapixels."""
     blas_threads: int | None = None
     """The computation is an SVD by NumPy with this many threads; 0 is its default."""
+    uses_pandas: bool = False
+    """The computation derives columns of 200,000 rows, and filters, joins and groups them."""
+    uses_arrays: bool = False
+    """The computation is NumPy arithmetic with temporary arrays of 2 MB."""
     request_s: float = 0
     """Each task first sends a request with `requests` to a local server, which answers after this time."""
     wait_s: float = 0
     wait_every: int = 1
     """Only every nth task of the waiting kind sleeps; the others are empty."""
+    held_mib: int = 0
+    """The memory that a task holds while it sleeps."""
+    daemons: int = 1
     options: tuple[str, ...] = ()
     """Deviations from the defaults, as `name=value`: keys of chronos.yaml, or flags of Celery's worker."""
     url: str = ""

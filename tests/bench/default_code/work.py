@@ -2,6 +2,7 @@
 
 import io
 import json
+import mmap
 import os
 import subprocess
 import sys
@@ -20,7 +21,14 @@ if LOAD.makes_thumbnail:
     from PIL import Image
 if LOAD.blas_threads is not None:
     os.environ["OMP_NUM_THREADS"] = str(LOAD.blas_threads or os.cpu_count())
+if LOAD.blas_threads is not None or LOAD.uses_arrays or LOAD.uses_pandas:
     import numpy
+if LOAD.uses_pandas:
+    import pandas
+
+with open("is_over", "rb") as _file:
+    _is_over = mmap.mmap(_file.fileno(), 1, access=mmap.ACCESS_READ)
+"""Set when a run's time is up. The remaining tasks are then empty, so that the backlog ends."""
 
 _events, _computations = (
     os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT) for name in ("events", "computations")
@@ -55,14 +63,42 @@ def _make_photo() -> None:
     Image.merge("RGB", noise).resize((3000, 2000)).save("photo.jpg", quality=90)
 
 
+def _analyse_sales(i: int) -> None:
+    random, rows = numpy.random.default_rng(i), 200_000
+    sales = pandas.DataFrame(
+        {
+            "shop": random.integers(0, 1_000, rows),
+            "price": random.random(rows),
+            "count": random.integers(1, 9, rows),
+        }
+    )
+    shops = pandas.DataFrame({"region": numpy.arange(1_000) % 20})
+    for percent in range(12):
+        sales["net"] = sales["price"] * sales["count"] * (1 - percent / 100) / 1.19
+        sales["score"] = (sales["net"] - sales["net"].mean()) / sales["net"].std()
+    sales[sales["score"].abs() < 2].join(shops, on="shop").groupby("region")["net"].sum()
+
+
+def _smooth_series(i: int) -> None:
+    values = numpy.random.default_rng(i).random(250_000)
+    for _ in range(40):
+        values = (numpy.roll(values, 1) + 2 * values + numpy.roll(values, -1)) / 4
+
+
 def computing(i: int) -> None:
     with _recorded(i):
+        if _is_over[0]:
+            return
         _request()
         with _recorded(i, _computations):
             if LOAD.makes_thumbnail:
                 _make_thumbnail()
             elif LOAD.blas_threads is not None:
                 numpy.linalg.svd(numpy.random.default_rng(i).random((400, 400)))
+            elif LOAD.uses_pandas:
+                _analyse_sales(i)
+            elif LOAD.uses_arrays:
+                _smooth_series(i)
             elif LOAD.in_child:
                 subprocess.run([sys.executable, "-IS", compute.__file__, str(LOAD.memory_mib)], check=True)
             else:
@@ -71,9 +107,13 @@ def computing(i: int) -> None:
 
 def waiting(i: int) -> None:
     with _recorded(i):
+        if _is_over[0]:
+            return
         _request()
         if LOAD.wait_s and (i + 1) % LOAD.wait_every == 0:
+            memory = b"x" * (LOAD.held_mib << 20)
             time.sleep(LOAD.wait_s)
+            del memory
 
 
 def main(app):
