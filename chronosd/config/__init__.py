@@ -27,6 +27,7 @@ Other packages share the parsers ``durations``, ``rates``, ``cron``, ``timezones
 
     retry           the backoff between attempts
     cpus            the number of usable CPUs
+    cgroups         where the kernel shows the limits of a process
     paths           the files and sockets of a daemon
     sandbox         explains a file that the systemd unit hides
     releases        release directories behind a link such as ``current``

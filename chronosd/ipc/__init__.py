@@ -5,7 +5,8 @@
     board           a file per worker with the tasks that it has; the supervisor reads it also after a crash
     tally           the counters and histograms of a worker, on its board
     loads           how many tasks each worker of a pool has, so that they share a burst
-    costs           the CPU time that each kind needs, for ``concurrency: auto``
+    costs           the CPU time and the memory that each kind needs, for ``concurrency: auto``
+    reservations    the memory that each worker has set aside for its tasks
     link            the connection between the supervisor and a worker
     messages        the orders and reports that it carries
     main_thread     how the supervisor signals a worker whose sync handlers have the main thread

@@ -157,16 +157,16 @@ def _shares(worker: WorkerState, in_backoff: Collection[int], taken: int, *, is_
     if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
         worker.picker.distrust_sleep()
         worker.picker.distrust_reads()
-    return _within_cpu(worker, free, taken, time.monotonic(), without, is_idle=is_idle)
+    return _within_budgets(worker, free, taken, time.monotonic(), without, is_idle=is_idle)
 
 
-def _within_cpu(
+def _within_budgets(
     worker: WorkerState, free: int, taken: int, now: float, without: Collection[int], *, is_idle: bool
 ) -> dict[int, int]:
     """Divides the free slots among the queues, as far as ``concurrency: auto`` allows."""
     if worker.governor is None:
         return dict(worker.picker.share(free, now, without, is_idle=is_idle))
-    rooms = {q: room - taken for q, room in worker.cpu_rooms(worker.governor).items() if q not in without}
+    rooms = {q: room - taken for q, room in worker.rooms(worker.governor).items() if q not in without}
     free = min(free, max(rooms.values(), default=free))  # so that weights also decide a single start
     shares = worker.picker.share(free, now, without, is_idle=is_idle)
     for queue, _ in shares:

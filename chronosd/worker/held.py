@@ -1,18 +1,19 @@
-"""Tasks that were fetched and cannot start: long tasks have filled the slots, or there is no CPU time.
+"""Tasks that were fetched and cannot start: long tasks have filled the slots, or a budget is spent.
 
 A requeued task joins the end of its queue. The worker therefore keeps such a task as long as the backlog from
 which it was fetched lasts, since no other worker is idle then. Afterwards it requeues the task for any worker
 to take. It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks
 start.
 
-With ``concurrency: auto``, a queue is *closed* while there is no CPU time for its tasks. The worker then
-inspects the kinds of the queue's next tasks, and fetches up to the last task that could start: that task may
-be urgent, or the running tasks may be waiting for it.
+With ``concurrency: auto``, a queue is *closed* while there is no CPU time or memory for its tasks. The
+worker then inspects the kinds of the queue's next tasks, and fetches up to the last task that could start:
+that task may be urgent, or the running tasks may be waiting for it.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 from chronosd.broker.admin.inspect import list_tasks, queue_stats
 from chronosd.errors import BrokerError
@@ -65,7 +66,7 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
     """Lets the next cycle fetch from each closed queue, up to the last task that could start."""
-    now, since = time.monotonic(), governor.spent_since
+    now, since = time.monotonic(), governor.limited_since
     if since is None or now < max(since + _FIRST_LOOK_S, governor.look_at) or not worker.mode.is_fetching:
         return
     governor.defer_look(now + _LOOK_S)
@@ -81,8 +82,19 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
             continue
         if not page.tasks:
             worker.picker.report(queue, 1, 0)
-        for count, task in enumerate(page.tasks, 1):
-            handler = worker.handlers.get(task.kind)
-            if handler is None or handler.is_async or governor.budget.admits(queue, task.kind):
-                governor.begin_look_ahead(queue, count)
-                governor.defer_look(now + HOARD_S)
+        if count := _up_to_last_startable(worker, governor, queue, [task.kind for task in page.tasks]):
+            governor.begin_look_ahead(queue, count)
+            governor.defer_look(now + HOARD_S)
+
+
+def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:
+    """How many of a queue's next tasks to fetch. Of a kind that needs much memory, only the first counts."""
+    count, seen = 0, set[str]()
+    for position, kind in enumerate(kinds, 1):
+        if (handler := worker.handlers.get(kind)) is None:
+            count = position  # the worker postpones it
+        elif kind not in seen or governor.is_light(kind):
+            seen.add(kind)
+            if governor.admits_kind(queue, kind, is_async=handler.is_async):
+                count = position
+    return count

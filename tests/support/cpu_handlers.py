@@ -42,6 +42,12 @@ def downloads(task):
     computes(task)
 
 
+def resumes(task):
+    for number in range(2):
+        task.sleep(f"nap {number}", 1)
+    computes(task)
+
+
 def in_pool(task):
     context = multiprocessing.get_context("forkserver")
     with ledger.run(task.id), ProcessPoolExecutor(1, context) as pool:

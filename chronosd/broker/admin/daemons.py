@@ -142,6 +142,8 @@ class Daemon:
     """The same by queue and kind: at most 100, sorted by failures and then by attempts."""
     last_order: str = ""
     """The id of the last remote order that it obeyed."""
+    memory_limited: tuple[str, ...] = ()
+    """The queues of the workers in which ``concurrency: auto`` holds tasks back for lack of memory."""
 
     @property
     def failure_share(self) -> float | None:
@@ -177,9 +179,8 @@ def publish_daemon(namespace: Namespace, daemon: Daemon) -> Command[None]:
             workers = tuple(replace(worker, tasks=worker.tasks[:most]) for worker in daemon.workers)
             text = orjson.dumps(replace(daemon, workers=workers))
     if len(text) > _MAX_BYTES:
-        text = orjson.dumps(
-            replace(daemon, workers=(), queues=(), pools=(), cpu_limited=(), kinds=daemon.kinds[:10])
-        )
+        shortened = replace(daemon, workers=(), queues=(), pools=(), kinds=daemon.kinds[:10])
+        text = orjson.dumps(replace(shortened, cpu_limited=(), memory_limited=()))
     return redis_command("SET", namespace.daemon(daemon.name), text, "EX", _KEPT_S, parse=lambda _: None)
 
 

@@ -224,7 +224,8 @@ class ConsoleData:
             name=self.daemon,
             hostname=self._hostname,
             per_minute=self._rate(at, self._recent.total),
-            cpu_limited=self._cpu_limited(),
+            cpu_limited=self._queues_with(Cell.CPU_LIMITED),
+            memory_limited=self._queues_with(Cell.MEMORY_LIMITED),
             workers_missing_s=0.0 if self._missing_since is None else round(at - self._missing_since, 1),
             attempts=sum(kind.attempts for kind in kinds),
             failures=sum(kind.failures for kind in kinds),
@@ -232,8 +233,9 @@ class ConsoleData:
             last_order=self._last_order,
         )
 
-    def _cpu_limited(self) -> tuple[str, ...]:
-        boards = [worker.board for worker in self._workers if worker.board.cells[Cell.CPU_LIMITED]]
+    def _queues_with(self, flag: Cell) -> tuple[str, ...]:
+        """The queues of the workers that have set a flag on their boards."""
+        boards = [worker.board for worker in self._workers if worker.board.cells[flag]]
         return tuple(sorted({queue for board in boards for queue in board.queues}))
 
     def _rate(self, at: float, ended: int) -> float:

@@ -1,12 +1,19 @@
-"""``concurrency: auto``: a worker starts as many sync handlers as there is CPU time for.
+"""``concurrency: auto``: a worker starts as many tasks as there is CPU time and memory for.
 
-::
+Each resource has a rule without I/O, something that reads the kernel's figures, and a monitor that feeds the
+one to the other while tasks run::
 
-    budget      the rule, without I/O: which tasks may start, and how many are fetched
-    sampler     reads from the kernel what threads and child processes do
-    proc        its access to /proc
-    governor    feeds the samples to the rule while sync handlers run
+                CPU time, for sync handlers     memory, for all handlers
+    rule        budget                          memory_budget, with the ``needs`` of the kinds
+    reading     sampler                         gauge
+    monitor     cpu_monitor                     memory_monitor
+
+    governor    combines both monitors; ``assembly`` builds it
+    stages      tells the attempts of a handler that waits apart
+    allocator   makes glibc return freed memory to the system
+    import_room lets a new process wait for the memory to import the application
     overload    with a fixed ``concurrency``, only reports that too many tasks compute
+    proc, alarm access to /proc, and the monitors' timer
 
-``cycle`` and ``start`` ask the rule, and ``held`` looks after the tasks that it holds back.
+``cycle`` and ``start`` ask the governor, and ``held`` looks after the tasks that it holds back.
 """

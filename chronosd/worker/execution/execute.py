@@ -123,6 +123,7 @@ class Executor:
         if main_thread is not None:
             main_thread.collect = self._sync_ended
         self.threads = main_thread or Threads(limit, self._sync_ended, is_in_process=is_in_process)
+        self.is_in_process = is_in_process
         self._host_pid = os.getpid() if is_in_process else 0
         self.default_pool = DefaultPool(limit)
         if not is_in_process:

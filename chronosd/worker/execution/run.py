@@ -69,6 +69,8 @@ class Run:
     """The number of the thread that runs its sync handler; 0 before and afterwards."""
     is_measured: bool = False
     """Whether ``concurrency: auto`` measures it. Brief runs are exempt: reading CPU time is a system call."""
+    is_reserved: bool = False
+    """Whether ``concurrency: auto`` has reserved memory for it. Most runs of light kinds are only counted."""
     thread_began_s: float | None = None
     """Its thread's CPU time on entering the handler, if known."""
     cpu_s: float = 0.0

@@ -159,8 +159,7 @@ class InProcessWorker(Lifecycle):
             return
         if self._next_beat is not None:
             self._next_beat.cancel()
-        if self._worker.governor is not None:
-            self._worker.governor.close()
+        self._stop_measuring()
         if self._handler_threads is not None:
             self._handler_threads.end()
             self._worker.step_writer.abandon()
@@ -202,7 +201,8 @@ class InProcessWorker(Lifecycle):
         running, limit_at = self._worker.executor.running, time.monotonic() - self._config.kill_grace
         overdue = {run for run in running if 0 < run.started_ns / 1e9 < limit_at - run.handler.timeout}
         for run in overdue - self._overdue:
-            facts = facts_of(run) | ({"advice": SPIN_ADVICE} if self._worker.is_cpu_limited else {})
+            is_cpu_limited = self._worker.governor is not None and self._worker.governor.is_cpu_limited
+            facts = facts_of(run) | ({"advice": SPIN_ADVICE} if is_cpu_limited else {})
             _log.reported("handler runs past its timeout, and cannot be stopped in this process", **facts)
             text = "Task %s of kind %s runs past its timeout, and cannot be stopped in this process"
             error_reports.report(None, text, run.message.id, run.message.kind, **facts)

@@ -14,6 +14,7 @@ import uvloop
 
 from chronosd import log, trace
 from chronosd.client.client import Client
+from chronosd.config.paths import runtime_place
 from chronosd.config.pools import pool_of
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError, HandlerImportError
@@ -26,6 +27,8 @@ from chronosd.handlers.outcome import Sleeping, describe, from_exception
 from chronosd.ipc.board import Cell, WorkerStatus
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
+from chronosd.worker.auto import allocator
+from chronosd.worker.auto.import_room import room_to_import
 from chronosd.worker.execution import error_reports, forks, termination
 from chronosd.worker.execution.execute import Executor, hide
 from chronosd.worker.execution.main_thread import MainThread
@@ -52,6 +55,8 @@ def run(spec: WorkerSpec, registry: Registry | None = None) -> int:
     """
     config = spec.config
     os.environ["CHRONOSD_WORKER"] = spec.board.consumer  # for handlers: the name that `task show` has
+    if config.has_auto_concurrency:
+        allocator.use_one_arena()
     try:
         if registry is None:
             log.configure(config.log.level, config.log.format, worker=spec.index)
@@ -76,7 +81,8 @@ def import_application(config: Config, redis_url: str) -> Registry:
     forks.prepare()
     _client = new_client(config, redis_url)
     use_worker_client(_client)
-    registry = load.load(config)
+    with room_to_import(runtime_place(config), min(config.startup_timeout, config.reload_timeout) / 4):
+        registry = load.load(config)
     check_threads(config, registry.handlers.values())
     with suppress(ConfigError):  # connections report it
         check_credentials(config)  # so that the provider's source is kept before the worker is ready
@@ -91,6 +97,7 @@ class _Process(Lifecycle):
         super().__init__(spec, registry, worker, _client)
         self._main_thread: MainThread | None = None
         self._has_asked_for_successor = False
+        self._trim = allocator.PeriodicTrim()
 
     def run(self) -> int:
         loop = uvloop.new_event_loop()
@@ -145,6 +152,10 @@ class _Process(Lifecycle):
         _log.warning("shutdown_timeout exceeded", running=self._worker.capacity.active)
         self._cells[Cell.STATE] = WorkerStatus.STOPPED
         self._abort(0)
+
+    def _beat(self) -> None:
+        super()._beat()
+        self._trim(self._worker.capacity.ended)
 
     def _check_overruns(self) -> None:
         executor = self._worker.executor

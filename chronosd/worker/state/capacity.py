@@ -14,6 +14,12 @@ class Capacity:
         """Runs whose handlers have not ended."""
         self.starts_left = max_tasks or sys.maxsize
         """How many more runs may start in this process."""
+        self._max_starts = self.starts_left
+
+    @property
+    def ended(self) -> int:
+        """How many runs have started and ended."""
+        return self._max_starts - self.starts_left - self.active
 
     @property
     def free(self) -> int:

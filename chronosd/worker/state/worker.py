@@ -106,7 +106,7 @@ class WorkerState:
         self.step_writer.attach(asyncio.get_running_loop())
 
     def govern(self, governor: Governor) -> None:
-        """Limits fetches and starts to the CPU time: for ``concurrency: auto`` with sync handlers."""
+        """Limits fetches and starts to the CPU time and the memory: for ``concurrency: auto``."""
         self.governor = governor
 
     def wrap_handlers(self, wrap: Callable[[Mapping[str, Handler]], Mapping[str, Handler]]) -> None:
@@ -157,23 +157,23 @@ class WorkerState:
         return self.capacity.free - self.unstarted
 
     @property
-    def is_cpu_limited(self) -> bool:
-        """Whether there is no CPU time for another task that computes."""
-        return self.governor is not None and self.governor.budget.is_spent
+    def is_limited(self) -> bool:
+        """Whether some tasks would have to wait for CPU time or memory."""
+        return self.governor is not None and self.governor.is_limited
 
-    def cpu_rooms(self, governor: Governor) -> dict[int, int]:
-        """For each queue that has work, how many more of its tasks there is CPU time for."""
+    def rooms(self, governor: Governor) -> dict[int, int]:
+        """For each queue that has work, how many more of its tasks there is CPU time and memory for."""
         non_empty, unstarted = self.picker.non_empty_queues(), self.unstarted
-        if not governor.budget.is_spent:
+        if not governor.is_limited:
             return {queue: governor.room(queue, unstarted) for queue in non_empty}
         held, coming = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
         return {queue: governor.room(queue, coming + held[queue]) for queue in non_empty}
 
     def closed_queues(self) -> set[int]:
-        """The queues whose tasks are left in Redis for lack of CPU time."""
-        if self.governor is None or not self.is_cpu_limited:
+        """The queues whose tasks are left in Redis for lack of CPU time or memory."""
+        if self.governor is None or not self.is_limited:
             return set()
-        return {queue for queue, room in self.cpu_rooms(self.governor).items() if not room} - self.mode.paused
+        return {queue for queue, room in self.rooms(self.governor).items() if not room} - self.mode.paused
 
     @property
     def unfetched(self) -> frozenset[int]:
@@ -193,9 +193,7 @@ class WorkerState:
     def publish_load(self) -> None:
         """Tells the other workers of the pool how many tasks are here, and whether more could start."""
         is_available = (
-            self.room > 0
-            and self.isolation.run is None
-            and not (self.mode.is_draining or self.is_cpu_limited)
+            self.room > 0 and self.isolation.run is None and not (self.mode.is_draining or self.is_limited)
         )
         self.balancer.publish(self.capacity.active + self.unstarted, is_available)
 

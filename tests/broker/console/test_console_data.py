@@ -25,6 +25,7 @@ from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from tests.support.bench import Bench
+from tests.support.views import page
 
 
 def add(bench: Bench, daemon: str, minute: int, **counts: Counter[str] | Counter[float]) -> None:
@@ -245,7 +246,8 @@ def test_a_daemon_says_how_many_tasks_end_per_minute(
 
 def test_a_report_of_the_cpu_limit_does_not_distort_the_rate_in_a_later_console(supervised):
     bench = supervised.bench
-    limited = SimpleNamespace(board=SimpleNamespace(cells={Cell.CPU_LIMITED: 1}, queues=["mail"]))
+    cells = {Cell.CPU_LIMITED: 1, Cell.MEMORY_LIMITED: 0}
+    limited = SimpleNamespace(board=SimpleNamespace(cells=cells, queues=["mail"]))
     supervised.data = ConsoleData(bench.namespace, "a-1", lambda: supervised.totals.values(()), [limited])
     supervised.end("mail", n=1000)
     supervised.data.stop()
@@ -253,3 +255,14 @@ def test_a_report_of_the_cpu_limit_does_not_distort_the_rate_in_a_later_console(
     supervised.announce(10)
     written = json.loads(bench.redis.get(bench.namespace.daemon("a-1")))
     assert (written["per_minute"], written["cpu_limited"]) == (0, ["mail"])
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_the_overview_says_that_a_daemon_holds_tasks_back_for_memory(supervised, bench_url, is_limited):
+    bench = supervised.bench
+    cells = {Cell.CPU_LIMITED: 0, Cell.MEMORY_LIMITED: is_limited}
+    worker = SimpleNamespace(board=SimpleNamespace(cells=cells, queues=["mail"]))
+    supervised.data = ConsoleData(bench.namespace, "a-1", lambda: supervised.totals.values(()), [worker])
+    supervised.announce(10)
+    bench.run(server.announce(bench.namespace, "a-1", 30.0))
+    assert ("lack of memory" in page(bench_url, bench.namespace.prefix, "/")) == is_limited

@@ -21,6 +21,7 @@ KINDS = (
     "async_brief",
     "computes",
     "downloads",
+    "resumes",
     "in_child",
     "in_pool",
     "spins",
@@ -95,6 +96,13 @@ def test_few_tasks_compute_at_once_after_a_download(start, client):
     enqueue(client, "downloads", 12, 0.5)
     wait_for_ends(ledger := start(), 12)
     assert most_at_once(ledger, "downloads") <= 10
+
+
+def test_few_tasks_compute_at_once_after_attempts_that_only_went_to_sleep(make, client):
+    enqueue(client, "resumes", 60, 0.5)
+    ledger = make().start().ledger
+    wait_until(lambda: len(ledger.ends()) >= 3)
+    assert most_at_once(ledger, "resumes") <= 8
 
 
 def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(make, client):

@@ -131,7 +131,8 @@ def test_a_kind_that_computes_after_a_download_counts_during_the_download():
 
 
 @pytest.mark.parametrize(
-    ("cpu_s", "age_s", "expected"), [(0.01, 0.01, 64), (0.01, 2, 64), (0.1, 2, 8), (0.4, 1, 2), (9, 9, 2)]
+    ("cpu_s", "age_s", "expected"),
+    [(0.004, 0.004, 64), (0.01, 0.01, 8), (0.01, 2, 64), (0.1, 0.1, 2), (0.1, 2, 8), (0.4, 1, 2), (9, 9, 2)],
 )
 def test_the_number_of_starts_follows_the_cpu_time_of_a_task(cpu_s, age_s, expected):
     budget = new_budget()
@@ -148,6 +149,13 @@ def test_one_quick_task_does_not_make_a_new_kind_pass_for_light():
 
 def test_few_tasks_compute_at_once_if_each_waits_first():
     assert 2 <= simulate(new_budget(), wait_s=1, cpu_s=0.5, seconds=60) <= 8
+
+
+@pytest.mark.parametrize("cpu_s", [0.05, 0.1, 0.2])
+def test_few_tasks_that_only_compute_run_at_once_however_brief_they_are(cpu_s):
+    budget = new_budget(costs=(costs := Costs()))
+    assert 2 <= simulate(budget, wait_s=0, cpu_s=cpu_s, seconds=30) <= 3
+    assert 2 <= simulate(new_budget(costs=costs), wait_s=0, cpu_s=cpu_s, seconds=30) <= 3
 
 
 def test_a_new_kind_that_waits_fills_the_worker_soon_after_its_first_end():
@@ -211,11 +219,13 @@ def test_the_next_worker_does_not_repeat_a_crowd_that_no_task_has_survived():
 
 def test_a_brief_or_unknown_kind_starts_behind_three_computations():
     budget = new_budget()
-    complete(budget, "alert", 0.05, 0.05, OTHER)
+    complete(budget, "alert", 0.05, 2, OTHER)
+    complete(budget, "icon", 0.05, 0.05, OTHER)
     for key in range(3):
         budget.track(key, QUEUE, "report")
     assert starts(budget, "new", OTHER) == 1
     assert starts(budget, "alert", OTHER) >= 5
+    assert starts(budget, "icon", OTHER) == 1  # it only computes, so a second would not end sooner
 
 
 def test_many_unknown_kinds_do_not_all_start():

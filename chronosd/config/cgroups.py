@@ -1,0 +1,43 @@
+"""Finds the directories of a process's cgroup, in which the kernel shows its limits."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+
+def cgroup_directories(proc: Path, controller: str) -> Iterator[Path]:
+    """The directories of the cgroup and of its visible ancestors, in cgroup v1 and v2.
+
+    Args:
+        proc: the process's directory in /proc.
+        controller: selects the hierarchy in cgroup v1, such as ``cpu``. Some of the directories may belong
+            to other controllers, and then lack its files.
+
+    Raises OSError or ValueError.
+    """
+    cgroups: dict[str, Path] = {}  # by the type of their file system
+    for line in _lines(proc / "cgroup"):
+        _, controllers, path = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):
+            cgroups["cgroup" if controllers else "cgroup2"] = Path(path)
+    for line in _lines(proc / "mountinfo"):
+        mount, _, file_system = line.partition(" - ")
+        cgroup = cgroups.get(file_system.partition(" ")[0])
+        if cgroup is None:
+            continue
+        # in a container the root of the mount may be the container's own cgroup
+        root, mount_point = map(_unescaped, mount.split(" ")[3:5])
+        if cgroup.is_relative_to(root) and ".." not in (below := cgroup.relative_to(root)).parts:
+            yield from (mount_point / directory for directory in (below, *below.parents))
+
+
+def _lines(path: Path) -> list[str]:
+    return [os.fsdecode(line) for line in path.read_bytes().splitlines()]
+
+
+def _unescaped(path: str) -> Path:
+    """mountinfo writes white space and backslashes as octal escapes."""
+    return Path(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path))

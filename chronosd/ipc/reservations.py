@@ -1,0 +1,170 @@
+"""The memory that each worker has reserved for its tasks, in a file that all workers of a daemon map.
+
+The file is in the runtime directory, so all pools and releases share it. A worker locks one row and is its
+only writer. The row of a killed worker remains, and tells the next worker which kinds were running, also
+after a restart of the daemon.
+
+The numbers are only hints: a wrong one may start a task early or late, and cannot lose it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import struct
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
+from pathlib import Path
+from types import MappingProxyType
+from typing import NamedTuple
+
+from chronosd.ipc.costs import map_file, open_file
+
+_ROWS = 512
+_MAX_KINDS = 21
+_PID = struct.Struct("q")
+_ROW = struct.Struct(f"q9Q{2 * _MAX_KINDS}I")
+"""The process id, the numbers of a `Reservation`, and the checksum and age of each kind."""
+_UNUSED, _ENDED = 0, -1
+"""In place of a process id."""
+
+
+class Reservation(NamedTuple):
+    """One worker's row. Sizes are bytes, and kinds are known by `chronosd.ipc.costs.checksum`."""
+
+    used: int = 0
+    """By the worker and its child processes."""
+    held: int = 0
+    """The part of that which belongs to running tasks."""
+    pending: int = 0
+    """What its running tasks are expected to allocate in addition."""
+    measured_pending: int = 0
+    """The part of that which is not guessed."""
+    claim: int = 0
+    """What is kept free for a kind that waits to start its first task."""
+    claim_kind: int = 0
+    claim_since_ms: int = 0
+    """Monotonic."""
+    oom_kills: int = 0
+    """How many processes the kernel had killed for lack of memory since the host started."""
+    is_exhausted: bool = False
+    """Whether its tasks had used up nearly all memory."""
+    kinds: Mapping[int, int] = MappingProxyType({})
+    """The running kinds, each with the seconds since it began to run or its last task ended."""
+
+
+class Reservations:
+    """The table in a runtime directory. Without a usable file, the worker is alone in a private table.
+
+    A process may have only one at a time: closing the file releases all of the process's locks on it.
+    """
+
+    def __init__(self, runtime: Path | None = None) -> None:
+        self._map: mmap.mmap | bytearray = bytearray(_ROW.size)
+        self._fd = -1
+        self._own = 0
+        self._pid = os.getpid()
+        self._abandoned: dict[int, Reservation] = {}
+        if runtime is not None:
+            with contextlib.suppress(OSError):
+                self._join(runtime / "reservations")
+
+    def take_abandoned(self) -> list[Reservation]:
+        """The rows of workers that were killed while they ran tasks. Call it before the first `publish`.
+
+        This worker moves to one of these rows, so each killed worker is reported until it has a successor.
+        """
+        abandoned, self._abandoned = self._abandoned, {}
+        for row in abandoned:
+            if self._try_lock(row):
+                self._leave_row()
+                self._own = row
+                break
+        return list(abandoned.values())
+
+    def publish(self, reservation: Reservation) -> None:
+        """Writes this worker's row, with as many of the kinds as fit."""
+        numbers = reservation[:-1]
+        pairs = list(chain.from_iterable(islice(reservation.kinds.items(), _MAX_KINDS)))
+        padding = [0] * (2 * _MAX_KINDS - len(pairs))
+        _ROW.pack_into(self._map, self._own, self._pid, *numbers, *pairs, *padding)
+
+    def others(self) -> list[Reservation]:
+        """The rows of the other workers that are alive."""
+        return [self._read(row) for row in self._used_rows() if row != self._own and self._is_alive(row)]
+
+    def close(self) -> None:
+        """Clears this worker's row and releases it."""
+        if isinstance(self._map, mmap.mmap):
+            self._leave_row()
+            self._map.close()
+            os.close(self._fd)
+            self._map, self._own = bytearray(_ROW.size), 0
+
+    def _join(self, path: Path) -> None:
+        self._fd = open_file(path)
+        try:
+            self._map = map_file(self._fd, _ROWS * _ROW.size)
+            self._own = self._lock_empty_row()
+        except OSError:
+            os.close(self._fd)
+            self._map, self._abandoned = bytearray(_ROW.size), {}
+            raise
+        self.publish(Reservation())
+
+    def _lock_empty_row(self) -> int:
+        """Also finds the abandoned rows. Raises OSError if every row is taken."""
+        for row in self._used_rows():
+            if self._try_lock(row):
+                _PID.pack_into(self._map, row, _ENDED)  # after a restart, another process may have the id
+                if (reservation := self._read(row)).kinds:
+                    self._abandoned[row] = reservation
+                self._unlock(row)
+        for row in range(0, len(self._map), _ROW.size):
+            if row not in self._abandoned and self._try_lock(row):
+                return row
+        raise OSError("every row is taken")
+
+    def _leave_row(self) -> None:
+        self.publish(Reservation())
+        _PID.pack_into(self._map, self._own, _ENDED)
+        self._unlock(self._own)
+
+    def _used_rows(self) -> Iterator[int]:
+        for row in range(0, len(self._map), _ROW.size):
+            if _PID.unpack_from(self._map, row)[0] == _UNUSED:
+                return
+            yield row
+
+    def _read(self, row: int) -> Reservation:
+        cells = _ROW.unpack_from(self._map, row)
+        numbers, pairs = cells[1 : -2 * _MAX_KINDS], cells[-2 * _MAX_KINDS :]
+        kinds = {kind: age_s for kind, age_s in zip(pairs[::2], pairs[1::2], strict=True) if kind}
+        return Reservation._make((*numbers, kinds))
+
+    def _is_alive(self, row: int) -> bool:
+        """Asks by the process id: testing the lock would release the GIL."""
+        (pid,) = _PID.unpack_from(self._map, row)
+        if pid <= 0:
+            return False
+        try:
+            os.kill(pid, 0)
+        except (OSError, OverflowError):
+            _PID.pack_into(self._map, row, _ENDED)
+            return False
+        return True
+
+    def _try_lock(self, row: int) -> bool:
+        import fcntl  # Windows lacks it
+
+        try:
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, row)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+    def _unlock(self, row: int) -> None:
+        import fcntl
+
+        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, row)

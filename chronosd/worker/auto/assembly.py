@@ -1,0 +1,54 @@
+"""Builds a worker's governor from its configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from chronosd.config.schema import Config
+from chronosd.ipc.board import Board
+from chronosd.ipc.costs import Costs
+from chronosd.ipc.reservations import Reservations
+from chronosd.worker.auto import allocator
+from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.cpu_monitor import CpuMonitor
+from chronosd.worker.auto.gauge import Gauge
+from chronosd.worker.auto.governor import Governor
+from chronosd.worker.auto.memory_budget import MemoryBudget
+from chronosd.worker.auto.memory_monitor import MemoryMonitor
+from chronosd.worker.auto.needs import Needs, stored_needs
+from chronosd.worker.auto.sampler import Sampler
+from chronosd.worker.auto.stages import stages_of
+from chronosd.worker.execution.execute import Executor
+
+
+def build_governor(
+    config: Config,
+    board: Board,
+    executor: Executor,
+    *,
+    sampler: Sampler | None,
+    cores: int,
+    is_timed: Callable[[int], bool],
+    wake: Callable[[], None],
+) -> Governor:
+    """The governor of a worker with ``concurrency: auto``.
+
+    Args:
+        sampler: None if CPU time is no limit for this worker.
+        cores, is_timed: see `Budget`.
+    """
+    limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]
+    exempt = {stage for kind, limit in limits if limit.max_in_flight for stage in stages_of(kind)}
+    runtime = board.runtime_directory
+    trim = None if executor.is_in_process else allocator.trim
+
+    cpu = None
+    if sampler is not None:
+        costs = Costs(runtime and runtime / "costs")
+        budget = Budget(len(board.queues), cores, is_timed, lambda run: run.handler.timeout, costs, exempt)
+        cpu = CpuMonitor(budget, sampler, executor.running)
+
+    needs = Needs(stored_needs(runtime), is_trimmed=trim is not None)
+    memory_budget = MemoryBudget(needs, config.concurrency, exempt)
+    memory = MemoryMonitor(memory_budget, needs, Gauge(), Reservations(runtime), executor.running, trim)
+    return Governor(cpu, memory, board, wake)

@@ -1,0 +1,83 @@
+"""Applies the CPU budget to a worker's sync handlers, and updates it with samples while they run."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+
+from chronosd.worker.auto.alarm import Alarm
+from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.sampler import Sampler
+from chronosd.worker.auto.stages import stage_of
+from chronosd.worker.execution.run import Run
+
+_MIN_INTERVAL_S = 0.03
+_MAX_INTERVAL_S = 0.5
+_SAMPLING_SHARE = 0.005  # of a core
+_SAMPLING_SHARE_WHILE_SPENT = 0.05
+
+
+class CpuMonitor:
+    """Samples for one worker. ``running`` is the live collection of its running tasks."""
+
+    def __init__(self, budget: Budget, sampler: Sampler, running: Collection[Run]) -> None:
+        self.budget = budget
+        self._running = running
+        self._sampler = sampler
+        self._on_sampled: Callable[[bool], None] = lambda _: None
+        self._alarm = Alarm(self._sample)
+        self._sampled_at = self._cost_s = 0.0
+        self._was_idle = True
+
+    def report_to(self, on_sampled: Callable[[bool], None]) -> None:
+        """Sets what is called after each sample, with whether the budget was spent before."""
+        self._on_sampled = on_sampled
+
+    def start(self, run: Run, kind: str) -> bool:
+        """Counts a run as started, unless it has to wait. Returns whether it may start."""
+        budget = self.budget
+        if run.handler.is_async or (kind in budget.negligible and self._alarm.is_set):
+            budget.tasks_per_core[run.queue] += 1
+            return True
+        if not budget.start(run, run.queue, kind):
+            return False
+        run.is_measured = True
+        if not self._alarm.is_set or budget.is_spent:
+            self._sample_in(_MIN_INTERVAL_S)
+        return True
+
+    def end(self, run: Run, took_ns: int) -> None:
+        """A measured run has ended. ``took_ns`` is 0 if its handler was not entered."""
+        run.is_measured = False
+        self.budget.end(run, run.cpu_s, took_ns / 1e9)
+
+    def close(self) -> None:
+        """Stops sampling."""
+        self._alarm.close()
+
+    def _sample_in(self, delay_s: float) -> None:
+        """Takes the next sample after a delay, or later if samples are costly."""
+        share = _SAMPLING_SHARE_WHILE_SPENT if self.budget.is_spent else _SAMPLING_SHARE
+        affordable_in_s = self._sampled_at + self._cost_s / share - time.monotonic()
+        self._alarm.set(max(delay_s, min(affordable_in_s, 2 * _MAX_INTERVAL_S)))
+
+    def _sample(self) -> None:
+        was_spent = self.budget.is_spent
+        if running := [run for run in self._running if not run.handler.is_async]:
+            self._observe([run for run in running if run.thread])
+            self._sampled_at = now = time.monotonic()
+            youngest_s = min(now - run.started_ns / 1e9 if run.started_ns else 0.0 for run in running)
+            self._sample_in(min(max(youngest_s / 4, _MIN_INTERVAL_S), _MAX_INTERVAL_S))
+        else:
+            self._was_idle = True
+        self._on_sampled(was_spent)
+
+    def _observe(self, runs: list[Run]) -> None:
+        began_s = time.thread_time()
+        for run in runs:
+            run.is_measured = True
+            self.budget.track(run, run.queue, stage_of(run))
+        sample = self._sampler.sample(runs)
+        if not self._was_idle:  # else it covers the idle time, and only sets the baseline
+            self.budget.observe(sample)
+        self._was_idle, self._cost_s = False, time.thread_time() - began_s

@@ -1,0 +1,147 @@
+"""Measures how much memory is free, and how much this process and its child processes use."""
+
+from __future__ import annotations
+
+import mmap
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from chronosd.config.cgroups import cgroup_directories
+from chronosd.worker.auto.proc import Proc
+
+_NO_LIMIT = 1 << 60
+"""cgroup v1 shows the absence of a limit as a number close to 2**63."""
+_FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
+
+
+class Use(NamedTuple):
+    """The memory of a process with its descendants, in bytes, without mapped files."""
+
+    now: int
+    peak: int
+    """The most since the last measurement, as far as the kernel's record shows it; at least ``now``."""
+
+
+class _Files(NamedTuple):
+    """What a version of cgroups calls its files, and the lines of ``memory.stat``."""
+
+    limits: tuple[str, ...]
+    usage: str
+    reclaimable: tuple[bytes, ...]
+    """Not ``file`` or ``cache``, which include tmpfs."""
+
+
+_V1 = _Files(
+    ("memory.limit_in_bytes",), "memory.usage_in_bytes", (b"total_active_file", b"total_inactive_file")
+)
+_V2 = _Files(
+    ("memory.max", "memory.high"), "memory.current", (b"active_file", b"inactive_file", b"slab_reclaimable")
+)
+
+
+class Gauge:
+    """Without Linux's /proc it knows only the host's memory and this process.
+
+    Args:
+        root: where the kernel describes processes.
+        mount: where cgroups usually are. Some platforms show a limit there without a cgroup file system.
+    """
+
+    def __init__(self, root: str = "/proc", mount: str = "/sys/fs/cgroup") -> None:
+        self._root = root
+        self._proc = Proc.find(root, "self/statm")
+        self._cgroups = list(_cgroups(Path(root, "self"), Path(mount))) if self._proc else []
+        self._record = 0
+        self.use()
+
+    def free(self, daemon_bytes: int) -> int:
+        """The smallest margin among the host's memory, the cgroup's limit and those of its ancestors.
+
+        Args:
+            daemon_bytes: what the daemon's processes use. It counts where a limit is shown without the usage.
+        """
+        if self._proc is None:
+            return psutil.virtual_memory().available
+        host = 1024 * _number(self._proc.read(f"{self._root}/meminfo"), b"MemAvailable:", _NO_LIMIT)
+        margins = [_margin(self._proc, directory, files, daemon_bytes) for directory, files in self._cgroups]
+        return max(min([host, _NO_LIMIT, *margins]), 0)
+
+    def use(self) -> Use:
+        """What this process and its descendants use."""
+        if self._proc is None:
+            resident = psutil.Process().memory_info().rss
+            return Use(resident, resident)
+        import resource  # Windows lacks it
+
+        resident, private = self._sizes(self._proc, "self")
+        last_record, self._record = self._record, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        unseen = max(self._record - resident, 0) if self._record > last_record else 0
+        if self._proc.has_children():
+            private += self._of_descendants(self._proc, "self", private)
+        return Use(private, private + unseen)
+
+    def oom_kills(self) -> int:
+        """How many processes the kernel has killed for lack of memory, in all cgroups of the host."""
+        return _number(self._proc.read(f"{self._root}/vmstat"), b"oom_kill", 0) if self._proc else 0
+
+    def _sizes(self, proc: Proc, process: str) -> tuple[int, int]:
+        """A process's resident bytes, and those without mapped files; zeros if it has ended."""
+        pages = [int(word) for word in proc.read(f"{self._root}/{process}/statm").split()[1:3]] or [0, 0]
+        return pages[0] * mmap.PAGESIZE, (pages[0] - pages[1]) * mmap.PAGESIZE
+
+    def _of_descendants(self, proc: Proc, parent: str, parent_bytes: int) -> int:
+        total = 0
+        for child in chain.from_iterable(proc.children(thread, parent) for thread in proc.threads(parent)):
+            _, size = self._sizes(proc, child)
+            total += self._unshared(proc, child, size, parent_bytes) + self._of_descendants(proc, child, size)
+        return total
+
+    def _unshared(self, proc: Proc, child: str, size: int, parent_bytes: int) -> int:
+        """A fork shares its parent's pages until it writes to them, and each such write is a page fault.
+
+        The exact number is in ``smaps_rollup``, but reading that takes time in proportion to the size.
+        """
+        words = proc.read(f"{self._root}/{child}/stat").rpartition(b") ")[2].split()
+        if len(words) < 8:
+            return 0
+        flags, faults = int(words[6]), int(words[7])
+        if not flags & _FORKED_WITHOUT_EXEC:
+            return size
+        return min(size, max(faults * mmap.PAGESIZE, size - parent_bytes))  # a huge page is one fault
+
+
+def _cgroups(process: Path, mount: Path) -> Iterator[tuple[str, _Files]]:
+    """The directories that can have a memory limit."""
+    directories = [mount, mount / "memory"]
+    with suppress(OSError, ValueError):
+        directories += cgroup_directories(process, "memory")
+    for directory in dict.fromkeys(directories):
+        for files in (_V1, _V2):
+            with suppress(OSError):
+                if (directory / files.limits[0]).exists():
+                    yield str(directory), files
+
+
+def _margin(proc: Proc, directory: str, files: _Files, daemon_bytes: int) -> int:
+    """What a cgroup's limit leaves. The limit is read each time, because it can be changed."""
+    limit = min(_number(proc.read(f"{directory}/{name}"), b"", _NO_LIMIT) for name in files.limits)
+    if limit >= _NO_LIMIT and files is _V2:
+        return _NO_LIMIT
+    stat = proc.read(f"{directory}/memory.stat")
+    limit = min(limit, _number(stat, b"hierarchical_memory_limit", _NO_LIMIT))  # of invisible ancestors
+    if limit >= _NO_LIMIT:
+        return _NO_LIMIT
+    usage = _number(proc.read(f"{directory}/{files.usage}"), b"", daemon_bytes)
+    return limit - usage + sum(_number(stat, name, 0) for name in files.reclaimable)
+
+
+def _number(text: bytes, label: bytes, default: int) -> int:
+    """The number after a label at the beginning of a line."""
+    found = re.search(rb"^%b *(\d+)" % label, text, re.MULTILINE)
+    return int(found[1]) if found else default

@@ -1,0 +1,303 @@
+"""Learns how much memory the tasks of each kind need. It performs no I/O, and reads no clock.
+
+Tasks share a process, so only their total can be measured. A rise of the total is divided among the running
+kinds, mostly by what each has yet to allocate. A fall is first credited to the tasks that have just ended.
+
+A kind's **need** is the largest of three estimates:
+
+=========  ======================================================  =====================================
+estimate   what it is                                              how it falls
+=========  ======================================================  =====================================
+``guess``  for a new kind, or after a kill                         to a quarter with each round of tasks
+``share``  the average that its running tasks hold                 the same
+``peak``   what ended tasks have released; more if they differ     by 3 % with each task
+=========  ======================================================  =====================================
+
+A *round* is as many ended tasks as were running, so one small task cannot open the gates for 64 large ones.
+While no task of a kind ends for longer than usual, all three fade, down to what the tasks really hold.
+
+Memory that remains after a task may be a cache, or free blocks that the allocator keeps for the next task.
+It is therefore a **leftover** that the kind's next task takes over: that task then shows its full size
+although the total does not rise, while a cache is diluted as more tasks run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from chronosd.ipc.costs import Costs, checksum
+from chronosd.ipc.reservations import Reservation
+
+MIB = 1 << 20
+GIB = 1 << 30
+
+UNKNOWN = 100 * MIB
+"""The need of a kind that has not run."""
+
+_LEAST = MIB / 32  # about the stack of a thread
+_PER_ROUND = 0.25
+_PER_TASK = 0.97
+_PER_TASK_AFTER_KILL = 0.997
+"""The kill may have come from rare large tasks that happened to run together."""
+_MIN_STEADY_S = 2.0
+_FADING_S = 4.0
+"""The half-life of a fading need. In 512 MiB, 64 small tasks that never end have started after 20 s."""
+_LEFTOVER_S = 10.0
+"""The half-life of a leftover that the allocator has not released on request: it is then no free block."""
+_AFTER_KILL_S = 60.0
+"""The longest that a first kill for lack of memory keeps a need from fading."""
+
+
+def stored_needs(runtime: Path | None) -> Costs:
+    """The table of the needs in a runtime directory. Its sizes are in GiB."""
+    return Costs(runtime and runtime / "needs")
+
+
+@dataclass(slots=True)
+class _Spread:
+    """How much the sizes of recent tasks differ. Tasks that end together show only their total, in which one
+    large task passes for several of medium size; but the variance of the totals reveals it."""
+
+    weight: float = 0.0
+    mean: float = 0.0
+    variance: float = 0.0
+
+    def add(self, total: float, count: int) -> None:
+        """Adds tasks whose sizes have this total."""
+        squared = (total - count * self.mean) ** 2 / count if self.weight else 0.0
+        self.weight = self.weight * _PER_TASK + 1
+        self.mean += (total / count - self.mean) / self.weight
+        self.variance += (squared - self.variance) / self.weight
+
+
+@dataclass(slots=True, eq=False)
+class Need:
+    """The memory of one kind in one worker. Sizes are bytes."""
+
+    key: int
+    """The checksum of the kind's name."""
+    guess: float
+    share: float
+    steady_s: float
+    """How long the estimates hold while none of its tasks ends."""
+    peak: float = 0.0
+    peak_kept: float = _PER_TASK
+    """The share of ``peak`` that remains with each ended task."""
+    spread: _Spread = field(default_factory=_Spread)
+    largest: float = 0.0
+    """The most that was measured in this worker. The next worker begins with it."""
+    running: int = 0
+    """Includes tasks that have ended since the last measurement."""
+    held: float = 0.0
+    """By the running tasks."""
+    most_held: float = 0.0
+    """Since the last end of a task."""
+    leftover: float = 0.0
+    leftover_tasks: int = 0
+    changed_at: float = 0.0
+    """When it began to run, or its last task ended; monotonic."""
+    has_ended: bool = False
+    """Whether one of its tasks has ended in this worker."""
+
+    @property
+    def measured(self) -> float:
+        """The need without the guess."""
+        return max(self.share, self.peak)
+
+    @property
+    def size(self) -> float:
+        """The need."""
+        return max(self.guess, self.share, self.peak, _LEAST)
+
+    @property
+    def next_size(self) -> float:
+        """What one more task is expected to allocate."""
+        return max(self.size - self._next_leftover, _LEAST)
+
+    @property
+    def _next_leftover(self) -> float:
+        return self.leftover / self.leftover_tasks if self.leftover_tasks else 0.0
+
+    def pending(self, size: float) -> float:
+        """What the running tasks have yet to allocate, if each needs ``size``."""
+        return max(size * self.running - self.held, 0.0)
+
+    def add_task(self, now: float) -> None:
+        """Counts a task as running."""
+        if not self.running:
+            self.changed_at = now
+        self.running += 1
+        if self.leftover_tasks:
+            taken = self._next_leftover
+            self.held += taken
+            self.leftover -= taken
+            self.leftover_tasks -= 1
+
+    def withdraw_task(self) -> None:
+        """Undoes `add_task` for a task that has not begun."""
+        if self.running:
+            returned = self.held / self.running
+            self.held -= returned
+            self.leftover += returned
+            self.leftover_tasks += 1
+            self.running -= 1
+
+    def note_end(self, age_s: float, now: float) -> None:
+        """Notes the duration of a task. It counts as running until the next measurement."""
+        self.changed_at = now
+        self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
+
+    def note_held(self) -> None:
+        """Raises the estimates to what the running tasks hold, or the last ones have left."""
+        self.most_held = max(self.most_held, self.held)
+        self.share = max(self.share, self.held / self.running if self.running else self._next_leftover)
+        self.largest = max(self.largest, self.share)
+
+    def remove_tasks(self, count: int, released: float) -> None:
+        """Learns from tasks that have ended. ``released`` has just been subtracted from ``held``."""
+        released_earlier = min(self.most_held - self.held, self.share)
+        average = (self.held + released) / self.running
+        left = min(max(average * count - released, 0.0), self.held)
+        self.spread.add(released + min(left, released), count)  # more than that may be a cache
+        large = self.spread.mean + self.spread.variance**0.5
+        self.peak = max(self.peak * self.peak_kept**count, released / count, released_earlier, large)
+        self.largest = max(self.largest, self.peak)
+        self.held -= left
+        if self.has_ended or self.running > 1:  # else it is what the first task has imported or loaded
+            self.leftover += left
+            self.leftover_tasks += count
+        else:
+            self.share = 0.0
+        kept = _PER_ROUND ** (count / self.running)
+        self.guess *= kept
+        self.share *= kept
+        self.running -= count
+        self.most_held, self.has_ended = self.held, True
+
+    def fade(self, span_s: float, now: float) -> None:
+        """Lowers the estimates if no task has ended for longer than usual."""
+        fading_s = min(span_s, now - self.changed_at - self.steady_s)
+        if self.running and fading_s > 0:
+            kept = 0.5 ** (fading_s / _FADING_S)
+            self.guess *= kept
+            self.share *= kept
+            self.peak *= kept
+
+
+class Needs:
+    """The needs of the kinds in one worker.
+
+    Args:
+        table: what earlier workers have learnt; this worker adds to it.
+        is_trimmed: whether the allocator regularly returns its free blocks to the system.
+    """
+
+    def __init__(self, table: Costs, *, is_trimmed: bool) -> None:
+        self._table = table
+        self._is_trimmed = is_trimmed
+        self._by_name: dict[str, Need] = {}
+        self._by_key: dict[int, Need] = {}
+        self._used: int | None = None
+        self._measured_at = 0.0
+        self.active: set[Need] = set()
+        """The kinds with running tasks or a leftover."""
+
+    def of(self, kind: str) -> Need:
+        """The need of a kind."""
+        if (need := self._by_name.get(kind)) is None:
+            need = self._by_name[kind] = self._of_key(checksum(kind))
+        return need
+
+    def add_task(self, need: Need, now: float) -> None:
+        """Counts a task as running."""
+        need.add_task(now)
+        self.active.add(need)
+
+    def distrust(self, killed: Reservation, *, for_memory: bool, free: int) -> None:
+        """Treats the kinds that a killed worker was running as unknown.
+
+        If it was killed for lack of memory, each kind begins with one task, and waits for the end of that
+        task for longer than the killed tasks have lived: they may allocate late.
+        """
+        for key, age_s in killed.kinds.items():
+            need = self._of_key(key)
+            need.guess = max(need.guess, UNKNOWN, free / 2 if for_memory else 0.0)
+            if for_memory:
+                need.peak_kept = _PER_TASK_AFTER_KILL
+                longest_s = max(_AFTER_KILL_S, 4 * need.steady_s)
+                need.steady_s = max(need.steady_s, min(2 * age_s + _MIN_STEADY_S, longest_s))
+            self._store(need)
+
+    def observe(self, used: int, peak: int, running: Mapping[str, int], now: float) -> None:
+        """Divides the change since the last call among the kinds.
+
+        Args:
+            used, peak: see `chronosd.worker.auto.gauge.Use`.
+            running: the number of running tasks by kind, including those that `add_task` has not counted.
+        """
+        before = used if self._used is None else self._used
+        span_s = max(now - self._measured_at, 0.0)  # an application's tests may freeze the clock
+        self._used, self._measured_at = used, now
+        counts = {self.of(kind): count for kind, count in running.items()}
+        for need, count in counts.items():
+            for _ in range(count - need.running):
+                self.add_task(need, now)
+        ended = {need: count for need in self.active if (count := need.running - counts.get(need, 0))}
+        peak = max(peak, before)
+        self._share_rise(peak - before)
+        released = self._share_fall(peak - used, ended)
+        for need in list(self.active):
+            if need in ended:
+                need.remove_tasks(ended[need], released[need])
+            need.fade(span_s, now)
+            need.note_held()
+            self._store(need)
+            if self._is_trimmed:
+                need.leftover *= 0.5 ** (span_s / _LEFTOVER_S)
+            if not need.running and need.leftover < _LEAST:
+                need.leftover, need.leftover_tasks = 0.0, 0
+                self.active.discard(need)
+
+    def _share_rise(self, size: float) -> None:
+        """Without running tasks, the rise belongs to the application."""
+        weights = {need: need.pending(need.size) + need.size * need.running / 10 for need in self.active}
+        total = sum(weights.values())
+        for need, weight in weights.items():
+            need.held += size * weight / total if total else 0.0
+            need.note_held()
+
+    def _share_fall(self, size: float, ended: Mapping[Need, int]) -> dict[Need, float]:
+        """Takes the fall from the likeliest owners first. Returns what the ended tasks have released."""
+        before = {need: need.held for need in ended}
+
+        def take(needs: Collection[Need], most: Callable[[Need], float]) -> Iterable[tuple[Need, float]]:
+            nonlocal size
+            total = sum(map(most, needs))
+            part = min(size / total, 1.0) if total > 0 else 0.0
+            size -= part * total
+            return [(need, part * most(need)) for need in needs]
+
+        for need, taken in take(ended, lambda need: need.held * ended[need] / need.running):
+            need.held -= taken
+        for need, taken in take(self.active, lambda need: need.leftover):
+            need.leftover -= taken
+        for owners in (ended, self.active):
+            for need, taken in take(owners, lambda need: need.held):
+                need.held -= taken
+        return {need: held - need.held for need, held in before.items()}
+
+    def _of_key(self, key: int) -> Need:
+        if key not in self._by_key:
+            guess = self._table.get(f"{key} guess", UNKNOWN / GIB) * GIB
+            largest = self._table.get(f"{key} largest", 0.0) * GIB
+            steady_s = self._table.get(f"{key} steady", _MIN_STEADY_S)
+            self._by_key[key] = Need(key, guess, share=largest, steady_s=steady_s)
+        return self._by_key[key]
+
+    def _store(self, need: Need) -> None:
+        """Stores the estimates as they rise, so that they survive a kill."""
+        self._table.set(f"{need.key} guess", need.guess / GIB)
+        self._table.set(f"{need.key} largest", need.largest / GIB)
+        self._table.set(f"{need.key} steady", need.steady_s)

@@ -1,0 +1,123 @@
+"""A simulated container, in which workers run tasks under the rule for memory. Sizes are MiB."""
+
+from collections import Counter, deque
+from dataclasses import dataclass, field
+
+from chronosd.ipc.costs import Costs
+from chronosd.worker.auto.memory_budget import MemoryBudget
+from chronosd.worker.auto.needs import MIB, Needs
+
+STEP_S = 0.05
+SLOTS = 64
+BASELINE = 40
+FOREVER = float("inf")
+
+
+class OutOfMemory(AssertionError):
+    pass
+
+
+@dataclass(eq=False)
+class Job:
+    """Holds ``size`` from ``after_s`` until its end. The first in a worker also loads ``cache``."""
+
+    kind: str
+    size: float = 0.05
+    duration_s: float = 1.0
+    after_s: float = 0.0
+    cache: float = 0.0
+    started_at: float | None = None
+    ended_at: float | None = None
+
+
+def jobs(number, kind, size=0.05, duration_s=1.0, **options):
+    return [Job(kind, size, duration_s, **options) for _ in range(number)]
+
+
+@dataclass
+class Worker:
+    needs: Needs
+    budget: MemoryBudget
+    running: list = field(default_factory=list)
+    caches: dict = field(default_factory=dict)
+    in_tasks: float = 0.0
+
+    @property
+    def used(self):
+        return BASELINE + self.in_tasks + sum(self.caches.values())
+
+
+class Machine:
+    """With ``keeps_blocks``, the allocator never returns memory, and gives it to later tasks instead."""
+
+    def __init__(self, limit, workers=2, *, keeps_blocks=False, exempt=()):
+        self.limit, self.keeps_blocks, self.exempt = limit, keeps_blocks, exempt
+        self.table = Costs()
+        self.workers = [self.new_worker() for _ in range(workers)]
+        self.queue = deque()
+        self.now = 100.0
+        self.most = Counter()
+
+    def new_worker(self):
+        needs = Needs(self.table, is_trimmed=not self.keeps_blocks)
+        return Worker(needs, MemoryBudget(needs, SLOTS, self.exempt))
+
+    @property
+    def free(self):
+        return self.limit - sum(worker.used for worker in self.workers)
+
+    def run(self, added=(), *, until=None, seconds=600):
+        """Runs until all tasks that can end have, or ``until`` holds. Returns how long that took."""
+        self.queue.extend(added)
+        until = until or (lambda: all(job.ended_at or job.duration_s == FOREVER for job in added))
+        for step in range(round(seconds / STEP_S)):
+            if until():
+                return step * STEP_S
+            self._step()
+        raise AssertionError("stalled")
+
+    def restart_after_kill(self):
+        """Replaces all workers. Their tasks return to the queue."""
+        killed = [worker.budget.reservation(self.now) for worker in self.workers]
+        self.queue.extendleft(job for worker in self.workers for job in worker.running)
+        self.workers = [self.new_worker() for _ in self.workers]
+        for worker in self.workers:
+            for row in killed:
+                worker.needs.distrust(row, for_memory=True, free=int(self.free * MIB))
+
+    def _step(self):
+        self.now += STEP_S
+        for worker in self.workers:
+            self._advance(worker)
+        if self.free < 0:
+            raise OutOfMemory(Counter(job.kind for worker in self.workers for job in worker.running))
+        for worker in self.workers:
+            used = int(worker.used * MIB)
+            worker.needs.observe(used, used, Counter(job.kind for job in worker.running), self.now)
+        for worker in self.workers:
+            self._start(worker)
+        self.most |= Counter(job.kind for worker in self.workers for job in worker.running)
+
+    def _advance(self, worker):
+        for job in list(worker.running):
+            worker.caches.setdefault(job.kind, job.cache)
+            if self.now - job.started_at >= job.duration_s:
+                worker.running.remove(job)
+                worker.needs.of(job.kind).note_end(job.duration_s, self.now)
+                job.ended_at = self.now
+        held = sum(job.size for job in worker.running if self.now - job.started_at >= job.after_s)
+        worker.in_tasks = max(held, worker.in_tasks) if self.keeps_blocks else held
+
+    def _start(self, worker):
+        others = [other.budget.reservation(self.now) for other in self.workers if other is not worker]
+        worker.budget.update(int(self.free * MIB), others, self.now)
+        refused = set()
+        for job in list(self.queue):
+            if len(worker.running) == SLOTS:
+                return
+            if job.kind in refused or not worker.budget.start(0, worker.needs.of(job.kind), self.now):
+                refused.add(job.kind)
+                continue
+            self.queue.remove(job)
+            worker.running.append(job)
+            job.started_at = self.now
