@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import mmap
-import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
@@ -17,6 +17,8 @@ from chronosd.worker.auto.proc import Proc
 
 _NO_LIMIT = 1 << 60
 """cgroup v1 shows the absence of a limit as a number close to 2**63."""
+_LIMITS_S = 1.0
+"""Limits can be changed, but reading those of all ancestors takes half a millisecond."""
 _FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
 
 
@@ -35,6 +37,14 @@ class _Files(NamedTuple):
     usage: str
     reclaimable: tuple[bytes, ...]
     """Not ``file`` or ``cache``, which include tmpfs."""
+
+
+class _Limit(NamedTuple):
+    """The limit of a cgroup, in bytes."""
+
+    directory: str
+    files: _Files
+    size: int
 
 
 _V1 = _Files(
@@ -57,6 +67,8 @@ class Gauge:
         self._root = root
         self._proc = Proc.find(root, "self/statm")
         self._cgroups = list(_cgroups(Path(root, "self"), Path(mount))) if self._proc else []
+        self._limits: list[_Limit] = []
+        self._limits_at = float("-inf")
         self._record = 0
         self.use()
 
@@ -68,8 +80,11 @@ class Gauge:
         """
         if self._proc is None:
             return psutil.virtual_memory().available
+        if not 0 <= (now := time.monotonic()) - self._limits_at < _LIMITS_S:
+            limits = (_limit(self._proc, directory, files) for directory, files in self._cgroups)
+            self._limits, self._limits_at = [limit for limit in limits if limit.size < _NO_LIMIT], now
         host = 1024 * _number(self._proc.read(f"{self._root}/meminfo"), b"MemAvailable:", _NO_LIMIT)
-        margins = [_margin(self._proc, directory, files, daemon_bytes) for directory, files in self._cgroups]
+        margins = [_margin(self._proc, limit, daemon_bytes) for limit in self._limits]
         return max(min([host, _NO_LIMIT, *margins]), 0)
 
     def use(self) -> Use:
@@ -88,7 +103,7 @@ class Gauge:
 
     def oom_kills(self) -> int:
         """How many processes the kernel has killed for lack of memory, in all cgroups of the host."""
-        return _number(self._proc.read(f"{self._root}/vmstat"), b"oom_kill", 0) if self._proc else 0
+        return _number(self._proc.read(f"{self._root}/vmstat"), b"oom_kill ", 0) if self._proc else 0
 
     def _sizes(self, proc: Proc, process: str) -> tuple[int, int]:
         """A process's resident bytes, and those without mapped files; zeros if it has ended."""
@@ -128,20 +143,21 @@ def _cgroups(process: Path, mount: Path) -> Iterator[tuple[str, _Files]]:
                     yield str(directory), files
 
 
-def _margin(proc: Proc, directory: str, files: _Files, daemon_bytes: int) -> int:
-    """What a cgroup's limit leaves. The limit is read each time, because it can be changed."""
-    limit = min(_number(proc.read(f"{directory}/{name}"), b"", _NO_LIMIT) for name in files.limits)
-    if limit >= _NO_LIMIT and files is _V2:
-        return _NO_LIMIT
-    stat = proc.read(f"{directory}/memory.stat")
-    limit = min(limit, _number(stat, b"hierarchical_memory_limit", _NO_LIMIT))  # of invisible ancestors
-    if limit >= _NO_LIMIT:
-        return _NO_LIMIT
-    usage = _number(proc.read(f"{directory}/{files.usage}"), b"", daemon_bytes)
-    return limit - usage + sum(_number(stat, name, 0) for name in files.reclaimable)
+def _limit(proc: Proc, directory: str, files: _Files) -> _Limit:
+    sizes = [_number(proc.read(f"{directory}/{name}"), b"", _NO_LIMIT) for name in files.limits]
+    if files is _V1:  # it also shows the limit of ancestors that are invisible
+        sizes.append(_number(proc.read(f"{directory}/memory.stat"), b"hierarchical_memory_limit ", _NO_LIMIT))
+    return _Limit(directory, files, min(sizes))
+
+
+def _margin(proc: Proc, limit: _Limit, daemon_bytes: int) -> int:
+    """What a cgroup's limit leaves."""
+    usage = _number(proc.read(f"{limit.directory}/{limit.files.usage}"), b"", daemon_bytes)
+    stat = proc.read(f"{limit.directory}/memory.stat")
+    return limit.size - usage + sum(_number(stat, name + b" ", 0) for name in limit.files.reclaimable)
 
 
 def _number(text: bytes, label: bytes, default: int) -> int:
     """The number after a label at the beginning of a line."""
-    found = re.search(rb"^%b *(\d+)" % label, text, re.MULTILINE)
-    return int(found[1]) if found else default
+    words = (b"\n" + text).partition(b"\n" + label)[2].split(maxsplit=1)
+    return int(words[0]) if words and words[0].isdigit() else default

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -63,6 +64,8 @@ class MemoryMonitor:
         self._has_heavy_ended = False
         self.light: set[str] = set()
         """Kinds whose tasks may start without `start` until the next measurement, which counts them."""
+        self._light_queues: set[int] = set()
+        """Those whose last kind in `start` was light, since the last measurement."""
         self.is_short = False
         """See `MemoryBudget.is_short`."""
         self._learn_from_killed_workers()
@@ -74,8 +77,9 @@ class MemoryMonitor:
 
     def room(self, queue: int) -> int:
         """How many tasks of a queue there is memory for."""
-        room = self._budget.room(queue, time.monotonic())
-        if not room:
+        if queue in self._light_queues:
+            return sys.maxsize
+        if not (room := self._budget.room(queue, time.monotonic())):
             self._note_shortage()
         return room
 
@@ -92,9 +96,10 @@ class MemoryMonitor:
     def start(self, run: Run, kind: str) -> bool:
         """Reserves the memory of a run, unless it has to wait. Returns whether it may start."""
         need, now = self._needs.of(kind), time.monotonic()
+        self._light_queues.discard(run.queue)
         if not self._alarm.is_set:  # what has changed while the worker was idle is not this task's doing
-            self._measure()
-        elif not self._budget.is_light(need) and self._budget.admits(need, now):
+            self._read_use(now)
+        if not self._budget.is_light(need) and (not self._alarm.is_set or self._budget.admits(need, now)):
             self._read_free(now, max_age_s=_FRESH_S if need.size < _SMALL else 0.0)
         if not self._budget.start(run.queue, need, now):
             self._note_shortage()
@@ -103,6 +108,7 @@ class MemoryMonitor:
         self._publish(now)
         if is_light := self._budget.is_light(need):
             self.light.add(kind)
+            self._light_queues.add(run.queue)
         self._measure_in(_LIGHT_INTERVAL_S if is_light else _INTERVAL_S)
         return True
 
@@ -160,18 +166,20 @@ class MemoryMonitor:
         if self._has_heavy_ended and self.is_short and self._trim is not None:
             self._trim()  # other kinds and workers cannot use this worker's free blocks
         self._has_heavy_ended = False
-        use, now = self._gauge.use(), time.monotonic()
-        self._used = use.now
-        self._needs.observe(
-            use.now, use.peak, Counter(map(stage_of, filter(_may_hold_memory, self._running))), now
-        )
+        self._read_use(now := time.monotonic())
         if not 0 <= now - self._oom_kills_at < _OOM_KILLS_S:
             self._oom_kills, self._oom_kills_at = self._gauge.oom_kills(), now
         self._read_free(now)
         self._publish(now)
         self.light.clear()
+        self._light_queues.clear()
         self.is_short = self._budget.is_short(now)
         self._measured_at, self._cost_s = now, time.thread_time() - began_s
+
+    def _read_use(self, now: float) -> None:
+        self._used, peak = self._gauge.use()
+        running = Counter(map(stage_of, filter(_may_hold_memory, self._running)))
+        self._needs.observe(self._used, peak, running, now)
 
     def _read_free(self, now: float, max_age_s: float = 0.0) -> None:
         if 0 <= now - self._read_at < max_age_s:

@@ -8,6 +8,7 @@ import pytest
 
 from chronosd.worker.auto.gauge import Gauge
 from chronosd.worker.auto.needs import MIB
+from tests.support.waiting import wait_until
 
 HOST = 8000
 V1_UNLIMITED = 9223372036854771712
@@ -78,8 +79,9 @@ def test_free_memory_is_the_smallest_margin(tmp_path, case):
 
 def test_a_changed_limit_and_the_kernels_kills_are_seen(tmp_path):
     gauge = gauge_of(tmp_path, "0::/", v2("", None, 100))
+    assert (gauge.free(0), gauge.oom_kills()) == (HOST * MIB, 7)
     (tmp_path / "cgroup/memory.max").write_text(str(300 * MIB))
-    assert (gauge.free(0), gauge.oom_kills()) == (200 * MIB, 7)
+    wait_until(lambda: gauge.free(0) == 200 * MIB)
 
 
 def test_without_proc_the_host_and_the_process_are_measured(tmp_path):
