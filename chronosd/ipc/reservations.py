@@ -24,7 +24,7 @@ from chronosd.ipc.costs import map_file, open_file
 _ROWS = 512
 _MAX_KINDS = 21
 _PID = struct.Struct("q")
-_ROW = struct.Struct(f"q9Q{2 * _MAX_KINDS}I")
+_ROW = struct.Struct(f"q10Q{2 * _MAX_KINDS}I")
 """The process id, the numbers of a `Reservation`, and the checksum and age of each kind."""
 _UNUSED, _ENDED = 0, -1
 """In place of a process id."""
@@ -41,6 +41,8 @@ class Reservation(NamedTuple):
     """What its running tasks are expected to allocate in addition."""
     measured_pending: int = 0
     """The part of that which is not guessed."""
+    returning: int = 0
+    """What is held or measured for tasks that are expected to end."""
     claim: int = 0
     """What is kept free for a kind that waits to start its first task."""
     claim_kind: int = 0

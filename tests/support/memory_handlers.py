@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import time
+from contextlib import asynccontextmanager
 
 from tests.support.ledger import Ledger
 
@@ -11,7 +12,13 @@ HOLD_S = 0.4
 
 ledger = Ledger.of_environment()
 _ballast = ledger.path.with_name("ballast")
-application = b"x" * (int(_ballast.read_text()) << 20) if _ballast.exists() else b""
+_BALLAST_BYTES = int(_ballast.read_text()) << 20 if _ballast.exists() else 0
+application = b"x" * _BALLAST_BYTES
+
+
+@asynccontextmanager
+async def lifespan():
+    yield b"x" * _BALLAST_BYTES
 
 
 def _is_released():

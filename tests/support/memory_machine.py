@@ -26,8 +26,15 @@ class Job:
     duration_s: float = 1.0
     after_s: float = 0.0
     cache: float = 0.0
+    grows: bool = False
+    """It reaches its size only at its end."""
     started_at: float | None = None
     ended_at: float | None = None
+
+    def size_at(self, age_s):
+        if self.grows:
+            return self.size * age_s / self.duration_s
+        return self.size if age_s >= self.after_s else 0
 
 
 def jobs(number, kind, size=0.05, duration_s=1.0, **options):
@@ -105,7 +112,7 @@ class Machine:
                 worker.running.remove(job)
                 worker.needs.of(job.kind).note_end(job.duration_s, self.now)
                 job.ended_at = self.now
-        held = sum(job.size for job in worker.running if self.now - job.started_at >= job.after_s)
+        held = sum(job.size_at(self.now - job.started_at) for job in worker.running)
         worker.in_tasks = max(held, worker.in_tasks) if self.keeps_blocks else held
 
     def _start(self, worker):

@@ -11,7 +11,7 @@ one to the other while tasks run::
     governor    combines both monitors; ``assembly`` builds it
     stages      tells the attempts of a handler that waits apart
     allocator   makes glibc return freed memory to the system
-    import_room lets a new process wait for the memory to import the application
+    startup     lets a new process wait for the memory to start the application
     overload    with a fixed ``concurrency``, only reports that too many tasks compute
     proc, alarm access to /proc, and the monitors' timer
 

@@ -17,6 +17,8 @@ from chronosd.worker.auto.proc import Proc
 
 _NO_LIMIT = 1 << 60
 """cgroup v1 shows the absence of a limit as a number close to 2**63."""
+_KERNEL_IN_USE = 8 << 20
+"""cgroup v1 does not show how much kernel memory is reclaimable. The rest is taken for cached file names."""
 _LIMITS_S = 1.0
 """Limits can be changed, but reading those of all ancestors takes half a millisecond."""
 _FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
@@ -154,6 +156,9 @@ def _margin(proc: Proc, limit: _Limit, daemon_bytes: int) -> int:
     """What a cgroup's limit leaves."""
     usage = _number(proc.read(f"{limit.directory}/{limit.files.usage}"), b"", daemon_bytes)
     stat = proc.read(f"{limit.directory}/memory.stat")
+    if limit.files is _V1:
+        kernel = _number(proc.read(f"{limit.directory}/memory.kmem.usage_in_bytes"), b"", 0)
+        usage -= max(kernel - _KERNEL_IN_USE, 0)
     return limit.size - usage + sum(_number(stat, name + b" ", 0) for name in limit.files.reclaimable)
 
 

@@ -7,7 +7,8 @@ held back.
 
 A kind without a running task is an exception, because running tasks may be waiting for it. Its first task
 ignores the guesses of other kinds. If it still does not fit, it **claims** its need, so that other kinds
-leave that much free as their tasks end. After `PATIENCE_S` it starts regardless.
+leave that much free as their tasks end. After `PATIENCE_S` it starts regardless, unless its measured need
+would exceed the limit while the tasks in its way have not taken longer than usual.
 """
 
 from __future__ import annotations
@@ -27,7 +28,6 @@ PATIENCE_S = 8.0
 _SPACING_S = 0.5
 """Between first tasks that do not fit, so that each can show its size before the next starts."""
 _FORGET_S = 2.5  # a kind that was not asked about for this long no longer waits
-_REFUSAL_S = 0.3  # a worker asks about the tasks that it holds more often than this
 
 
 @dataclass(slots=True)
@@ -56,8 +56,8 @@ class MemoryBudget:
         self._waits: dict[Need, _Wait] = {}
         self._last_kinds: dict[int, Need] = {}
         """By queue, the kind that was last asked about, from which its next tasks are predicted."""
-        self._refused_at = self._forced_at = float("-inf")
-        self._held = self._pending = self._measured_pending = 0.0  # of all workers
+        self._forced_at = float("-inf")
+        self._held = self._pending = self._measured_pending = self._returning = 0.0  # of all workers
 
     def update(self, free: int, others: Sequence[Reservation], now: float) -> None:
         """Notes the free bytes, the rows of the other workers, and any change of the needs."""
@@ -72,6 +72,7 @@ class MemoryBudget:
         self._held = sum(row.held for row in rows)
         self._pending = sum(row.pending for row in rows)
         self._measured_pending = sum(row.measured_pending for row in rows)
+        self._returning = sum(row.returning for row in rows)
 
     def reservation(self, now: float) -> Reservation:
         """What the other workers have to know."""
@@ -81,6 +82,7 @@ class MemoryBudget:
             held=int(held),
             pending=int(sum(need.pending(self._size(need)) for need in running)),
             measured_pending=int(sum(need.pending(need.measured) for need in running)),
+            returning=int(sum(n.held + n.pending(n.measured) for n in running if n.is_on_time(now))),
             is_exhausted=self._free < self._margin / 2,
             kinds={need.key: min(max(int(now - need.changed_at), 0), 2**31) for need in running},
         )
@@ -95,40 +97,34 @@ class MemoryBudget:
         slots = self._concurrency * (1 + len(self._others))
         return need in self._exempt or need.size * slots <= MARGIN * self._free
 
-    def is_short(self, now: float) -> bool:
-        """Whether tasks are held back, or the next task of some queue is expected to be."""
-        return now - self._refused_at < _REFUSAL_S or not all(self.room(q, now) for q in self._last_kinds)
-
     def room(self, queue: int, now: float) -> int:
         """How many tasks to fetch from a queue."""
         need = self._last_kinds.get(queue)
         if need is None:
-            return max(int(self._spare(None, now) / UNKNOWN), 1)
+            return max(int(self._spare(None) / UNKNOWN), 1)
         if self.is_light(need):
             return sys.maxsize
-        if (count := int(self._spare(need, now) / need.next_size)) > 0:
+        if (count := int(self._spare(need) / need.next_size)) > 0:
             return count
         wait = self._waits.get(need)
         return int(not self._is_running(need) and (wait is None or self._has_waited(need, wait, now)))
 
     def admits(self, need: Need, now: float) -> bool:
         """Whether a task may start. If not, its kind counts as waiting."""
-        if self.is_light(need) or need.next_size <= self._spare(need, now):
+        if self.is_light(need) or need.next_size <= self._spare(need):
             return True
-        if not self._is_running(need):
-            wait = self._waits.setdefault(need, _Wait(now, now))
-            wait.asked_at, wait.has_claim = now, self._is_crowded_out(need)
-            if self._has_waited(need, wait, now):
-                return True
-        self._refused_at = now
-        return False
+        if self._is_running(need):
+            return False
+        wait = self._waits.setdefault(need, _Wait(now, now))
+        wait.asked_at, wait.has_claim = now, self._is_crowded_out(need)
+        return self._has_waited(need, wait, now)
 
     def start(self, queue: int, need: Need, now: float) -> bool:
         """Reserves the memory of a task if it may start. Returns whether it may."""
         self._last_kinds[queue] = need
         if not self.admits(need, now):
             return False
-        if need in self._waits and need.next_size > self._spare(need, now):
+        if need in self._waits and need.next_size > self._spare(need):
             self._forced_at = now
         self._needs.add_task(need, now)
         self.update(self._free, self._others, now)
@@ -141,19 +137,18 @@ class MemoryBudget:
     def _size(self, need: Need) -> float:
         return need.measured if need in self._exempt else need.size
 
-    def _spare(self, need: Need | None, now: float) -> float:
-        return self._free - self._margin - self._pending - self._claim_before(need, now)
+    def _spare(self, need: Need | None) -> float:
+        return self._free - self._margin - self._pending - self._claim_before(need)
 
     def _is_running(self, need: Need) -> bool:
         return need.running > 0 or any(need.key in row.kinds for row in self._others)
 
-    def _claim_before(self, need: Need | None, now: float) -> float:
+    def _claim_before(self, need: Need | None) -> float:
         """The size of the daemon's oldest claim, unless it is that of this kind."""
         claims = [(wait.since, n.key, n.next_size) for n, wait in self._waits.items() if wait.has_claim]
-        for row in self._others:
-            since = row.claim_since_ms / 1000
-            if row.claim and now - since < PATIENCE_S + _FORGET_S:  # else that worker is blocked
-                claims.append((since, row.claim_kind, row.claim))
+        claims += [
+            (row.claim_since_ms / 1000, row.claim_kind, row.claim) for row in self._others if row.claim
+        ]
         _, key, size = min(claims, default=(0.0, 0, 0.0))
         return 0.0 if need is not None and key == need.key else size
 
@@ -164,7 +159,9 @@ class MemoryBudget:
 
     def _has_waited(self, need: Need, wait: _Wait, now: float) -> bool:
         """Whether the first task of a kind starts although its need is not spare."""
-        if self._is_crowded_out(need, self._claim_before(need, now)) and now - wait.since < PATIENCE_S:
+        if self._is_crowded_out(need, self._claim_before(need)) and now - wait.since < PATIENCE_S:
+            return False
+        if need.measured > self._free - self._measured_pending and self._returning > need.measured / 4:
             return False
         is_alone = not self._pending
         is_known = need.has_ended and now - wait.since < PATIENCE_S

@@ -27,6 +27,9 @@ _MEASURING_SHARE_WHILE_SHORT = 0.1
 _FRESH_S = 0.001
 _SMALL = 4 * MIB
 """Smaller tasks start by a reading that is up to `_FRESH_S` old. Other workers may be starting tasks too."""
+_FEW = 4
+"""With so little room, other workers may have taken it since the last reading."""
+_REFUSAL_S = 0.3  # a worker asks about the tasks that it holds back more often than this
 _OOM_KILLS_S = 1.0
 
 _log = log.get_logger("chronosd.worker")
@@ -58,7 +61,7 @@ class MemoryMonitor:
         self._on_measured: Callable[[bool], None] = lambda _: None
         self._alarm = Alarm(self._measure_and_report)
         self._used = 0
-        self._measured_at = self._read_at = self._oom_kills_at = float("-inf")
+        self._measured_at = self._read_at = self._refused_at = self._oom_kills_at = float("-inf")
         self._cost_s = 0.0
         self._oom_kills = 0
         self._has_heavy_ended = False
@@ -67,7 +70,7 @@ class MemoryMonitor:
         self._light_queues: set[int] = set()
         """Those whose last kind in `start` was light, since the last measurement."""
         self.is_short = False
-        """See `MemoryBudget.is_short`."""
+        """Whether tasks were just held back, in the worker or in a queue that is thought to have some."""
         self._learn_from_killed_workers()
         self._measure()
 
@@ -79,7 +82,11 @@ class MemoryMonitor:
         """How many tasks of a queue there is memory for."""
         if queue in self._light_queues:
             return sys.maxsize
-        if not (room := self._budget.room(queue, time.monotonic())):
+        now = time.monotonic()
+        if 0 < (room := self._budget.room(queue, now)) <= _FEW:
+            self._read_free(now, max_age_s=_FRESH_S)
+            room = self._budget.room(queue, now)
+        if not room:
             self._note_shortage()
         return room
 
@@ -118,6 +125,7 @@ class MemoryMonitor:
         need = self._needs.of(kind)
         if not took_ns:
             need.withdraw_task()
+            self._read_free(time.monotonic())
             return
         need.note_end(took_ns / 1e9, time.monotonic())
         if not self._budget.is_light(need):
@@ -141,6 +149,7 @@ class MemoryMonitor:
 
     def _note_shortage(self) -> None:
         """Other workers may release memory at any time, so measuring goes on even if no task runs here."""
+        self._refused_at = time.monotonic()
         if not self.is_short:
             self.is_short = True
             self._measure_in(_INTERVAL_S)
@@ -173,7 +182,7 @@ class MemoryMonitor:
         self._publish(now)
         self.light.clear()
         self._light_queues.clear()
-        self.is_short = self._budget.is_short(now)
+        self.is_short = self._refused_at > min(self._measured_at, now - _REFUSAL_S)
         self._measured_at, self._cost_s = now, time.thread_time() - began_s
 
     def _read_use(self, now: float) -> None:

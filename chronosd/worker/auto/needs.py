@@ -14,7 +14,7 @@ estimate   what it is                                              how it falls
 =========  ======================================================  =====================================
 
 A *round* is as many ended tasks as were running, so one small task cannot open the gates for 64 large ones.
-While no task of a kind ends for longer than usual, all three fade, down to what the tasks really hold.
+While the tasks of a kind neither grow nor end for longer than usual, all three fade to what they hold.
 
 Memory that remains after a task may be a cache, or free blocks that the allocator keeps for the next task.
 It is therefore a **leftover** that the kind's next task takes over: that task then shows its full size
@@ -98,6 +98,9 @@ class Need:
     leftover_tasks: int = 0
     changed_at: float = 0.0
     """When it began to run, or its last task ended; monotonic."""
+    grown_to: float = 0.0
+    grown_at: float = 0.0
+    """The last marked rise of ``largest``; monotonic."""
     has_ended: bool = False
     """Whether one of its tasks has ended in this worker."""
 
@@ -123,6 +126,10 @@ class Need:
     def pending(self, size: float) -> float:
         """What the running tasks have yet to allocate, if each needs ``size``."""
         return max(size * self.running - self.held, 0.0)
+
+    def is_on_time(self, now: float) -> bool:
+        """Whether its running tasks can be expected to end, because they have not taken longer than usual."""
+        return now - self.changed_at < self.steady_s
 
     def add_task(self, now: float) -> None:
         """Counts a task as running."""
@@ -152,8 +159,9 @@ class Need:
     def note_held(self) -> None:
         """Raises the estimates to what the running tasks hold, or the last ones have left."""
         self.most_held = max(self.most_held, self.held)
-        self.share = max(self.share, self.held / self.running if self.running else self._next_leftover)
-        self.largest = max(self.largest, self.share)
+        average = self.held / self.running if self.running else self._next_leftover
+        self.share = max(self.share, average)
+        self.largest = max(self.largest, average)
 
     def remove_tasks(self, count: int, released: float) -> None:
         """Learns from tasks that have ended. ``released`` has just been subtracted from ``held``."""
@@ -177,8 +185,10 @@ class Need:
         self.most_held, self.has_ended = self.held, True
 
     def fade(self, span_s: float, now: float) -> None:
-        """Lowers the estimates if no task has ended for longer than usual."""
-        fading_s = min(span_s, now - self.changed_at - self.steady_s)
+        """Lowers the estimates if no task has ended for longer than usual, and the tasks no longer grow."""
+        if self.largest > 1.05 * self.grown_to + MIB:
+            self.grown_to, self.grown_at = self.largest, now
+        fading_s = min(span_s, now - self.changed_at - self.steady_s, now - self.grown_at - _MIN_STEADY_S)
         if self.running and fading_s > 0:
             kept = 0.5 ** (fading_s / _FADING_S)
             self.guess *= kept
@@ -299,5 +309,5 @@ class Needs:
     def _store(self, need: Need) -> None:
         """Stores the estimates as they rise, so that they survive a kill."""
         self._table.set(f"{need.key} guess", need.guess / GIB)
-        self._table.set(f"{need.key} largest", need.largest / GIB)
+        self._table.set(f"{need.key} largest", max(need.largest, need.share) / GIB)
         self._table.set(f"{need.key} steady", need.steady_s)

@@ -6,7 +6,8 @@ import asyncio
 import os
 import signal
 import sys
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -14,7 +15,6 @@ import uvloop
 
 from chronosd import log, trace
 from chronosd.client.client import Client
-from chronosd.config.paths import runtime_place
 from chronosd.config.pools import pool_of
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError, HandlerImportError
@@ -28,7 +28,7 @@ from chronosd.ipc.board import Cell, WorkerStatus
 from chronosd.ipc.link import WorkerSpec
 from chronosd.wording import printable
 from chronosd.worker.auto import allocator
-from chronosd.worker.auto.import_room import room_to_import
+from chronosd.worker.auto.startup import memory_to_start
 from chronosd.worker.execution import error_reports, forks, termination
 from chronosd.worker.execution.execute import Executor, hide
 from chronosd.worker.execution.main_thread import MainThread
@@ -57,14 +57,18 @@ def run(spec: WorkerSpec, registry: Registry | None = None) -> int:
     os.environ["CHRONOSD_WORKER"] = spec.board.consumer  # for handlers: the name that `task show` has
     if config.has_auto_concurrency:
         allocator.use_one_arena()
+    starting = ExitStack()
     try:
         if registry is None:
             log.configure(config.log.level, config.log.format, worker=spec.index)
+            starting.enter_context(memory_to_start(config, "import and lifespan"))
             registry = import_application(config, spec.redis_url)
+        elif config.lifespan:
+            starting.enter_context(memory_to_start(config, "lifespan"))
         worker = WorkerState(config, spec.board, registry.handlers, spec.redis_url)
     except (ConfigError, HandlerImportError) as error:
         return report_load_error(spec.link, error)
-    code = _Process(spec, registry, worker).run()
+    code = _Process(spec, registry, worker, starting.close).run()
     if code == 0:
         spec.board.cells[Cell.LOOP_BEAT] = 0  # the loop has ended: it is not blocked
         spec.link.send({"t": "exiting"})
@@ -81,8 +85,7 @@ def import_application(config: Config, redis_url: str) -> Registry:
     forks.prepare()
     _client = new_client(config, redis_url)
     use_worker_client(_client)
-    with room_to_import(runtime_place(config), min(config.startup_timeout, config.reload_timeout) / 4):
-        registry = load.load(config)
+    registry = load.load(config)
     check_threads(config, registry.handlers.values())
     with suppress(ConfigError):  # connections report it
         check_credentials(config)  # so that the provider's source is kept before the worker is ready
@@ -91,10 +94,17 @@ def import_application(config: Config, redis_url: str) -> Registry:
 
 
 class _Process(Lifecycle):
-    """A worker that has its process to itself: it owns the event loop and the signals, and can exit."""
+    """A worker that has its process to itself: it owns the event loop and the signals, and can exit.
 
-    def __init__(self, spec: WorkerSpec, registry: Registry, worker: WorkerState) -> None:
+    Args:
+        on_started: called when the lifespan has started.
+    """
+
+    def __init__(
+        self, spec: WorkerSpec, registry: Registry, worker: WorkerState, on_started: Callable[[], None]
+    ) -> None:
         super().__init__(spec, registry, worker, _client)
+        self._on_started = on_started
         self._main_thread: MainThread | None = None
         self._has_asked_for_successor = False
         self._trim = allocator.PeriodicTrim()
@@ -143,6 +153,7 @@ class _Process(Lifecycle):
         return executor
 
     def _join_siblings(self) -> None:
+        self._on_started()
         self._worker.balancer.join(self._spec.board)
 
     def _exit(self, code: int) -> NoReturn:

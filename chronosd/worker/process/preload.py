@@ -26,6 +26,7 @@ from chronosd.handlers import inherited
 from chronosd.handlers.credentials import check_credentials
 from chronosd.handlers.load import Registry
 from chronosd.ipc.link import WorkerEnd, WorkerSpec
+from chronosd.worker.auto.startup import memory_to_start
 from chronosd.worker.execution import forks
 from chronosd.worker.process import exit_hooks, main
 from chronosd.worker.process.lifecycle import report_load_error
@@ -56,7 +57,7 @@ class PreloadedApplication:
         before = inherited.Resources()
         self._generators = _Generators()
         try:
-            with self._generators.noting_seeds():
+            with memory_to_start(config, "import"), self._generators.noting_seeds():
                 self._registry = main.import_application(config, redis_url)
                 check_credentials(config)
         except (ConfigError, HandlerImportError) as error:

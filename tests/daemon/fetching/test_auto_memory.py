@@ -82,15 +82,22 @@ def test_pools_and_the_workers_of_a_reload_share_the_memory(make, client, launch
     assert 3 <= most_at_once(running.ledger) <= 7
 
 
-def test_a_reload_waits_until_tasks_have_made_room_for_the_import(make, client, launcher):
-    running = make(workers=1)
-    (running.directory / "ballast").write_text("150")
-    enqueue(client, "holds_until_released", 1, 250)
+@pytest.mark.parametrize(
+    ("keys", "least_mib"),
+    [({}, 150), ({"preload": True}, 70)],
+    ids=["import and lifespan", "preload"],
+)
+def test_a_reload_waits_until_tasks_have_made_room_for_the_application(
+    make, client, launcher, keys, least_mib
+):
+    running = make(workers=1, lifespan="tests.support.memory_handlers:lifespan", **keys)
+    (running.directory / "ballast").write_text("75")
+    enqueue(client, "holds_until_released", 1, 300)
     running.start(launcher=launcher)
-    wait_until(lambda: any(row.held > 240 << 20 for row in reservations(running)))
+    wait_until(lambda: any(row.held > 290 << 20 for row in reservations(running)))
     running.send(signal.SIGHUP)
-    (record,) = wait_until(lambda: running.log_records("waiting for memory before importing the application"))
-    assert 150 <= record["need_mb"] < 200
+    record, *_ = wait_until(lambda: running.log_records("waiting for memory before starting the application"))
+    assert least_mib <= record["need_mb"] < least_mib + 60
     release(running)
     wait_until(lambda: [worker["generation"] for worker in running.ask("status")["workers"]] == [2])
 
@@ -141,6 +148,7 @@ def test_tasks_that_are_held_back_are_explained_and_left_to_another_daemon(make,
     other.start()
     wait_until(lambda: len(other.ledger.ends()) == 3)
     assert len(full.ledger.starts()) == 1
+    wait_until(lambda: "no memory left" not in output("top", "--once"))  # no task is waiting any more
     release(full)
 
 

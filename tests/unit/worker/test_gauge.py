@@ -66,6 +66,11 @@ CASES = {
         v1("a", 512, 500, lines(cache=400, active_file=1, total_inactive_file=200, total_active_file=100)),
         312,
     ),
+    "so are cached file names in v1": (
+        "4:memory:/",
+        v1("", 512, 300) | {"memory/memory.kmem.usage_in_bytes": 208 * MIB},
+        412,
+    ),
     "an invisible parent in v1": ("4:memory:/", v1("", None, 100, lines(hierarchical_memory_limit=512)), 412),
     "only a limit": ("", {"memory/memory.limit_in_bytes": 512 * MIB}, 512 - 70),
 }

@@ -110,6 +110,41 @@ def test_a_first_task_starts_even_if_the_others_never_make_room():
     assert PATIENCE_S <= machine.run(jobs(1, "child", 10, duration_s=0.1)) < PATIENCE_S + 1
 
 
+def test_known_kinds_that_do_not_fit_together_wait_for_each_other():
+    machine, kinds = Machine(512), [f"nightly {number}" for number in range(8)]
+    for kind in kinds:
+        machine.run(jobs(1, kind, 80, duration_s=15))
+    assert machine.run([Job(kind, 80, duration_s=15) for kind in kinds]) < 50
+
+
+def test_many_new_kinds_start_one_after_another():
+    Machine(512, workers=1).run([Job(f"report {number}", 90, duration_s=3) for number in range(12)])
+
+
+def test_a_guess_does_not_fade_while_the_tasks_grow():
+    Machine(512).run(jobs(20, "crawl", 90, duration_s=20, grows=True))
+
+
+def test_what_a_kind_has_leaked_is_forgotten():
+    machine = Machine(512, workers=1)
+    machine.run(jobs(1, "leaks"))
+    machine.workers[0].caches["leaks"] = 0
+    machine.run(leaking := jobs(1, "leaks"), until=have_started(leaking))
+    machine.workers[0].caches["leaks"] = 300
+    machine.run(jobs(1, "idle", duration_s=120))
+    machine.run(jobs(300, "leaks"))
+    assert machine.most["leaks"] == 64
+
+
+def test_one_large_task_is_not_passed_on_from_worker_to_worker():
+    machine = Machine(512, workers=1)
+    machine.run(jobs(1, "mail", 200))
+    for _ in range(2):
+        machine.workers = [machine.new_worker()]
+        machine.run(jobs(30, "mail"))
+    assert machine.new_worker().needs.of("mail").size < 5 * MIB
+
+
 def test_a_light_kind_is_not_held_back_by_a_heavy_one():
     machine = Machine(512)
     machine.run(jobs(1000, "ping", 0.02))

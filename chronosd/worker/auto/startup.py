@@ -1,7 +1,7 @@
-"""Lets a new process wait for the memory that importing the application takes.
+"""Lets a new process wait for the memory that starting the application takes.
 
 A reload or a recycling starts new workers beside old ones, whose tasks may have filled the container. The new
-process reserves what the last import took. The old workers then start fewer tasks, until that much is free.
+process reserves what the last start took. The old workers then start fewer tasks, until that much is free.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 from chronosd import log
+from chronosd.config.paths import runtime_place
+from chronosd.config.schema import Config
 from chronosd.ipc.reservations import Reservation, Reservations
 from chronosd.worker.auto.gauge import Gauge
 from chronosd.worker.auto.memory_budget import MARGIN
 from chronosd.worker.auto.memory_monitor import daemon_bytes
 from chronosd.worker.auto.needs import GIB, MIB, stored_needs
 
-_NAME = "import"  # in the table of needs
 _WORKER = 14 * MIB  # what a worker takes in addition
 _POLL_S = 0.02
 
@@ -26,28 +26,29 @@ _log = log.get_logger("chronosd.worker")
 
 
 @contextmanager
-def room_to_import(runtime: Path, limit_s: float) -> Iterator[None]:
-    """Waits up to ``limit_s`` for the memory, and reserves it during the block.
+def memory_to_start(config: Config, name: str) -> Iterator[None]:
+    """Waits for the memory, for up to a quarter of the time limit of a start. Reserves it during the block.
 
     Args:
-        runtime: the daemon's runtime directory.
+        name: of what the block does. Its size is stored under that name.
     """
+    runtime, limit_s = runtime_place(config), min(config.startup_timeout, config.reload_timeout) / 4
     gauge, table = Gauge(), stored_needs(runtime)
-    size = int(table.get(_NAME, 0.0) * GIB) + _WORKER
+    size = int(table.get(name, 0.0) * GIB) + _WORKER
     with closing(Reservations(runtime)) as reservations:
         reservations.publish(Reservation(pending=size, measured_pending=size))
         until = time.monotonic() + limit_s
         if _is_crowded_out(size, gauge, reservations):
-            _log.info("waiting for memory before importing the application", need_mb=size // MIB)
+            _log.info("waiting for memory before starting the application", need_mb=size // MIB)
             while time.monotonic() < until and _is_crowded_out(size, gauge, reservations):
                 time.sleep(_POLL_S)
         before = gauge.use().now
         yield
-        table.set(_NAME, (gauge.use().now - before) / GIB)
+        table.set(name, (gauge.use().now - before) / GIB)
 
 
 def _is_crowded_out(size: int, gauge: Gauge, reservations: Reservations) -> bool:
-    """Whether the import does not fit, and the end of running tasks would help."""
+    """Whether the start does not fit, and the end of running tasks would help."""
     others = reservations.others()
     held = sum(row.held for row in others)
     if held <= size / 4:
