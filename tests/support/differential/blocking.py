@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.differential.programs import Program
-from tests.support.differential.world import World, answers, describe
+from tests.support.differential.world import Outage, World, answers, describe
 
 
 class ChildFailed(Exception):
@@ -26,14 +26,21 @@ class Signal:
 
 
 class BlockingTask:
-    """Stands in for the task of a sync handler. Time passes at once, and requested signals arrive."""
+    """Stands in for the task of a sync handler. Time passes at once, and requested signals arrive.
+
+    An `Outage` is retried in place.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._unread: dict[str, list[str]] = {}
 
     def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        return function(*args, **options)
+        try:
+            return function(*args, **options)
+        except Outage as error:
+            self._world.write("received", error.args[0])
+            return function(*args, **options)
 
     def sleep(self, name: str, delay: str) -> None:
         pass
@@ -56,12 +63,12 @@ class AsyncBlockingTask:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._signals = BlockingTask(world)
+        self._sync = BlockingTask(world)
         self._never = asyncio.Event()  # also keeps the collector from destroying branches that wait forever
 
     async def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         await self._world.io()
-        value = function(*args, **options)
+        value = self._sync.step(name, function, *args, **options)
         return await value if inspect.isawaitable(value) else value
 
     def sleep(self, name: str, delay: str) -> Awaitable[None]:
@@ -76,13 +83,13 @@ class AsyncBlockingTask:
 
     async def wait_for(self, name: str, **options: Any) -> str | None:
         await self._block(name)
-        return self._signals.wait_for(name, **options)
+        return self._sync.wait_for(name, **options)
 
     async def first(self, name: str, options: dict[str, Any], **limit: Any) -> tuple[Any, Any]:
         if isinstance(winner := options.get("won"), tuple):
             return "won", await self.run(name, winner)
         await self._block(name)
-        return self._signals.first(name, options, **limit)
+        return self._sync.first(name, options, **limit)
 
     async def _block(self, name: str) -> None:
         await (self._never.wait() if "never" in name else self._world.io())

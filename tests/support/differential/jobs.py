@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from chronosd import Chain, Signal, SkipRetry, TaskFailed, current_task, handler
-from tests.support.differential.world import World
+from chronosd import Chain, RetryIn, Signal, SkipRetry, TaskFailed, current_task, handler
+from tests.support.differential.world import Outage, World
 
 _PAUSE_S = 0.004
 
@@ -35,9 +35,13 @@ FUNCTIONS = (child, run_sync, run_async)
 
 @contextmanager
 def _errors_are_final() -> Iterator[None]:
-    """Retries are only for the attempts that a kill interrupts."""
+    """Retries are only for the attempts that a kill or an outage interrupts."""
     try:
         yield
+    except Outage as error:
+        # What a worker does at the timeout. A real one would depend on the speed of the machine.
+        current_task().stored.time_out()
+        raise RetryIn(0, charge=False) from error
     except Exception as error:
         if current_task().max_retry and not isinstance(error, SkipRetry):
             raise SkipRetry(error) from error

@@ -2,7 +2,8 @@
 
 Concurrent branches race only if one fails while another is at work. So a branch of a plain ``gather`` or a
 ``TaskGroup`` either catches its errors, or fails once each sibling has ended or reached an endless wait.
-Likewise, only one option of a ``task.first`` can end.
+Likewise, only one option of a ``task.first`` can end. Where the order of branches shows, the result only says
+whether that order has stayed the same.
 
 The name of a step or wait begins with its branch: ``g1.0/g4.2/s7`` is in branch 2 of the fork ``g4``, which
 branch 0 of ``g1`` has started. The indexes of loops follow colons.
@@ -33,7 +34,8 @@ class Program:
 
 
 def generate(seed: int, *, has_timers: bool = True) -> Program:
-    """Two of three programs are async. Without ``has_timers``, no wait ends because time has passed."""
+    """Two of three programs are async. Without ``has_timers``, no wait ends because time has passed,
+    and nothing is retried."""
     is_async = seed % 3 != 0
     return Program(seed, is_async, "\n".join(_Writer(seed, is_async, has_timers).program()) + "\n")
 
@@ -75,7 +77,78 @@ class _Writer:
 
     def program(self) -> Lines:
         scope = _Scope()
-        return self.function("program", [*self.block(scope), *self.compound(scope), *self.block(scope)])
+        body = [*self.block(scope), *self.compound(scope), *self.outermost(scope), *self.block(scope)]
+        return self.function("program", body)
+
+    def outermost(self, scope: _Scope) -> Lines:
+        """Forms that must not be within a ``try`` block or a branch."""
+        forms = [self.large_result]
+        if self.has_timers:
+            forms += [self.outage, self.outage_in_except]
+        if self.is_async:
+            forms += [self.quotes, self.quotes, self.shared_semaphore]
+        return self.random.choice(forms)(scope)
+
+    def large_result(self, scope: _Scope) -> Lines:
+        name = _literal(self.name(scope, "s"))
+        return [f"seen.append([*map(len, {self.await_}task.step({name}, download, {name}))])"]
+
+    def outage(self, scope: _Scope) -> Lines:
+        """Fails the attempt once. The step before it makes all earlier errors final."""
+        name = _literal(self.name(scope, "s"))
+        failing = f"task.step({name}, act, {name}, failures=1, error=Outage)"
+        return [self.noted(self.step(self.name(scope, "s"), 0)), self.noted(failing)]
+
+    def outage_in_except(self, scope: _Scope) -> Lines:
+        """In an async program, the error comes from a branch, and has cancelled the step of another one."""
+        lines = [self.noted(self.step(self.name(scope, "s"), 0))]
+        body = [self.await_ + self.step(self.name(scope, "s"), 1)]
+        if self.is_async:
+            hanging, failing, *_ = (_literal(self.name(branch, "s")) for branch in self.fork(scope).values())
+            starts = [
+                f"group.create_task(task.step({hanging}, hang, {hanging}, begun))",
+                f"group.create_task(task.step({failing}, act_after, begun, {failing}, 1))",
+            ]
+            body = ["begun = asyncio.Event()", *_under("async with asyncio.TaskGroup() as group:", starts)]
+        handling = [_NOTE_ERROR, *self.outage(scope)]
+        return lines + _under("try:", body) + _under("except Exception as error:", handling)
+
+    def quotes(self, scope: _Scope) -> Lines:
+        """Branches append to one list. A step stores its order, which replays must arrive at too."""
+        bodies = {}
+        for function, branch in self.fork(scope).items():
+            bodies[function] = []
+            for _ in range(self.random.randint(1, 2)):
+                before, call = self.call(branch)
+                call = f"asyncio.gather({call})" if self.chance(0.25) else call
+                noting = _under("try:", [f"await {call}"]) + _under("except Exception:", ["pass"])
+                bodies[function] += [*before, *noting, f"quotes.append({_literal(self.name(branch, 'q'))})"]
+        if self.has_timers and self.chance(0.4):
+            pause = self.outage(scope)
+        else:
+            pause = [self.noted(self.child(scope, fails=False))]
+        return [
+            "quotes = []",
+            *self.branches(bodies),
+            *self.joined([*bodies], is_group=self.chance(0.5)),
+            f"booked = await task.step({_literal(self.name(scope, 'b'))}, lambda: quotes)",
+            *pause,
+            "seen.append(booked == quotes)",
+        ]
+
+    def shared_semaphore(self, scope: _Scope) -> Lines:
+        """One branch waits for a signal that the other asks for, once another task has let it pass."""
+        (first, waiting), (second, asking), *_ = self.fork(scope).items()
+        signal = self.name(asking, "a")
+        limit = "limit" if self.has_timers and self.chance(0.5) else "shared"  # a variable, or a global
+        bodies = {
+            first: [
+                *_under(f"async with {limit}:", [self.noted(self.step(self.name(waiting, "s"), 0))]),
+                self.noted(f"task.wait_for({_literal(signal)}, timeout=None)"),
+            ],
+            second: ["await let_stranger_in()", *_under(f"async with {limit}:", [self.asking(signal)])],
+        }
+        return ["limit = shared", *self.branches(bodies), *self.joined([*bodies], is_group=self.chance(0.5))]
 
     def function(self, name: str, body: Lines) -> Lines:
         return _under(f"{self.async_}def {name}():", ["seen = []", *body, "return seen"])

@@ -15,13 +15,25 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
-from functools import lru_cache
+from contextvars import Context
+from functools import lru_cache, partial
 from itertools import count
 from pathlib import Path
-from types import CodeType
+from types import CodeType, SimpleNamespace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from tests.support.ledger import Ledger
+
+_LARGE = 100_000
+
+_semaphores: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
+"""All programs in an event loop share one, as the tasks of a worker share that of a module."""
+_strangers: set[asyncio.Task[None]] = set()
+
+
+class Outage(Exception):
+    """No program catches it. It fails the attempt, whose retry continues with the step that has raised it."""
 
 
 class Declined(Exception):
@@ -30,6 +42,8 @@ class Declined(Exception):
     def __init__(self, call: str, *, code: int = 0) -> None:
         super().__init__(call, "declined")
         self.code = code
+        self.response = SimpleNamespace(status=code, close=print)
+        self.output = "." * 10_000 + call
 
 
 def describe(value: Any) -> Any:
@@ -40,7 +54,10 @@ def describe(value: Any) -> Any:
         return value
     if hasattr(value, "task_id"):
         return f"child failed: {value.error}"
-    return f"{type(value).__name__}: {value}{vars(value).get('code', '')}"
+    if isinstance(value, Declined):
+        attached = value.response.status, getattr(value.response, "id", None), f"{value.output}".strip(".")
+        return f"Declined: {value}{value.code} {attached}"
+    return f"{type(value).__name__}: {value}"
 
 
 def answer(signal: str) -> str:
@@ -63,14 +80,21 @@ class World:
         self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception], signal: type
     ) -> Any:
         """Calls a program with this ``task``, whose waits take ``child(...)`` and ``signal(...)``."""
+        is_async = source.startswith("async")
         names = {
-            "task": _WatchedTask(task, self, is_async=source.startswith("async")),
+            "task": _WatchedTask(task, self, is_async=is_async),
             "child": child,
             "Signal": signal,
             "TaskFailed": failure,
             "act": self.act,
             "act_async": self.act_async,
+            "act_after": self.act_after,
+            "hang": self.hang,
+            "download": self.download,
             "io": self.io,
+            "shared": _shared_semaphore() if is_async else None,
+            "let_stranger_in": partial(_let_stranger_in, 20 * self._pause_s),
+            "Outage": Outage,
             "describe": describe,
             "Declined": Declined,
             "asyncio": asyncio,
@@ -84,6 +108,8 @@ class World:
     def noting_end(self) -> Iterator[None]:
         try:
             yield
+        except Outage:
+            raise
         except Exception as error:
             self.write("ended", describe(error))
             raise
@@ -99,6 +125,20 @@ class World:
         turn = self._begin(name)
         await self.io()
         return _outcome(name, turn, failures, error)
+
+    async def act_after(self, event: asyncio.Event, name: str, failures: int) -> str:
+        await event.wait()
+        return await self.act_async(name, failures)
+
+    async def hang(self, name: str, begun: asyncio.Event) -> None:
+        """The function of a step that ends only if it is cancelled."""
+        self._begin(name)
+        begun.set()
+        await asyncio.sleep(3600)
+
+    def download(self, name: str) -> list[str]:
+        """The function of a step with a large result."""
+        return [self.act(name), "x" * _LARGE]
 
     async def work(self, name: str, fails: bool) -> str:
         """What a child does."""
@@ -117,6 +157,23 @@ class World:
     def write(self, what: str, note: str) -> None:
         with closing(Ledger(self._path)) as ledger:
             ledger.write(what, self._task_id, note=note)
+
+
+def _shared_semaphore() -> asyncio.Semaphore:
+    return _semaphores.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(1))
+
+
+async def _let_stranger_in(hold_s: float) -> None:
+    """Another task of the worker queues for the shared semaphore."""
+
+    async def hold() -> None:
+        async with _shared_semaphore():
+            await asyncio.sleep(hold_s)
+
+    stranger = asyncio.create_task(hold(), context=Context())
+    _strangers.add(stranger)
+    stranger.add_done_callback(_strangers.discard)
+    await asyncio.sleep(0)
 
 
 class _WatchedTask:
@@ -149,7 +206,7 @@ def _watched_async(method: Callable[..., Any], world: World) -> Callable[..., An
 def _noting_error(world: World) -> Iterator[None]:
     try:
         yield
-    except (Declined, KeyError, TimeoutError) as error:
+    except (Declined, Outage, KeyError, TimeoutError) as error:
         _noted(world, error.args[0])
         raise
 
