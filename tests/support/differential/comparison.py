@@ -114,11 +114,18 @@ class Comparison:
             for run in [*running]:
                 if end := self._advance(run) or (is_stuck and NEVER_ENDS):
                     running.remove(run)
-                    yield run, Behaviour(_effects(run.ledger.entries(), self.killed), end)
+                    yield run, self._behaviour(run.ledger.entries(), end)
                     progressed_at = time.monotonic()
             if is_stuck:
                 return
             time.sleep(_POLL_S)
+
+    def _behaviour(self, entries: list[Entry], end: str) -> Behaviour:
+        """A program that has raised is over. If its worker is killed just then, the retry calls the step."""
+        for place, entry in enumerate(entries):
+            if entry.what == "ended" and entry.note and entry.pid in self.killed and end != NEVER_ENDS:
+                return Behaviour(_effects(entries[:place], self.killed), f"raises {entry.note}")
+        return Behaviour(_effects(entries, self.killed), end)
 
     def _start(self, program: Program) -> _Run:
         ledger = Ledger(self.directory / f"{program.seed}.ledger")

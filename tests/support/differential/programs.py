@@ -148,7 +148,8 @@ class _Writer:
             ],
             second: ["await let_stranger_in()", *_under(f"async with {limit}:", [self.asking(signal)])],
         }
-        return ["limit = shared", *self.branches(bodies), *self.joined([*bodies], is_group=self.chance(0.5))]
+        alias = ["limit = shared"] * (limit == "limit")
+        return [*alias, *self.branches(bodies), *self.joined([*bodies], is_group=self.chance(0.5))]
 
     def function(self, name: str, body: Lines) -> Lines:
         return _under(f"{self.async_}def {name}():", ["seen = []", *body, "return seen"])
