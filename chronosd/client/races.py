@@ -83,6 +83,8 @@ class Race:
             raise InvalidTask(
                 f"step {name!r}: two options have the same signal, so the second could never win"
             )
+        for signal in signals:
+            self._signals.watch(signal)
 
     @property
     def steps(self) -> list[str]:

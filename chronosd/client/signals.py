@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
-from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue
+from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
 from chronosd.broker.tasks.steps import Wait
 from chronosd.client.core import Core
 from chronosd.client.wait_requests import is_late, request
@@ -70,10 +71,31 @@ class Signals:
     def verify(self, name: str, stored: bytes) -> Calls[None]:
         """For a wait without ``signal=``, a result without the mark is a timeout, a signal that release 0.4
         has read, or of another sort."""
-        if stored.endswith(SIGNAL_MARK) or self._core.is_recording:
+        is_given = self._ledger.store is None or self._core.is_recording  # by a test
+        if stored.endswith(SIGNAL_MARK) or is_given:
             return
         if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
             refuse_change(name, "wait_for", "another sort of step")
+
+    def watch(self, signal: str) -> None:
+        """Warns if the handler returns while this signal has a value that no step has taken."""
+        if self._ledger.store is not None:
+            self._steps.last_checks[signal] = partial(self._warn_of_untaken, signal)
+
+    def _warn_of_untaken(self, signal: str) -> Calls[None]:
+        taken, position = self._ledger.taken, 1
+        while True:
+            value = yield from self.value_from(signal, taken.first_free(signal, position))
+            position = value.position
+            if value.raw is None:
+                return
+            if taken.first_free(signal, position) == position:
+                break
+        _log.warning(
+            "the task ends without having taken the value %r of a signal, which is lost together with any"
+            " later ones; before it returns, take the remaining values with wait_for(..., timeout=0)",
+            label_of(signal, position),
+        )
 
     def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
         """The oldest valid value of a wait's signal that no step has taken; else raises `Sleep`."""

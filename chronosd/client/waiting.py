@@ -28,7 +28,7 @@ from chronosd.broker.workflows.waiting import (
 from chronosd.client.polling import Poller
 from chronosd.client.settings import ClientSettings
 from chronosd.errors import AmbiguousTask, InvalidTask, PayloadTooLarge, SignalTooLate, TaskNotFound
-from chronosd.handlers.ledger import MAX_CHILD_RESULTS, MAX_STEP, check_step_name
+from chronosd.handlers.ledger import MAX_RESULTS, MAX_VALUE, check_step_name
 from chronosd.task import Task
 from chronosd.values.round_trip import encode_value
 
@@ -47,10 +47,10 @@ class Waits:
         """The requests of `chronosd.Client.signal`."""
         check_step_name("signal", name)
         try:
-            raw = encode_value(value, "value", MAX_STEP)
+            raw = encode_value(value, "value", MAX_VALUE)
         except PayloadTooLarge:
             raise PayloadTooLarge(
-                f"signal {name!r}: the value is larger than {MAX_STEP // 1024} KiB;"
+                f"signal {name!r}: the value is larger than {MAX_VALUE // 1024} KiB;"
                 " store the data elsewhere and send its key"
             ) from None
         if raw == b"null":
@@ -115,7 +115,7 @@ class Waits:
         return self._patiently(read_record(self._namespace, record, is_brief=True))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:
-        return self._patiently(read_result(self._namespace, child, MAX_CHILD_RESULTS))
+        return self._patiently(read_result(self._namespace, child, MAX_RESULTS))
 
     def holds_ordered_key(self, task: Task[Any]) -> Procedure[bool]:
         key = self._namespace.queue(task.queue).task(task.id)

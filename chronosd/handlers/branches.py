@@ -12,14 +12,17 @@ import gc
 from collections.abc import Collection, Iterable, Iterator
 from contextvars import Context
 from functools import cached_property
-from types import FrameType, MethodType
+from itertools import pairwise
+from types import FrameType, FunctionType, MethodType
 from typing import Any, TypeAlias
 
+from chronosd.handlers.frames import is_of_handlers
 from chronosd.task import Task, running_task
 
 Branch: TypeAlias = "asyncio.Task[Any]"
 
-_PRIMITIVES = (asyncio.Lock, asyncio.Semaphore, asyncio.Event, asyncio.Condition, asyncio.Queue)
+_LOCKS = (asyncio.Lock, asyncio.Semaphore)
+_PRIMITIVES = (*_LOCKS, asyncio.Event, asyncio.Condition, asyncio.Queue)
 _JOINS = {"_wait": "fs", "wait_for": "fut", "_cancel_and_wait": "fut"}
 """Functions of asyncio that wait for futures, and the variable that holds those."""
 
@@ -27,7 +30,7 @@ _MAX_FRAMES = 200
 _MAX_MEMBERS = 100
 
 
-def branches_of(task: Task[Any]) -> list[Branch]:
+def _branches_of(task: Task[Any]) -> list[Branch]:
     """The unfinished asyncio tasks of the running loop that were started within an attempt."""
     return [one for one in asyncio.all_tasks() if (own := _context(one)) and own.get(running_task) is task]
 
@@ -44,68 +47,123 @@ class Snapshot:
     """What the branches of an attempt wait for at one moment.
 
     Args:
-        parked: the branches that are suspended in a wait of chronosd.
+        task: None if a test calls the handler directly. Only ``root`` and ``parked`` are known then.
+        root: the branch that runs the handler, if it is known.
+        parked: the branches that are suspended by chronosd.
     """
 
-    def __init__(self, branches: Iterable[Branch], parked: Collection[Branch]) -> None:
-        self._parked = parked
+    def __init__(self, task: Task[Any] | None, root: Branch | None, parked: Collection[Branch]) -> None:
+        self._roots, self._parked = [] if root is None else [root], parked
+        branches = {*self._roots, *parked, *(() if task is None else _branches_of(task))}
         self.awaited = {one: _awaited(one) for one in branches if not one.done()}
         """The future that each branch is suspended on; None if it is ready to run."""
         self._joined = {one: _joined(one) for one in self.awaited if one not in parked}
+        self._queued = {one: found for one in self._joined if (found := _primitive(one)) is not None}
 
     def busy(self) -> list[Branch]:
-        """The branches that may go on although no wait ends."""
+        """The branches that are likely to go on although no wait ends."""
         return [one for one in self._joined if not self._is_at_rest(one)]
 
     def _is_at_rest(self, branch: Branch) -> bool:
         if self.awaited[branch] is None:
             return False
-        if (primitive := _primitive(branch)) is not None:
-            return id(primitive) in self._shared
+        if branch in self._queued:
+            return id(self._queued[branch]) in self._held or id(self._queued[branch]) in self._known
         joined = self._joined[branch]
         return bool(joined) and all(one in self.awaited for one in joined)
 
-    @cached_property
-    def _shared(self) -> set[int]:
-        """The ids of what the code around the waits refers to. Another task may release any other lock."""
-        frames = (frame for one in self.leading_to_waits() for frame in _frames(one))
-        return {id(one) for frame in frames for one in _referred(frame) if isinstance(one, _PRIMITIVES)}
+    def cut_off(self) -> list[Branch]:
+        """The branches whose work a sleep might lose. A heartbeat or a library's idle task is not among them.
 
-    def leading_to_waits(self) -> set[Branch]:
+        They wait for a lock that no parked branch holds. Or the handler awaits them, and they are busy or
+        wait for an event or a queue.
+        """
+        needed = set(self._with_joined(self._roots or [*self._leading]))
+        unheld = [one for one, found in self._queued.items() if id(found) not in self._held]
+        return [one for one in {*unheld, *self.busy()} if one in needed or self.waits_for_lock(one)]
+
+    def waits_for_lock(self, branch: Branch) -> bool:
+        """Whether a branch waits for a lock or a semaphore."""
+        return isinstance(self._queued.get(branch), _LOCKS)
+
+    def locks(self) -> set[int]:
+        """The ids of the locks and semaphores that branches wait for."""
+        return {id(found) for found in self._queued.values() if isinstance(found, _LOCKS)}
+
+    @cached_property
+    def _leading(self) -> set[Branch]:
         """The parked branches, and those that wait for them, directly or not."""
         found = {one for one in self.awaited if one in self._parked}
         while more := {one for one, ends in self._joined.items() if one not in found and found & set(ends)}:
             found |= more
         return found
 
-    def races(self) -> set[str]:
-        """The constructs around the waits whose outcome depends on timing, and so differs in a replay."""
+    @cached_property
+    def _held(self) -> set[int]:
+        return _held_by(self._leading)
+
+    @cached_property
+    def _variables(self) -> list[object]:
+        """The values of the variables of the handler and of the code around the waits."""
+        frames = (frame for branch in {*self._leading, *self._roots} for frame in _frames(branch))
+        return [value for frame in frames for value in frame.f_locals.values()]
+
+    @cached_property
+    def _known(self) -> set[int]:
+        """The ids of those values, and of the members of those that are collections."""
+        collections = (one for one in self._variables if type(one) in (list, tuple, set, dict))
+        members = (member for one in collections for member in gc.get_referents(one)[:_MAX_MEMBERS])
+        return {*map(id, self._variables), *map(id, members)}
+
+    def time_limits(self) -> set[str]:
+        """The time limits around the waits. They start again in a replay."""
         found = set()
-        for branch in self.leading_to_waits():
-            of_branch = [
-                race for frame, owner in _frames_with_owners(branch) if (race := _race(frame, owner))
-            ]
+        for branch in self._leading:
+            of_branch = [name for pair in _frames_with_owners(branch) if (name := _time_limit(*pair))]
             found.update(of_branch[:1])  # `wait_for` uses `timeout`
         return found
 
-    def owned_by(self, root: Branch) -> list[Branch]:
-        """The branches that end with the handler. None of them is a library's.
+    def owned(self) -> list[Branch]:
+        """The branches that end with the handler.
 
-        They lead to a wait, are at rest and known to a variable of the code around a wait, or are awaited by
-        one of these.
+        They lead to a wait, a variable holds them, or one of these awaits them. A branch that only a
+        collection holds must also be at rest: libraries keep their own tasks in collections.
         """
-        leading = self.leading_to_waits() | {root}
-        known = {id(one) for branch in leading for frame in _frames(branch) for one in _variables(frame)}
-        in_backoff = [
-            one for one in self._joined if self._is_at_rest(one) and {id(one), id(_primitive(one))} & known
+        named = {*map(id, self._variables)}
+        held = [
+            one
+            for one in self._joined
+            if id(one) in named
+            or (id(one) in self._known and self._is_at_rest(one))
+            or (one in self._queued and id(self._queued[one]) in self._known)
         ]
-        owned, seen = [*dict.fromkeys([root, *leading, *in_backoff])], {*leading, *in_backoff}
-        for branch in owned:  # it grows meanwhile
+        return self._with_joined([*self._roots, *self._leading, *held])
+
+    def _with_joined(self, branches: list[Branch]) -> list[Branch]:
+        """These branches, and those that they wait for, directly or not."""
+        found, seen = [*dict.fromkeys(branches)], {*branches}
+        for branch in found:  # it grows meanwhile
             for one in self._joined.get(branch, ()):
                 if isinstance(one, asyncio.Task) and one in self.awaited and one not in seen:
                     seen.add(one)
-                    owned.append(one)
-        return owned
+                    found.append(one)
+        return found
+
+
+def is_held_elsewhere(locks: Collection[int], own: Collection[Branch]) -> bool:
+    """Whether an asyncio task other than ``own`` is within one of the locks that have these ids."""
+    others = (one for one in asyncio.all_tasks() if one not in own)
+    return any(not _held_by([one]).isdisjoint(locks) for one in others)
+
+
+def gather_of(branch: Branch) -> object | None:
+    """Identifies the ``gather`` that alone gets the result of a branch, if that is nothing but one call."""
+    callbacks = getattr(branch, "_callbacks", None) or []
+    frame = getattr(branch.get_coro(), "cr_frame", None)
+    if len(callbacks) != 1 or frame is None or not is_of_handlers(frame):
+        return None
+    callback: object = callbacks[0][0]
+    return callback if getattr(callback, "__qualname__", "") == "gather.<locals>._done_callback" else None
 
 
 def position(branch: Branch) -> str:
@@ -153,24 +211,34 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
     return ()
 
 
-def _race(frame: FrameType, owner: object) -> str:
-    """The name of the race or time limit in which a frame is suspended; empty if there is none."""
+def _time_limit(frame: FrameType, owner: object) -> str:
+    """The name of the time limit in which a frame is suspended; empty if there is none."""
     name = frame.f_code.co_name
     if _is_of_asyncio(frame):
-        variables = frame.f_locals
-        if name == "_wait_for_one":
-            return "asyncio.as_completed"
-        if name in ("wait", "wait_for") and variables.get("timeout") is not None:
-            return f"the timeout of asyncio.{name}"
-        if name == "wait" and variables.get("return_when") == asyncio.FIRST_COMPLETED:
-            return "asyncio.wait"
-        return ""
-    # An open `with` block keeps its context manager, or the bound exit method, on the coroutine's stack.
-    for held in gc.get_referents(owner, frame):
-        manager = held.__self__ if type(held) is MethodType else held
-        if type(manager) is asyncio.Timeout and manager.when() is not None and "active" in repr(manager):
-            return "asyncio.timeout"
-    return ""
+        is_limited = name in ("wait", "wait_for") and frame.f_locals.get("timeout") is not None
+        return f"the timeout of asyncio.{name}" if is_limited else ""
+    is_limited = any(
+        type(one) is asyncio.Timeout and one.when() is not None for one in _entered(frame, owner)
+    )
+    return "asyncio.timeout" if is_limited else ""
+
+
+def _entered(frame: FrameType, owner: object) -> Iterator[Any]:
+    """The context managers of the open ``async with`` blocks of a frame.
+
+    Each block keeps its exit method on the coroutine's stack: bound, or since Python 3.14 beside its object.
+    """
+    for held, following in pairwise([*gc.get_referents(owner, frame), None]):
+        if type(held) is MethodType and getattr(held.__func__, "__name__", "") == "__aexit__":
+            yield held.__self__
+        elif type(held) is FunctionType and held.__name__ == "__aexit__":
+            yield following
+
+
+def _held_by(branches: Iterable[Branch]) -> set[int]:
+    """The ids of the context managers that these branches are within."""
+    frames = (pair for branch in branches for pair in _frames_with_owners(branch))
+    return {id(manager) for frame, owner in frames for manager in _entered(frame, owner)}
 
 
 def _shielded(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
@@ -198,25 +266,6 @@ def _primitive(branch: Branch) -> object | None:
     """The lock, semaphore, event, condition or queue that a branch waits for."""
     owners = (frame.f_locals.get("self") for frame in _frames(branch) if _is_of_asyncio(frame))
     return next((one for one in owners if isinstance(one, _PRIMITIVES)), None)
-
-
-def _variables(frame: FrameType) -> Iterator[object]:
-    """The variables of a frame that are not None, and the members of those that are collections."""
-    for value in frame.f_locals.values():
-        members = gc.get_referents(value)[:_MAX_MEMBERS] if type(value) in (list, tuple, set, dict) else ()
-        yield from (one for one in (value, *members) if one is not None)
-
-
-def _referred(frame: FrameType) -> Iterator[object]:
-    """The variables of a frame, their attributes, and the globals that its code names."""
-    for value in frame.f_locals.values():
-        yield value
-        if not isinstance(value, type):
-            for held in gc.get_referents(value)[
-                :_MAX_MEMBERS
-            ]:  # unlike getattr, this runs no code of the object
-                yield from held.values() if type(held) is dict else (held,)
-    yield from map(frame.f_globals.get, frame.f_code.co_names)
 
 
 def _is_of_asyncio(frame: FrameType) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -17,10 +18,20 @@ from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
 from uuid import UUID
 
+import orjson
+
+from chronosd.handlers.stored_stack import encode_stack, rebuild_stack
+
 _MAX_VALUES = 1000
 _MAX_DEPTH = 10
 _MAX_TEXT = 8192
 _MAX_TEXT_OF_REMNANT = 200
+_ROOM_FOR_TEXT = 56 * 1024
+"""Bytes of all longer strings of one error, as JSON."""
+
+_DYNAMIC, _TEXT = "__getattr__", "__str__"
+"""Among the names of a remnant's other attributes, where version 0.5 ignores them: its class makes up
+attributes, and it is text."""
 
 _SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     int: (hex, lambda text: int(text, 16)),
@@ -41,6 +52,8 @@ _COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 class Remnant:
     """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
 
+    It does not answer for what it lacks.
+
     Args:
         others: the names of its other public attributes.
         missing: is called when one of those or its content is used, with a description of that.
@@ -55,17 +68,28 @@ class Remnant:
         missing: Callable[[str], NoReturn],
     ) -> None:
         vars(self).update(attributes)
-        self._kind, self._is_true, self._others, self._missing = kind, is_true, others, missing
+        self._kind, self._is_true, self._others, self._missing = kind, is_true, others.split(), missing
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or name not in self._others.split():
+        if name.startswith("_") or not (name in self._others or _DYNAMIC in self._others):
             raise AttributeError(name)
         self._missing(f"{self._kind}.{name}")
 
     def _use(self, *_: object) -> NoReturn:
         self._missing(f"the content of a {self._kind}")
 
-    __getitem__ = __iter__ = __contains__ = __call__ = _use
+    __getitem__ = __iter__ = __contains__ = __call__ = __len__ = __int__ = __float__ = _use
+    __lt__ = __le__ = __gt__ = __ge__ = __add__ = __radd__ = __sub__ = __rsub__ = _use
+
+    def __eq__(self, other: object) -> bool:
+        if other is not self and other is not None:
+            self._use()
+        return other is self
+
+    def __hash__(self) -> int:
+        with suppress(AttributeError):  # while the error is rebuilt, it may become a key
+            self._use()
+        return id(self)
 
     def __bool__(self) -> bool:
         return self._is_true
@@ -74,15 +98,31 @@ class Remnant:
         return f"<{self._kind} of an earlier attempt>"
 
 
-def encode_error(error: BaseException) -> dict[str, Any]:
-    """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything."""
-    return _Encoder().error(error, 0)
+class _LostText(Remnant):
+    """Stands for a string that was too long. To print it is to use it."""
+
+    def __repr__(self) -> str:
+        self._use()
+
+    def __format__(self, _: str) -> str:
+        self._use()
+
+
+def encode_error(error: BaseException, *, with_details: bool) -> dict[str, Any]:
+    """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
+
+    Args:
+        with_details: include its stack, and long strings as far as there is room.
+    """
+    return _Encoder(with_details).error(error, 0)
 
 
 class _Encoder:
-    def __init__(self) -> None:
+    def __init__(self, with_details: bool) -> None:
         self._left = _MAX_VALUES
         self._open: set[int] = set()
+        self._with_details = with_details
+        self._room = _ROOM_FOR_TEXT if with_details else 0
 
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
         self._open.add(id(error))
@@ -96,6 +136,8 @@ class _Encoder:
             form["group"] = [error.message, [self.error(one, depth + 1) for one in error.exceptions]]
         else:
             form["args"] = [self.value(one, depth) for one in error.args]
+        if self._with_details and (stack := encode_stack(error)):
+            form["stack"] = stack
         cause = error.__cause__
         if cause is not None and id(cause) not in self._open and depth < _MAX_DEPTH:
             form["cause"] = self.error(cause, depth + 1)
@@ -110,6 +152,8 @@ class _Encoder:
             return value
         if kind in _SCALARS and not (kind is bytes and len(value) > _MAX_TEXT):
             return [kind.__name__, _SCALARS[kind][0](value)]
+        if kind in (str, bytes) and (text := self._long_text(value)):
+            return text
         if isinstance(value, Enum):
             return ["enum", _name_of(kind), self.value(value.value, depth + 1)]
         if depth < _MAX_DEPTH and id(value) not in self._open:
@@ -124,8 +168,20 @@ class _Encoder:
             for name, one in (dict(_members(value)) | dict(getattr(value, "__dict__", ()))).items()
             if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT)
         }
-        others = " ".join(name for name in dir(value) if not name.startswith("_") and name not in attributes)
-        return ["remnant", kind.__qualname__, _is_true(value), attributes, others]
+        others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
+        others += [_DYNAMIC] if hasattr(kind, "__getattr__") else []
+        others += [_TEXT] if isinstance(value, str | bytes | bytearray) else []
+        return ["remnant", kind.__qualname__, _is_true(value), attributes, " ".join(others)]
+
+    def _long_text(self, value: str | bytes) -> Any:
+        """Its form if there is room for it; otherwise None."""
+        if len(value) > self._room or (isinstance(value, str) and not _is_plain(value, self._room)):
+            return None
+        form = value if isinstance(value, str) else ["bytes", _SCALARS[bytes][0](value)]
+        if (size := len(orjson.dumps(form))) > self._room:
+            return None
+        self._room -= size
+        return form
 
 
 def _is_plain(value: Any, longest: int) -> bool:
@@ -183,9 +239,14 @@ class _Decoder:
     def error(self, form: dict[str, Any]) -> BaseException:
         kind, text = self._class(form["classes"]), form["text"]
         error = self._instance(kind, form)
+        # `re` and `json` would reject a stand-in with a TypeError, so reading the attribute counts as its use
+        lost = {name: one for name, one in vars(error).items() if type(one) is _LostText}
+        overrides: dict[str, Any] = {name: property(one._use) for name, one in lost.items()}
+        if overrides:
+            error = self._instance(kind := _subclass(form["classes"][0], [kind], **overrides), form)
         if not _prints_as(error, text):
             error = self._instance(_subclass(form["classes"][0], [kind], __str__=lambda _: text), form)
-        return error
+        return BaseException.with_traceback(error, rebuild_stack(form.get("stack", ())))
 
     def _instance(self, kind: type[BaseException], form: dict[str, Any]) -> BaseException:
         makers = (vars(one).get("__new__") for one in kind.__mro__)
@@ -226,7 +287,8 @@ class _Decoder:
             case ["enum", name, value]:
                 return _loaded(name, Enum)[0](self.value(value))
             case ["remnant", kind, is_true, attributes, others]:
-                return Remnant(kind, is_true, attributes, others, self._missing)
+                is_text = kind in ("str", "bytes") or _TEXT in others.split()  # version 0.5 has no mark
+                return (_LostText if is_text else Remnant)(kind, is_true, attributes, others, self._missing)
             case [tag, values] if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](map(self.value, values))
             case [tag, value]:

@@ -8,6 +8,7 @@ import re
 from functools import lru_cache
 from itertools import islice
 from stat import S_ISREG
+from types import FrameType
 
 from chronosd.config.passwords import mask
 from chronosd.wording import printable
@@ -31,6 +32,11 @@ def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
     """
     source = _read_line(path, line, source_folder)[:_MAX_LINE]
     return clean(f'  File "{path}", line {line}, in {function}' + (f"\n    {source}" if source else ""))
+
+
+def is_of_handlers(call: FrameType) -> bool:
+    """Whether a frame runs code of this package, such as that of a step."""
+    return str(call.f_globals.get("__name__")).startswith("chronosd.handlers.")
 
 
 def clean(text: str) -> str:

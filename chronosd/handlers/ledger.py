@@ -8,31 +8,42 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Mapping
+from functools import cached_property, partial
 from typing import NoReturn, Protocol
 
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.steps import FORGOTTEN, Wait, is_error_field, is_result_field
+from chronosd.broker.tasks.steps import (
+    FORGOTTEN,
+    Wait,
+    is_error_field,
+    is_note_field,
+    is_result_field,
+    read_turn,
+    turn_fields,
+)
 from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry
+from chronosd.handlers.order import Order, StoredTurn, Turn
+from chronosd.handlers.outcome import Outcome, Sleeping
 from chronosd.handlers.parking import GRACE_S, Work
+from chronosd.handlers.provisional import EarlyWakes
 from chronosd.handlers.step_errors import Call, StepErrors
-from chronosd.handlers.step_sorts import Sort, is_child_result, is_usable
+from chronosd.handlers.step_sorts import Sort, is_usable
 from chronosd.handlers.suspension import Suspension
 from chronosd.handlers.taken_signals import TakenSignals
 from chronosd.handlers.unawaited import Unawaited
+from chronosd.task import running_task
 from chronosd.wording import is_lazy_text
 
 _log = logging.getLogger("chronosd.worker")
 
-MAX_STEP = 64 * 1024
-"""Bytes of the longest result of a step, and of the longest cursor."""
+MAX_VALUE = 64 * 1024
+"""Bytes of the longest cursor, and of the longest value of a signal."""
 
-MAX_STEPS = 1024 * 1024
-"""Bytes of all steps of a task, with their names, but without the results of children."""
+MAX_RESULTS = 32 * 1024 * 1024
+"""Bytes of the results of all steps and children of a task: as much as the callback of a group may get."""
 
-MAX_CHILD_RESULTS = 32 * 1024 * 1024
-"""Bytes of the results of all children of a task: as much as the callback of a group may get."""
-
-TOO_LARGE = f"it is larger than {MAX_STEP // 1024} KiB; store the data elsewhere and return its key"
+MAX_NAMES = 1024 * 1024
+"""Bytes of the fields' names of all steps and waits of a task. This bounds their number."""
 
 MAX_NAME = 200
 """Longest name of a step, in characters."""
@@ -82,12 +93,17 @@ class Ledger:
         self.is_sync = False
         """Steps return no awaitables, although the thread runs an event loop: that of a test."""
         self.errors = StepErrors(fields)
-        self.suspension = Suspension()
+        self.suspension = Suspension(EarlyWakes(fields, self.fields))
         self.unawaited = Unawaited()
         self.used: set[str] = set()
-        self._children_size = sum(map(len, filter(is_child_result, results.values())))
-        self.size = sum(len(name) + len(raw) for name, raw in results.items() if is_result_field(name))
-        self.size -= self._children_size
+        self.names_size = sum(len(name) for name in results if is_result_field(name))
+        self._results_size = sum(len(raw) for name, raw in results.items() if is_result_field(name))
+        self._notes = {name for name in fields.keys() - results.keys() if is_note_field(name)}
+        self._failed_waits = {
+            Field.STEP + wait.race if wait.race else name
+            for name, wait in self.waits.items()
+            if wait.failed_id
+        }
         self._taken: TakenSignals | None = None
         self._taken_lock = threading.Lock()
 
@@ -98,6 +114,32 @@ class Ledger:
             if self._taken is None:
                 self._taken = TakenSignals(self.fields, self.waits)
             return self._taken
+
+    @cached_property
+    def order(self) -> Order:
+        """Built at first use, since only awaited calls have turns."""
+        stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
+        of_results = [*filter(None, map(read_turn, self._notes))]
+        last = max((turn[0] for turn in (*stored, *of_results)), default=0)
+        for number, name, field in of_results:
+            if self._has_ended(name):  # else its signal was given back, or its child is awaited again
+                stored.append(StoredTurn(number, Call(name, field), is_error=False))
+        return Order(stored, last, self._notes, self.suspension, partial(_store_soon, self.store))
+
+    def _has_ended(self, name: str) -> bool:
+        return self.has_result(name) or Field.STEP + name in self._failed_waits
+
+    def turn(self, call: Call) -> Turn:
+        """Surrounds an awaited step or wait."""
+        past = self.errors.past(call)
+        if past != "cancelled" and self._has_ended(call.name):
+            return self.order.enter(call, "ended")
+        return self.order.enter(call, past or ("open" if Field.STEP + call.name in self.waits else "none"))
+
+    def turn_fields(self, turn: Turn | None) -> dict[str, bytes]:
+        """What to store with the new result of a call."""
+        number = 0 if turn is None else self.order.number(turn)
+        return turn_fields(number, turn.call.field) if turn and number else {}
 
     def is_async(self) -> bool:
         """Whether a step that is called here returns an awaitable."""
@@ -130,6 +172,8 @@ class Ledger:
         if stored is not None and not is_usable(name, sort, stored):
             del self.waits[field]
         self.used.add(name)
+        if sort in ("step", "run", "first"):
+            self.store_soon(self.errors.note_reaction())
         return self.errors.begin(name, self.suspension.enclosing_field())
 
     def has_result(self, name: str) -> bool:
@@ -162,13 +206,13 @@ class Ledger:
                 "step %r is called again: an earlier attempt cancelled it, but not this one", call.name
             )
 
-    def note_cancellation(self, call: Call, work: Work, error: asyncio.CancelledError) -> None:
+    def note_cancellation(self, call: Call, work: Work) -> None:
         """Stores that the handler has cancelled an unfinished step or wait, as a failing TaskGroup does."""
         is_replay = Field.STEP + call.name in self.fields and self.errors.cancelled_after(call) is None
         branch = asyncio.current_task()
         # without a request, the error comes from something that the step has awaited
         if self.is_live and not is_replay and branch is not None and branch.cancelling():
-            raw = self.errors.record_cancellation(call, error, time.monotonic() - work.began_at)
+            raw = self.errors.record_cancellation(call, time.monotonic() - work.began_at)
             self.store_soon({call.field: raw} if raw else {})
 
     def note_progress(self) -> None:
@@ -184,6 +228,8 @@ class Ledger:
     def replay_error(self, call: Call) -> None:
         """See `StepErrors.replay`."""
         self.errors.replay(call, self._repeat_step)
+        if not self.has_result(call.name):
+            self.store_soon(self.errors.warn_if_acted_on(call))
 
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """The handler needs more of a replayed error than is stored: the next attempt repeats the call."""
@@ -194,24 +240,45 @@ class Ledger:
         self.suspension.postpone(call.name, RetryIn(0, reason, charge=False))
 
     def count(self, name: str, raw: bytes) -> None:
-        """Adds a value to the size of the task's steps. Raises SkipRetry if that is too large."""
-        of_child = len(raw) if is_child_result(raw) else 0
-        self._children_size += of_child
-        if of_child and self._children_size > MAX_CHILD_RESULTS:
-            refuse(
+        """Adds a value to the size of the task's steps, and refuses it if that is too large."""
+        field = Field.STEP + name
+        self.names_size += 0 if field in self.waits else len(field)
+        self._results_size += len(raw)
+        if self.names_size > MAX_NAMES:
+            self.refuse_to_store(name, "the task has too many steps; for a long loop, use task.cursor")
+        # with the names, because version 0.5 has allowed that much beside the results of children
+        if self._results_size + self.names_size > MAX_RESULTS + MAX_NAMES:
+            self.refuse_to_store(
                 name,
-                f"the results of the task's children exceed {MAX_CHILD_RESULTS >> 20} MiB in total; store the"
-                " data elsewhere and return its keys",
+                f"the results of the task's steps and children exceed {MAX_RESULTS >> 20} MiB in total; store"
+                " the data elsewhere and return its keys, or continue in a new task",
             )
-        self.size += len(Field.STEP + name) + len(raw) - of_child
-        if self.size > MAX_STEPS:
-            most = f"{MAX_STEPS >> 20} MiB"
-            refuse(name, f"the task's step results exceed {most} in total; for a long loop, use task.cursor")
+
+    def refuse_to_store(self, name: str, why: str) -> NoReturn:
+        self.refuse(name, SkipRetry(f"step {name!r} was called, but its result cannot be stored: {why}"))
+
+    def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
+        """Archives the task, whatever the handler catches. A test that calls the handler gets the error."""
+        if self.store is None and running_task.get() is None:
+            raise refusal from None
+        self.suspension.refuse(name, refusal)
+
+    def frozen_outcome(self) -> Outcome | None:
+        """The outcome of an attempt that is over, and frozen. Stores what its sleep needs."""
+        self.store_soon(self.suspension.shorten())
+        outcome = self.suspension.outcome
+        if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
+            self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
+        return outcome
 
     def store_soon(self, fields: Mapping[str, bytes]) -> None:
         """Stores fields no later than the next step, or the end of the attempt."""
-        if fields and self.store is not None:
-            self.store.store_soon(fields, _SOON_S)
+        _store_soon(self.store, fields)
+
+
+def _store_soon(store: Store | None, fields: Mapping[str, bytes]) -> None:
+    if fields and store is not None:
+        store.store_soon(fields, _SOON_S)
 
 
 def check_step_name(what: str, name: str) -> None:
@@ -225,10 +292,6 @@ def check_step_name(what: str, name: str) -> None:
         raise InvalidTask(
             f"{what}: the name must be a string of 1 to {MAX_NAME} printable characters (got {name!r:.250})"
         )
-
-
-def refuse(name: str, why: str) -> NoReturn:
-    raise SkipRetry(f"step {name!r} was called, but its result cannot be stored: {why}")
 
 
 def _is_handling(kind: type[BaseException]) -> bool:

@@ -12,11 +12,12 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
-from typing import Final
+from typing import Any, Final
 
 from chronosd.errors import Sleep
-from chronosd.handlers.branches import Branch, Snapshot, branches_of, position
-from chronosd.task import running_task
+from chronosd.handlers.branches import Branch, Snapshot, position
+from chronosd.handlers.provisional import EarlyWakes
+from chronosd.task import Task, running_task
 
 _log = logging.getLogger("chronosd.worker")
 
@@ -24,17 +25,17 @@ GRACE_S: Final = 5.0
 """How long a branch may do I/O outside steps after the last step or wait has ended. It cannot be told from an
 endless heartbeat."""
 
-_LOOK_S: Final = 1.0
+LOOK_S: Final = 1.0
 _LOOKS_PER_S: Final = 100
 """While other branches are busy, parked waits look for their events again, but no more often than this."""
 
 _TURNS: Final = 5
 """Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
 
-_POLL_S: Final = (0.001, 0.05)
+POLL_S: Final = (0.001, 0.05)
 """The first and the longest interval at which busy branches are checked."""
 
-_reported_races: set[tuple[str, str]] = set()
+_reported_limits: set[tuple[str, str]] = set()
 """Kinds and constructs. A process warns of each once."""
 
 
@@ -95,12 +96,16 @@ class Parking:
     """
 
     def __init__(
-        self, root: Branch | None, working: set[Work], freeze: Callable[[list[Sleep]], BaseException]
+        self,
+        root: Branch | None,
+        working: set[Work],
+        freeze: Callable[[list[Sleep]], BaseException],
+        wakes: EarlyWakes,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self._root = root if root is not None and root.get_loop() is self.loop else None
         self._task = running_task.get()
-        self._working, self._freeze = working, freeze
+        self._working, self._freeze, self._wakes = working, freeze, wakes
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
@@ -108,7 +113,19 @@ class Parking:
         self._has_cancelled = self._is_closed = False
         self._handle: asyncio.Handle | None = None
         self._progressed_at = self._look_at = time.monotonic()
-        self._poll_s = _POLL_S[0]
+        self._poll_s = POLL_S[0]
+        self.has_cut_off = False
+        """The sleep has ended a branch that might have gone on."""
+
+    @property
+    def branches(self) -> list[Branch]:
+        """The parked branches."""
+        return [*self._parked]
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has stopped the handler."""
+        return self._ending is not None
 
     @property
     def sleeps(self) -> list[Sleep]:
@@ -121,7 +138,7 @@ class Parking:
         assert branch is not None
         future: asyncio.Future[None] = self.loop.create_future()
         self._parked[branch] = future, sleep
-        self._look_at = time.monotonic() + max(_LOOK_S, len(self._parked) / _LOOKS_PER_S)
+        self._look_at = time.monotonic() + max(LOOK_S, len(self._parked) / _LOOKS_PER_S)
         for one in work.lineage():
             one.parked += 1
         self._check_soon()
@@ -139,7 +156,7 @@ class Parking:
     def note_progress(self) -> None:
         """A step or wait has ended. From any thread."""
         self._progressed_at = time.monotonic()
-        self._poll_s = _POLL_S[0]
+        self._poll_s = POLL_S[0]
         if self._parked and not self.loop.is_closed():
             self.loop.call_soon_threadsafe(self._check_soon, context=Context())
 
@@ -170,13 +187,14 @@ class Parking:
             self._check_soon()
         elif any(not work.parked for work in list(self._working)):
             self._wait_for_others(now, self._look_at - now)
-        elif busy := (snapshot := self._snapshot()).busy():
-            if now < self._progressed_at + self._grace_s():
-                self._wait_for_others(now, self._poll_s)
-                self._poll_s = min(2 * self._poll_s, _POLL_S[1])
-            else:
-                self._warn_of(busy)
-                self._end(snapshot)
+        elif now < self._progressed_at + self._grace_s(
+            snapshot := Snapshot(self._task, self._root, self._parked)
+        ):
+            self._wait_for_others(now, self._poll_s)
+            self._poll_s = min(2 * self._poll_s, POLL_S[1])
+        elif busy := snapshot.busy():
+            self._warn_of([one for one in busy if not snapshot.waits_for_lock(one)])
+            self._end(snapshot)
         elif [*snapshot.awaited] == [self._root] or (earlier and earlier.awaited == snapshot.awaited):
             self._end(snapshot)
         else:
@@ -184,7 +202,7 @@ class Parking:
 
     def _wait_for_others(self, now: float, delay_s: float) -> None:
         if now < self._look_at:
-            self._schedule(max(delay_s, _POLL_S[0]), self._check)
+            self._schedule(max(delay_s, POLL_S[0]), self._check)
         else:
             self.look_again()
 
@@ -194,19 +212,18 @@ class Parking:
             if not future.done():
                 future.set_result(None)
 
-    def _snapshot(self) -> Snapshot:
-        branches = {*self._parked, *(() if self._task is None else branches_of(self._task))}
-        return Snapshot(branches if self._root is None else branches | {self._root}, self._parked)
-
-    def _grace_s(self) -> float:
-        """`GRACE_S`, or half of what was left of the attempt's timeout when the last step ended."""
-        if self._task is None or self._task.deadline_at is None:
-            return GRACE_S
-        left_s = self._task.deadline_at - time.time() + time.monotonic() - self._progressed_at
-        return min(GRACE_S, left_s / 2)
+    def _grace_s(self, snapshot: Snapshot) -> float:
+        """How long the other branches get after the last step or wait has ended."""
+        grace_s = GRACE_S if snapshot.busy() else 0.0
+        if self._wakes.awake_s > grace_s and (cut_off := snapshot.cut_off()):
+            # an event or a queue of the handler's own is most likely served by a parked branch
+            is_idle = not grace_s and not any(map(snapshot.waits_for_lock, cut_off))
+            grace_s = min(self._wakes.awake_s, GRACE_S) if is_idle else self._wakes.awake_s
+        return within_timeout(grace_s, self._task, self._progressed_at)
 
     def _warn_of(self, busy: list[Branch]) -> None:
-        assert self._task is not None
+        if not busy or self._task is None:
+            return
         _log.warning(
             "task %s of kind %s sleeps while %s is still busy outside a step;"
             " put its work in task.step, or stop it before the wait",
@@ -215,28 +232,26 @@ class Parking:
             ", ".join(sorted({"the handler" if one is self._root else position(one) for one in busy})),
         )
 
-    def _warn_of_races(self, snapshot: Snapshot) -> None:
+    def _warn_of_time_limits(self, snapshot: Snapshot) -> None:
         kind = "" if self._task is None else self._task.kind
-        for race in sorted(snapshot.races()):
-            if (kind, race) not in _reported_races:
-                _reported_races.add((kind, race))
+        for limit in sorted(snapshot.time_limits()):
+            if (kind, limit) not in _reported_limits:
+                _reported_limits.add((kind, limit))
                 _log.warning(
                     "a task of kind %s sleeps inside %s, which a replay cannot reproduce: after a sleep, time"
-                    " limits start again and results come in another order; use task.first, which stores the"
-                    " winner and takes a timeout",
-                    *(kind, race),
+                    " limits start again; use task.first, which takes a timeout",
+                    *(kind, limit),
                 )
 
     def _end(self, snapshot: Snapshot) -> None:
         """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
+        self.has_cut_off = bool(snapshot.cut_off())
         self._ending = self._freeze(self.sleeps)
-        self._warn_of_races(snapshot)
+        self._warn_of_time_limits(snapshot)
         if self._root is None:
             self._fail(*self._parked)
             return
-        self._owned = {
-            one: one.cancelling() for one in snapshot.owned_by(self._root) if one is not self._root
-        }
+        self._owned = {one: one.cancelling() for one in snapshot.owned() if one is not self._root}
         for branch in self._owned:
             branch.add_done_callback(retrieve_exception)
         if self._root in self._parked:
@@ -266,6 +281,13 @@ class Parking:
             self._root.uncancel()  # it may be the task of a test, which goes on
         if (self._parked or self._owned) and not self.loop.is_closed():
             self.loop.call_soon_threadsafe(self._cancel_others, context=Context())
+
+
+def within_timeout(delay_s: float, task: Task[Any] | None, since: float) -> float:
+    """The delay, but at most half of what was left of the attempt's timeout at this monotonic time."""
+    if task is None or task.deadline_at is None:
+        return delay_s
+    return min(delay_s, (task.deadline_at - time.time() + time.monotonic() - since) / 2)
 
 
 def retrieve_exception(branch: Branch) -> None:

@@ -3,7 +3,8 @@
 An error is stored for each call, because a loop may call a step again. When an attempt fails, the errors that
 may have caused that are forgotten, and the retry calls their steps again. An error is *handled* once its
 branch has gone on to another step or wait. It is then final, unless the attempt fails with this very error,
-or with one that comes from no step.
+or with one that comes from no step. An error is *acted on* if a step or child has begun in its ``except`` or
+``finally`` block. Other handled errors are *collected*: if the handler raises one, all are retried.
 """
 
 from __future__ import annotations
@@ -12,25 +13,37 @@ import asyncio
 import logging
 import sys
 import threading
+import weakref
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from traceback import walk_tb
+from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 import orjson
 
-from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field
+from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field, is_note_field, note_field
 from chronosd.handlers.error_codec import encode_error, rebuild_error
+from chronosd.handlers.frames import is_of_handlers
 from chronosd.handlers.outcome import describe
+from chronosd.values.payload import encode_args
 from chronosd.wording import shortened
 
 _log = logging.getLogger("chronosd.worker")
 
 MAX_ERROR_BYTES: Final = 64 * 1024
-MAX_ERRORS_BYTES: Final = 512 * 1024
+MAX_ERRORS_BYTES: Final = 1024 * 1024
 MAX_ERRORS: Final = 1000
 """Limits for one error, and for all of a task. They do not count towards the limit for results."""
+
+_DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
+"""Beyond this total, errors are stored without their stacks and long strings, so that more of them fit."""
+
+_WARNED: Final = note_field("warned")
+_ACTED_ON: Final = b'{"acted":true}\n'
+"""Like `FORGOTTEN`, for an error that the handler has acted on."""
 
 _MAX_LINKS: Final = 5000
 """Causes and members of groups that are searched for the errors of steps."""
@@ -44,43 +57,66 @@ class Call(NamedTuple):
     """Where its error is stored."""
 
 
-@dataclass(slots=True)
+_Sort = Literal["error", "cancellation", "child"]
+
+
+@dataclass(slots=True, eq=False)
 class _Raised:
     """An exception that a step or wait has raised in this attempt, also in a replay."""
 
     field: str
-    error: BaseException
-    sort: Literal["error", "cancellation", "child"]
-    branch: object
+    source: object
+    """The `Call`, or the failure of a child. Other errors are not kept, because their frames may be large."""
+    sort: _Sort
+    branch: weakref.ref[object]
     is_replayed: bool = False
     is_handled: bool = False
+    is_acted_on: bool = False
 
 
 class StepErrors:
     """The errors of the steps of one task. ``fields`` is what earlier attempts have stored."""
 
     def __init__(self, fields: Mapping[str, bytes]) -> None:
-        self._stored = {
-            name: raw for name, raw in fields.items() if is_error_field(name) and raw != FORGOTTEN
-        }
+        own = {name: raw for name, raw in fields.items() if is_error_field(name) and not is_note_field(name)}
+        self._stored = {name: raw for name, raw in own.items() if raw not in (FORGOTTEN, _ACTED_ON)}
+        self._acted_on = {name for name, raw in own.items() if raw == _ACTED_ON}
         self._size = sum(map(len, self._stored.values()))
         self._counts: Counter[tuple[str, str]] = Counter()
-        self._raised: list[_Raised] = []
+        self._raised: dict[int, _Raised] = {}
+        """By the id of its source."""
         self._unhandled: list[_Raised] = []
+        self._latest: tuple[BaseException, Call] | None = None
+        """This error is recognised even if the handler drops its traceback."""
         self._is_full = False
+        self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
+        self._reached: set[str] = set()
+        """The calls with stored errors that this attempt has made."""
         self.reopened: dict[str, bytes] = {}
         """`SubtaskFailed.reopened`, shared by all failed children: ``gather`` raises only one error."""
 
     def begin(self, name: str, outer_field: str) -> Call:
         """Counts a call. Those within another step count apart, because a replay may pass over that step."""
-        scope = _scope(outer_field)
+        scope = scope_within(outer_field)
         self._counts[scope, name] += 1
         return Call(name, error_field(f"{scope}{self._counts[scope, name]}", name))
 
+    def turns(self) -> Iterator[tuple[int, Call]]:
+        """The numbers of the stored errors of concurrent calls: see `chronosd.handlers.order`."""
+        for field, raw in list(self._stored.items()):
+            if number := orjson.loads(raw).get("turn"):
+                yield number, Call(field.partition(" ")[2], field)
+
+    def past(self, call: Call) -> Literal["ended", "repeated", "cancelled"] | None:
+        """What follows from the stored error of a call; None if it has none."""
+        if not (form := self._form(call.field)):
+            return None
+        return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
+
     def cancelled_after(self, call: Call) -> float | None:
         """For how many seconds the call had run when an earlier attempt cancelled it; None if none has."""
-        after_s: float | None = self._form(call).get("cancelled_after")
+        after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
     def replay(self, call: Call, repeat: Callable[[Call, bytes], NoReturn]) -> None:
@@ -89,16 +125,17 @@ class StepErrors:
         Args:
             repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
         """
-        form = self._form(call)
+        form = self._form(call.field)
+        if form:
+            self._reached.add(call.field)
         if form.get("repeats"):
-            self._repeated.add(call.field)
-            _warn_of_repetition(call, form["error"], form["repeats"])
+            self._repeat(call, form["error"], form["repeats"])
         if "raised" not in form:
             return
 
         def missing(what: str) -> NoReturn:
-            marked = {"error": form["error"], "repeats": f"the handler uses {what}, which is not stored"}
-            repeat(call, _encoded(marked))
+            kept = {key: value for key, value in self._form(call.field).items() if key != "raised"}
+            repeat(call, _encoded(kept | {"repeats": f"the handler uses {what}, which is not stored"}))
 
         def warn(kind: str) -> None:
             _log.warning(
@@ -108,32 +145,78 @@ class StepErrors:
         try:
             error = rebuild_error(form["raised"], missing, warn)
         except Exception as problem:
-            _warn_of_repetition(call, form["error"], f"its class cannot be rebuilt ({describe(problem)})")
+            self._repeat(call, form["error"], f"its class cannot be rebuilt ({describe(problem)})")
             return
-        self._note(_Raised(call.field, error, "error", _current_branch(), is_replayed=True))
+        self._note(call.field, call, "error", is_replayed=True)
+        self._latest = error, call
         raise error
 
-    def _form(self, call: Call) -> dict[str, Any]:
-        raw = self._stored.get(call.field)
+    def _repeat(self, call: Call, error: str, reason: str) -> None:
+        self._repeated.add(call.field)
+        _log.warning(
+            "step %r is called again, because its error cannot be replayed: %s; catch the error within the"
+            " step and return a value instead (the error was %s)",
+            *(call.name, reason, error),
+        )
+
+    def warn_if_acted_on(self, call: Call) -> dict[str, bytes]:
+        """For a step that is about to be called. Warns once per task, and returns the fields to store."""
+        if self._has_warned or call.field not in self._acted_on:
+            return {}
+        self._has_warned = True
+        _log.warning(
+            "step %r is called again, although an earlier attempt has run another step or a child in reaction"
+            " to its error; if that error is final, catch it within the step and return a value instead",
+            call.name,
+        )
+        return {_WARNED: FORGOTTEN}
+
+    def has_left_path(self, call: Call) -> bool:
+        """For a call that has succeeded: whether it replaces an error that the handler has acted on.
+
+        A handler that makes the same call again after such an error polls, and only gets its result sooner.
+        """
+        form = self._form(call.field) if call.field in self._repeated else {}
+        if not form.get("acted"):
+            return False
+        for field in self._stored.keys() - {call.field}:
+            other = self._form(field)
+            is_same_call = field.partition(" ")[2] == call.name or other.get("call", 0) == form.get("call")
+            is_same_error = other.get("acted") and other["error"] == form["error"]
+            if is_same_call and (is_same_error or field not in self._reached):
+                return False
+        return True
+
+    def _form(self, field: str) -> dict[str, Any]:
+        raw = self._stored.get(field)
         return {} if raw is None else dict(orjson.loads(raw))
 
-    def record(self, call: Call, error: Exception) -> bytes | None:
-        """Notes what a step has raised, and returns the value to store for it, if any."""
-        self._note(_Raised(call.field, error, "error", _current_branch()))
+    def record(self, call: Call, error: Exception, turn: int, called: int) -> bytes | None:
+        """Notes what a step has raised, and returns the value to store for it, if any.
+
+        Args:
+            turn: its number among concurrent outcomes, or 0.
+            called: the `fingerprint` of the call.
+        """
+        self._note(call.field, call, "error")
+        self._latest = error, call
         if call.field in self._repeated:
             return None
-        text = shortened(describe(error), 500)
+        facts = {"turn": turn, "call": called}
+        form = {"error": shortened(describe(error), 500)} | {key: one for key, one in facts.items() if one}
         try:
-            raw = _encoded({"error": text, "raised": encode_error(error)})
+            raw = _encoded(form | {"raised": encode_error(error, with_details=True)})
+            if len(raw) > MAX_ERROR_BYTES or self._size + len(raw) > _DETAILS_BYTES:
+                raw = _encoded(form | {"raised": encode_error(error, with_details=False)})
         except Exception as problem:
-            raw = _encoded({"error": text, "repeats": f"it cannot be stored ({describe(problem)})"})
+            raw = _encoded(form | {"repeats": f"it cannot be stored ({describe(problem)})"})
         if len(raw) > MAX_ERROR_BYTES:
-            raw = _encoded({"error": text, "repeats": f"it is larger than {MAX_ERROR_BYTES >> 10} KiB"})
+            raw = _encoded(form | {"repeats": f"it is larger than {MAX_ERROR_BYTES >> 10} KiB"})
         return self._admitted(call, raw)
 
-    def record_cancellation(self, call: Call, error: BaseException, after_s: float) -> bytes | None:
+    def record_cancellation(self, call: Call, after_s: float) -> bytes | None:
         """Like `record`, for a step or wait that the handler has cancelled."""
-        self._note(_Raised(call.field, error, "cancellation", _current_branch()))
+        self._note(call.field, call, "cancellation")
         if self.cancelled_after(call) is not None:
             return None
         return self._admitted(call, _encoded({"error": "cancelled", "cancelled_after": round(after_s, 3)}))
@@ -141,11 +224,13 @@ class StepErrors:
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
         """Notes the failure of a child, which its wait stores. A rerun waits again unless it is handled."""
         self.reopened[field] = reopened
-        self._note(_Raised(field, error, "child", _current_branch()))
+        self._note(field, error, "child")
 
-    def _note(self, raised: _Raised) -> None:
+    def _note(self, field: str, source: object, sort: _Sort, *, is_replayed: bool = False) -> None:
         if len(self._raised) < 2 * MAX_ERRORS:
-            self._raised.append(raised)
+            self._raised.pop(id(source), None)  # an error that was cancelled before its turn
+            raised = _Raised(field, source, sort, weakref.ref(_current_branch()), is_replayed)
+            self._raised[id(source)] = raised
             self._unhandled.append(raised)
 
     def _admitted(self, call: Call, raw: bytes) -> bytes | None:
@@ -168,6 +253,16 @@ class StepErrors:
         self._size -= len(raw)
         return bool(raw)
 
+    def note_reaction(self) -> dict[str, bytes]:
+        """A step or child begins. Returns the fields that mark the errors in hand as acted on."""
+        fields = {}
+        for raised in self._in_hand():
+            if raised.sort == "error" and not raised.is_acted_on:
+                raised.is_acted_on = True
+                if (form := self._form(raised.field)) and "acted" not in form:
+                    fields[raised.field] = self._stored[raised.field] = _encoded(form | {"acted": True})
+        return fields
+
     def note_progress(self, root: object) -> None:
         """The current branch has finished a step or reached a wait, so it has handled its errors.
 
@@ -175,24 +270,45 @@ class StepErrors:
         """
         if not self._unhandled:
             return
-        branch, in_hand = _current_branch(), {id(one) for one in _linked(sys.exception(), stop_at=())}
-        collects = branch is root and not any(id(one.error) in in_hand for one in self._raised)
+        branch, in_hand = _current_branch(), self._in_hand()
+        collects = branch is root and not in_hand
         for raised in list(self._unhandled):
-            is_collected = collects and _has_ended(raised.branch)
-            if raised.branch == branch or id(raised.error) in in_hand or is_collected:
+            if raised.branch() is branch or raised in in_hand or (collects and _has_ended(raised.branch())):
                 raised.is_handled = True
                 self.reopened.pop(raised.field, None)
         self._unhandled = [one for one in self._unhandled if not one.is_handled]
 
+    def _in_hand(self) -> set[_Raised]:
+        """The errors whose ``except`` or ``finally`` block is running."""
+        errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
+        return {raised for error in errors for raised in self._origins(error)}
+
+    def _origins(self, error: BaseException) -> list[_Raised]:
+        """The steps and waits that have raised an exception. Their frames in its traceback have the calls."""
+        frames = (frame for frame, _ in walk_tb(error.__traceback__))
+        sources = [one.f_locals.get("call") for one in frames if is_of_handlers(one)]
+        latest = self._latest
+        sources += [error, latest[1]] if latest and latest[0] is error else [error]
+        return [self._raised[id(source)] for source in sources if id(source) in self._raised]
+
+    def _failures(self, error: BaseException) -> list[_Raised]:
+        return [raised for raised in self._origins(error) if raised.sort != "cancellation"]
+
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
         """The fields to store for an attempt that fails with ``error``; None if it has timed out."""
-        known = {id(one.error) for one in self._raised if one.sort != "cancellation"}
-        fatal = known & {id(one) for one in _linked(error, stop_at=known)}
+        all_raised = list(self._raised.values())
+        causes = _linked(error, lambda one: bool(self._failures(one)))
+        fatal = {raised for cause in causes for raised in self._failures(cause)}
+        collected = {
+            one for one in all_raised if one.sort == "error" and one.is_handled and not one.is_acted_on
+        }
+        if fatal & collected:
+            fatal |= collected
         keeps_handled = error is None or bool(fatal)
         fields: list[str] = []
         has_kept = has_forgotten = False
-        for raised in self._raised:
-            is_kept = raised.is_handled and keeps_handled and id(raised.error) not in fatal
+        for raised in all_raised:
+            is_kept = raised.is_handled and keeps_handled and raised not in fatal
             if raised.sort == "cancellation":  # it recurs only if its reason does
                 is_kept = not has_forgotten and (is_kept or has_kept)
             else:
@@ -200,36 +316,44 @@ class StepErrors:
                 has_kept, has_forgotten = has_kept or is_kept, has_forgotten or not is_kept
             if not is_kept:
                 fields += [raised.field, *(self._within(raised.field) if raised.is_replayed else ())]
-        return {field: FORGOTTEN for field in fields if field in self._stored}
+        stored = (field for field in fields if field in self._stored)
+        return {field: _ACTED_ON if self._form(field).get("acted") else FORGOTTEN for field in stored}
 
     def _within(self, outer_field: str) -> Iterator[str]:
-        prefix = error_field(_scope(outer_field), "").rstrip()
+        scope = scope_within(outer_field)
         for field in list(self._stored):
-            if field.startswith(prefix):
+            if scope_of(field) == scope:
                 yield field
                 yield from self._within(field)
 
 
-def _scope(outer_field: str) -> str:
+def scope_within(outer_field: str) -> str:
+    """What the fields of the calls within this call have in common; empty outside steps."""
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
+
+
+def scope_of(field: str) -> str:
+    """The `scope_within` in which the call with this field was made."""
+    scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
+    return scope + dot
+
+
+def fingerprint(func: object, args: Any, kwargs: Any) -> int:
+    """Equal for two calls of a plain function with equal JSON arguments; 0 if that is not known."""
+    if type(func) is not FunctionType or func.__closure__ or "<" in func.__qualname__:
+        return 0
+    try:
+        return zlib.crc32(encode_args([func.__module__, func.__qualname__, args, kwargs]))
+    except Exception:  # the application's serialisers may raise anything
+        return 0
 
 
 def _encoded(form: dict[str, Any]) -> bytes:
     return orjson.dumps(form) + b"\n"
 
 
-def _warn_of_repetition(call: Call, error: str, reason: str) -> None:
-    _log.warning(
-        "step %r is called again, because its error cannot be replayed: %s; catch the error within the step"
-        " and return a value instead (the error was %s)",
-        call.name,
-        reason,
-        error,
-    )
-
-
-def _linked(error: BaseException | None, stop_at: Collection[int]) -> Iterator[BaseException]:
-    """An exception, what it was raised from or with, and members of groups; not past ``stop_at`` ids."""
+def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool]) -> Iterator[BaseException]:
+    """An exception, what it was raised from or with, and members of groups; not past one that ``is_last``."""
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _MAX_LINKS:
         one = waiting.pop()
@@ -237,7 +361,7 @@ def _linked(error: BaseException | None, stop_at: Collection[int]) -> Iterator[B
             continue
         seen.add(id(one))
         yield one
-        if id(one) not in stop_at:
+        if not is_last(one):
             waiting.append(one.__context__ if one.__cause__ is None else one.__cause__)
             waiting += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
             waiting += [held for held in one.args if isinstance(held, BaseException)]

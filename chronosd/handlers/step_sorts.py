@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from typing import Final, Literal, NoReturn
 
-from chronosd.broker.tasks.signal_fields import Receipt
 from chronosd.broker.tasks.steps import Wait, end_of_sleep
 from chronosd.errors import SkipRetry
 
@@ -20,11 +19,6 @@ SIGNAL_MARK: Final = b"\t"
 CHILD_MARK: Final = b"\t "
 RACE_MARK: Final = b"\r"
 """The same for the results of `chronosd.Task.run` and `chronosd.Task.first`."""
-
-
-def is_child_result(stored: bytes) -> bool:
-    """Whether a step holds the result of a child, perhaps as the winner of a race."""
-    return stored.endswith(CHILD_MARK) or (stored.endswith(RACE_MARK) and not Receipt.of(stored))
 
 
 def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:

@@ -7,19 +7,27 @@ frozen: each later step, wait and cursor raises, and what the handler returns or
 from __future__ import annotations
 
 import asyncio
+import sys
+import time
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import NoReturn
+from traceback import walk_stack
+from typing import Any, NoReturn
 
-from chronosd.errors import RetryIn, Sleep
-from chronosd.handlers.branches import Branch
-from chronosd.handlers.outcome import Outcome, from_exception
-from chronosd.handlers.parking import Parking, Work, enclosing_work, retrieve_exception
+from chronosd.broker.tasks.steps import Wait
+from chronosd.errors import RetryIn, SkipRetry, Sleep
+from chronosd.handlers.branches import Branch, Snapshot
+from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
+from chronosd.handlers.parking import LOOK_S, POLL_S, Parking, Work, enclosing_work, retrieve_exception
+from chronosd.handlers.provisional import EarlyWakes
+from chronosd.task import Task
 
 
 class Suspension:
     """Whether one attempt has ended at a wait, and how."""
 
-    def __init__(self) -> None:
+    def __init__(self, wakes: EarlyWakes) -> None:
+        self.wakes = wakes
         self.root: Branch | None = None
         """The asyncio task that runs an async handler."""
         self._working: set[Work] = set()
@@ -27,8 +35,13 @@ class Suspension:
         """The outcome of a frozen attempt, unless the worker has stopped it."""
         self.is_over = False
         """The handler has returned or raised. Branches that it has left behind may still run."""
+        self.refusal: SkipRetry | None = None
+        """Why the attempt is frozen, if that is a result which the handler must not get."""
         self._ending: BaseException | None = None
         self._parking: Parking | None = None
+        self._lingering: dict[Work, Sleep] = {}
+        self._first_wait = Wait()
+        self._is_provisional = False
 
     @property
     def is_frozen(self) -> bool:
@@ -43,11 +56,59 @@ class Suspension:
         """Ends the attempt at once, for code that cannot be parked."""
         raise self._freeze([sleep, *(self._parking.sleeps if self._parking else ())])
 
+    def linger(self, work: Work, sleep: Sleep) -> None:
+        """Holds the wait of a thread while other threads may go on, and returns when it is to look again.
+
+        Otherwise it ends the attempt.
+        """
+        look_at = time.monotonic() + min(LOOK_S, sleep.delay_s)
+        self._lingering[work] = sleep
+        for one in work.lineage():
+            one.parked += 1
+        try:
+            while not self.is_frozen and self._may_others_go_on(work):
+                time.sleep(POLL_S[1])
+                if time.monotonic() >= look_at:
+                    return
+        finally:
+            del self._lingering[work]
+            for one in work.lineage():
+                one.parked -= 1
+        self.suspend(sleep)
+
+    def _may_others_go_on(self, work: Work) -> bool:
+        now = time.monotonic()
+        if now >= self.wakes.awake_until or self.is_over:
+            return False
+        return now < work.began_at + self.wakes.awake_s or any(not one.parked for one in list(self._working))
+
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
         """Ends the attempt so that it is repeated. The handler cannot take that for an error of the wait."""
         if self._ending is None:
             self._begin_ending(Sleep(name, 0.0), from_exception(retry))
         raise self._freeze([])
+
+    def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
+        """Ends the attempt so that the task is archived. The handler cannot take that for a step's error."""
+        if self._ending is None:
+            self.refusal = refusal
+            self._begin_ending(Sleep(name, 0.0), from_exception(refusal))
+        raise self._freeze([])
+
+    async def hold_refused(self, work: Work, ending: Sleep) -> None:
+        """Parks a branch after a refusal, which ``gather`` might otherwise return to the handler as a value.
+
+        The running steps of other branches finish, and then the handler is cancelled.
+        """
+        root, loop = self.root, asyncio.get_running_loop()
+        if (
+            self.refusal
+            and root is not None
+            and root is not asyncio.current_task()
+            and root.get_loop() is loop
+        ):
+            while not (self.is_over or self._parking_of(loop).has_ended):
+                await self._parking_of(loop).park(work, ending)
 
     def interrupt(self, error: BaseException) -> None:
         """The worker has stopped the handler within a wait, which the next attempt continues."""
@@ -60,11 +121,21 @@ class Suspension:
         if self.is_over:
             raise asyncio.CancelledError
         loop = asyncio.get_running_loop()
-        if self._parking is None or self._parking.loop.is_closed():
-            self._parking = Parking(self.root, self._working, self._freeze)
-        if self._parking.loop is not loop:  # the handler runs another one in a thread
+        parking = self._parking_of(loop)
+        if parking.loop is not loop:  # the handler runs another one in a thread
             self.suspend(sleep)
-        await self._parking.park(work, sleep)
+        await parking.park(work, sleep)
+
+    def _parking_of(self, loop: asyncio.AbstractEventLoop) -> Parking:
+        if self._parking is None or self._parking.loop.is_closed():
+            self._parking = Parking(self.root, self._working, self._freeze, self.wakes)
+        return self._parking
+
+    def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
+        """The branches in the running loop. ``held`` count as parked too."""
+        parking = self._parking
+        is_own = parking is not None and parking.loop is asyncio.get_running_loop()
+        return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
 
     def look_again(self) -> None:
         """Has the parked waits look for their events at once."""
@@ -89,13 +160,24 @@ class Suspension:
         self.is_over = True
         parking, self._parking = self._parking, None  # they would keep each other and the task alive
         if parking is not None:
+            self._is_provisional |= parking.has_cut_off
             parking.close()
+
+    def shorten(self) -> dict[str, bytes]:
+        """After `close`: makes a provisional sleep end early. Returns the fields to store for that."""
+        if not isinstance(self.outcome, Sleeping):
+            return {}
+        wait = self._first_wait if self._is_provisional else None
+        self.outcome, fields = self.wakes.shortened(self.outcome, wait)
+        return fields
 
     def _freeze(self, sleeps: list[Sleep]) -> BaseException:
         """Returns a new exception for each caller, because one that is raised collects a traceback."""
         if self._ending is None:
-            sleep = _combined(sleeps)
+            sleep, self._first_wait = _combined([*sleeps, *list(self._lingering.values())])
             self._begin_ending(sleep, from_exception(sleep))
+        if self.wakes.awake_until and not self._is_in_own_thread():
+            self._is_provisional = True  # the handler's threads have waited, or were stopped
         if (work := enclosing_work(self._working)) is not None:
             for one in work.lineage():
                 one.is_cut_short = True
@@ -108,14 +190,24 @@ class Suspension:
             return Sleep(ending.name, ending.delay_s, ending.wait, ending.others)
         return type(ending)(*ending.args)
 
+    def _is_in_own_thread(self) -> bool:
+        """Whether this is the thread in which the worker has called the handler."""
+        if self.root is None:
+            modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+            return any(module.startswith("chronosd.worker.") for module in modules)
+        try:
+            return asyncio.get_running_loop() is self.root.get_loop()
+        except RuntimeError:
+            return False
+
     def _begin_ending(self, ending: BaseException, outcome: Outcome | None) -> None:
         self._ending, self.outcome = ending, outcome
         for work in list(self._working):
             work.is_cut_short |= work.parked > 0
 
 
-def _combined(sleeps: list[Sleep]) -> Sleep:
-    """One sleep that ends with the first of these.
+def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
+    """One sleep that ends with the first of these, and the open wait after which it is named.
 
     Of timers alone, the earliest is stored as done, so that an operator can end it early. Otherwise a child
     comes first: earlier versions wake a task for one event only, and a signal may depend on the child.
@@ -129,4 +221,4 @@ def _combined(sleeps: list[Sleep]) -> Sleep:
         first = min(sleeps, key=lambda one: one.wait.until)
         delay_s = first.delay_s
     others = [one for one in sleeps if one is not first]
-    return Sleep(first.name, delay_s, first.wait if events else None, others)
+    return Sleep(first.name, delay_s, first.wait if events else None, others), first.wait

@@ -1,8 +1,8 @@
 """Steps that may take several attempts: `Task.sleep`, and the frame of the waits for events.
 
-A wait looks whether it has ended. If not, a sync handler's attempt ends at once, and a branch of an async
-handler is parked. What `Task.run`, `Task.wait_for` and `Task.first` look for is in
-:mod:`chronosd.client.subtasks`.
+A wait looks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
+attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` look
+for is in :mod:`chronosd.client.subtasks`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from types import FrameType
@@ -21,10 +21,22 @@ from chronosd.broker.tasks.options import warn_of_unix_time
 from chronosd.broker.tasks.signal_fields import result_of
 from chronosd.broker.tasks.steps import Wait, sleep_until
 from chronosd.config.durations import is_like_unix_time, parse_duration
-from chronosd.errors import BrokerError, Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep, TaskLost
-from chronosd.handlers.ledger import MAX_STEPS, Ledger
+from chronosd.errors import (
+    BrokerError,
+    Interrupted,
+    InvalidTask,
+    RetryIn,
+    SkipRetry,
+    Sleep,
+    SubtaskFailed,
+    TaskLost,
+)
+from chronosd.handlers.ledger import MAX_NAMES, Ledger
+from chronosd.handlers.order import Turn
+from chronosd.handlers.parking import Work
 from chronosd.handlers.step_errors import Call
 from chronosd.handlers.step_sorts import Sort
+from chronosd.handlers.transactions import warn_if_in_transaction
 from chronosd.handlers.unawaited import discards_result
 
 T = TypeVar("T")
@@ -43,6 +55,9 @@ class Blocking(NamedTuple):
 
 Calls = Generator[Blocking, Any, T]
 """Code for both kinds of handler: yields its blocking calls, and is sent their results."""
+
+_Look = Callable[[Turn | None], Calls[None]]
+"""Stores the result of a wait that has ended, together with its turn. Otherwise raises `Sleep`."""
 
 
 class Waiting(NamedTuple):
@@ -65,6 +80,20 @@ class Waits:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
+        self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
+        """By topic, what is to be done once the handler has returned."""
+
+    def run_last_checks(self) -> None:
+        """For a sync handler that has returned. Its success does not depend on them."""
+        with suppress(BrokerError):
+            for check in list(self.last_checks.values()):
+                _drive(check())
+
+    async def run_last_checks_async(self) -> None:
+        """`run_last_checks` for an async handler."""
+        with suppress(BrokerError):
+            for check in list(self.last_checks.values()):
+                await _drive_async(check())
 
     def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
         """See `chronosd.Task.sleep`. It also sleeps if ``caller`` does not await it."""
@@ -77,23 +106,31 @@ class Waits:
             warn_of_unix_time("sleep")
         call = ledger.begin(name, "sleep")
         sleep = self._left_to_sleep(name, delay_s)
-        if sleep is not None and ledger.size > MAX_STEPS:
+        if sleep is not None and ledger.names_size > MAX_NAMES:
             raise SkipRetry(
-                f"sleep {name!r}: the task's step results exceed {MAX_STEPS >> 20} MiB in total;"
-                " to wait in a loop, raise RetryIn(delay, charge=False)"
+                f"sleep {name!r}: the task has too many steps; to wait in a loop, raise RetryIn(delay,"
+                " charge=False)"
             )
-        if ledger.is_async() and not discards_result(caller):
+        look = partial(self._timer, name, delay_s)
+        if not ledger.is_async():
+            self._wait_sync(call, look)
+        elif not discards_result(caller):
             ledger.unawaited.sleeps[name] = sleep, asyncio.current_task()
-            return ledger.unawaited.add(name, self._wait_async(call, partial(self._timer, call, delay_s)))
-        if sleep is not None:
+            return ledger.unawaited.add(name, self._wait_async(call, look, lambda: None))
+        elif sleep is not None:
             ledger.suspension.suspend(sleep)
+        else:
+            _drive(look(None))
         ledger.note_success(call)
         return _Done()
 
-    def _timer(self, call: Call, delay_s: float) -> Calls[None]:
-        if sleep := self._left_to_sleep(call.name, delay_s):
+    def _timer(self, name: str, delay_s: float, turn: Turn | None) -> Calls[None]:
+        ledger, field = self._ledger, Field.STEP + name
+        if sleep := self._left_to_sleep(name, delay_s):
             raise sleep
-        self._ledger.note_success(call)
+        if field not in ledger.fields:
+            raw = ledger.fields[field] = sleep_until(ledger.waits[field].until)
+            ledger.store_soon({field: raw, **ledger.turn_fields(turn)})
         yield from ()
 
     def _left_to_sleep(self, name: str, delay_s: float) -> Sleep | None:
@@ -104,47 +141,82 @@ class Waits:
         timer = ledger.waits.get(field)
         if timer is None:
             return Sleep(name, delay_s, Wait(until=now + delay_s, is_timer=True))
-        if now < timer.until:
-            return Sleep(name, timer.until - now, timer)
-        raw = ledger.fields[field] = sleep_until(timer.until)
-        ledger.store_soon({field: raw})
-        return None
+        return Sleep(name, timer.until - now, timer) if now < timer.until else None
 
     def wait(self, name: str, sort: Sort, waiting: Waiting) -> Any:
         """Waits for an event, and returns the handler's value; an awaitable in async handlers."""
         ledger = self._ledger
         call = ledger.begin(name, sort)
-        look = partial(self._look, call, waiting)
-        if ledger.is_async():
-            return ledger.unawaited.add(name, self._wait_async(call, look, waiting.unbegun))
-        with ledger.working(call), self._ending_attempt(name):
-            ledger.note_progress()
-            try:
-                return _drive(look())
-            except Sleep as sleep:
-                ledger.suspension.suspend(sleep)
+        look = partial(self._look, name, waiting)
 
-    async def _wait_async(self, call: Call, look: Callable[[], Calls[T]], unbegun: Wait | None = None) -> T:
+        def read() -> Any:
+            return waiting.read(result_of(ledger.fields[Field.STEP + name]))
+
+        if ledger.is_async():
+            return ledger.unawaited.add(name, self._wait_async(call, look, read, waiting.unbegun))
+        ledger.note_progress()
+        self._wait_sync(call, look)
+        ledger.note_success(call)
+        return read()
+
+    def _wait_sync(self, call: Call, look: _Look) -> None:
+        ledger = self._ledger
+        with ledger.working(call) as work, self._ending_attempt(call.name):
+            while True:
+                try:
+                    return _drive(look(None))
+                except Sleep as wanted:
+                    sleep = wanted
+                self._keep_open(sleep)
+                warn_if_in_transaction(call.name)
+                if ledger.stopped_by:
+                    ledger.suspension.suspend(sleep)
+                ledger.suspension.linger(work, sleep)
+
+    async def _wait_async(
+        self, call: Call, look: _Look, read: Callable[[], T], unbegun: Wait | None = None
+    ) -> T:
         ledger = self._ledger
         is_replay = ledger.has_result(call.name)
         ledger.unawaited.begin(call.name)
-        with ledger.working(call) as work, self._ending_attempt(call.name):
+        with ledger.working(call) as work, ledger.turn(call) as turn, self._ending_attempt(call.name):
             try:
                 await ledger.begin_async(call)
                 ledger.note_progress()
-                while True:
-                    try:
-                        return await _drive_async(look())
-                    except Sleep as wanted:
-                        sleep = wanted
-                    ledger.suspension.check()
-                    ledger.waits |= {Field.STEP + one.name: one.wait for one in (sleep, *sleep.others)}
-                    await ledger.suspension.park(work, sleep)
-            except asyncio.CancelledError as error:
+                await self._end_in_turn(look, work, turn)
+            except asyncio.CancelledError:
                 if unbegun is not None and ledger.is_live and not is_replay:
                     self._give_back(call.name, unbegun)
-                ledger.note_cancellation(call, work, error)
+                ledger.note_cancellation(call, work)
                 raise
+            except Sleep as ending:
+                await ledger.suspension.hold_refused(work, ending)
+                raise
+            ledger.note_success(call)
+            return read()
+
+    async def _end_in_turn(self, look: _Look, work: Work, turn: Turn) -> None:
+        """Returns, or raises the failure of a child, once the wait has ended and the handler may know."""
+        ledger = self._ledger
+        while True:
+            try:
+                await _drive_async(look(turn))
+            except Sleep as wanted:
+                sleep = wanted
+            except SubtaskFailed:
+                for field, raw in ({} if turn.number else ledger.turn_fields(turn)).items():
+                    await _drive_async(self._storing(field, raw))
+                await ledger.order.wait(turn, has_failed=True)
+                raise
+            else:
+                return await ledger.order.wait(turn)
+            self._keep_open(sleep)
+            await ledger.suspension.park(work, sleep)
+
+    def _keep_open(self, sleep: Sleep) -> None:
+        """The next look continues these waits."""
+        self._ledger.suspension.check()
+        self._ledger.waits |= {Field.STEP + one.name: one.wait for one in (sleep, *sleep.others)}
 
     def _give_back(self, name: str, unbegun: Wait) -> None:
         """A wait that the handler cancels takes no value, even if its result is already being stored."""
@@ -169,21 +241,20 @@ class Waits:
                 self._ledger.suspension.interrupt(error)
             raise
 
-    def _look(self, call: Call, waiting: Waiting) -> Calls[Any]:
-        ledger, field = self._ledger, Field.STEP + call.name
+    def _look(self, name: str, waiting: Waiting, turn: Turn | None) -> Calls[None]:
+        ledger, field = self._ledger, Field.STEP + name
         if ledger.store is not None and not ledger.store.may_replay:
             yield from self._storing(Field.STEPS, b"1")
         if field not in ledger.fields:
             raw = yield from waiting.look(ledger.waits.get(field))
-            ledger.count(call.name, raw)
+            ledger.count(name, raw)
+            ledger.store_soon(ledger.turn_fields(turn))
             yield from self._storing(field, raw)
             ledger.fields[field] = raw
         elif waiting.verify is not None:
             yield from waiting.verify(ledger.fields[field])
         if waiting.clean_up is not None:
             yield from waiting.clean_up()
-        ledger.note_success(call)
-        return waiting.read(result_of(ledger.fields[field]))
 
     def store_wait(self, name: str, wait: Wait) -> Calls[None]:
         """Stores how far a wait has come."""

@@ -23,7 +23,7 @@ from chronosd.handlers.outcome import (
     from_result,
     result_limit,
 )
-from chronosd.handlers.steps import Steps, outcome_of_error
+from chronosd.handlers.steps import Steps, cause_of, outcome_of_error
 from chronosd.task import Task, running_task
 
 _log = logging.getLogger("chronosd.worker")
@@ -52,8 +52,10 @@ def attempt(
     if handler.is_async:
         return _blocking(handler, payload, task, options)
     try:
-        with _running(handler, payload, task):
+        with _running(handler, payload, task) as steps:
             value = handler.func(task)
+            steps.check_finished()
+            steps.waits.run_last_checks()
         return _outcome_of_value(handler, payload, task, value, options)
     except BaseException as exc:  # as in a worker, any exception is an outcome
         return _outcome_of(handler, task, exc, options)
@@ -66,14 +68,18 @@ async def attempt_async(
     if not handler.is_async:
         return await in_thread(attempt, handler, payload, task, options)
     try:
-        with _running(handler, payload, task):
+        with _running(handler, payload, task) as steps:
             value = await handler.func(task)
+            steps.check_finished()
+            await steps.waits.run_last_checks_async()
         return _outcome_of_value(handler, payload, task, value, options)
     except asyncio.CancelledError as exc:
         outcome = outcome_of_error(task, exc)
         current = asyncio.current_task()
         if isinstance(outcome, Failed) and current is not None and current.cancelling():
             raise  # the test itself was cancelled, not the handler at a sleep
+        if (cause := cause_of(task, exc)) is not exc:
+            options.on_error(cause)
         return outcome
     except BaseException as exc:
         return _outcome_of(handler, task, exc, options)
@@ -91,8 +97,7 @@ async def in_thread(func: Callable[..., Outcome], *args: Any) -> Outcome:
 def _outcome_of_value(
     handler: Handler, payload: bytes, task: Task[Any], value: Any, options: AttemptOptions
 ) -> Outcome:
-    clients = _clients_of(task)
-    max_bytes = result_limit(clients.sync.core.drafter.max_payload if clients else 0, payload, {})
+    max_bytes = result_limit(_max_payload(task), payload, {})
     outcome = from_result(value, handler.result_type, max_bytes)
     if isinstance(outcome, Rejected) and not (options.needs_result or inspect.isawaitable(value)):
         _log.warning("unused result ignored: %s", outcome.error)
@@ -101,8 +106,13 @@ def _outcome_of_value(
 
 
 def _outcome_of(handler: Handler, task: Task[Any], error: BaseException, options: AttemptOptions) -> Outcome:
-    options.on_error(error)
+    options.on_error(cause_of(task, error))
     return handler.outcome_of(task, error)
+
+
+def _max_payload(task: Task[Any]) -> int:
+    clients = _clients_of(task)
+    return clients.sync.core.drafter.max_payload if clients else 0
 
 
 def _clients_of(task: Task[Any]) -> ClientPair | None:
@@ -123,7 +133,7 @@ def _uses_django() -> bool:
 
 
 @contextmanager
-def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[None]:
+def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[Steps]:
     """Does what a worker does around the call. An inline attempt may run within another one."""
     outer_task, outer_clients = running_task.set(task), test_clients.set(_clients_of(task))
     try:
@@ -132,8 +142,8 @@ def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[None
         assert isinstance(steps, Steps)
         steps.ledger.is_sync = not handler.is_async
         steps.ledger.suspension.root = asyncio.current_task() if handler.is_async else None
-        yield
-        steps.check_finished()
+        steps.max_payload = _max_payload(task)
+        yield steps
     finally:
         running_task.reset(outer_task)
         test_clients.reset(outer_clients)

@@ -12,12 +12,12 @@ from chronosd.testing.attempt import attempt
 
 
 class Attempts:
-    """What the attempts have stored is in ``fields``."""
+    """What the attempts have stored is in ``fields``. With ``wakes_early``, sleeps may be provisional."""
 
     is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
-    def __init__(self, func, timeout_s=600.0):
-        self.func, self.timeout_s = func, timeout_s
+    def __init__(self, func, timeout_s=600.0, wakes_early=False):
+        self.func, self.timeout_s, self.wakes_early = func, timeout_s, wakes_early
         self.fields = {}
         self.count = 0
 
@@ -34,6 +34,8 @@ class Attempts:
         self.count += 1
         deadline_at = time.time() + self.timeout_s
         stored = Steps(self.fields, self)
+        if self.wakes_early:
+            stored.ledger.suspension.wakes.awake_until = time.monotonic() + self.timeout_s / 2
         task = Task("id", "kind", "default", None, self.count, deadline_at=deadline_at, stored=stored)
         outcome = attempt(make_handler("kind", self.func), b"null", task)
         self.fields |= getattr(outcome, "fields", {})

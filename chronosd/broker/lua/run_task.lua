@@ -14,6 +14,7 @@
 --#include unique
 --#include forget_steps
 --#include orphans
+--#include skip_timer
 --#include workflow_record
 local earlier = earlier_reply()
 if earlier then return earlier end
@@ -59,6 +60,7 @@ local function move(id, sha, msg)
     return added
   end
   if from_start then orphan_children(key) end
+  if state == RETRY then skip_timer(key) end
   if ended and is_in_child(id) then note_time(key, id, 'rerun') end
   redis.call('HSET', key, 'state', PENDING, 'entry', added)
   if state ~= SCHEDULED then redis.call('HSET', key, 'sid', '') end -- says that a worker has had it

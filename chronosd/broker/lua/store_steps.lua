@@ -13,7 +13,7 @@
 local argv, stream, group, prefix, lost, missing, cancelled = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}, {}
 
 local function is_result(field)
-  return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- else the error of a step
+  return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- else an error, a turn or a note
 end
 
 local function is_cursor(field)
@@ -38,7 +38,10 @@ while i <= #argv do
     else
       redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
     end
-    redis.call('HSET', key, 'steps', '1', unpack(argv, i + 3, i + 2 + 2 * n))
+    local last = i + 2 + 2 * n
+    for first = i + 3, math.max(last, i + 3), 4000 do -- unpack has a limit
+      redis.call('HSET', key, 'steps', '1', unpack(argv, first, math.min(first + 3999, last)))
+    end
     if task[3] == entry then cancelled[#cancelled + 1] = entry end
   elseif redis.call('EXISTS', key) == 1 then
     lost[#lost + 1] = entry

@@ -18,11 +18,17 @@ from chronosd.broker.keys import GROUP, Field, QueueKeys, signal_field
 from chronosd.broker.tasks.read import Raw, readable
 
 _SLEEP = re.compile(rb"(\d{1,11}\.\d{3})( ?)")
-_CLOCKS_S = 5.0
+CLOCKS_S = 5.0
 """How far the clocks of a worker and the server are taken to differ at most."""
 
 _ERROR: Final = Field.STEP + "\x1f"
 """Begins the field of a step's error. No step has such a name, and scripts treat it like a step's field."""
+
+_NOTE: Final = _ERROR + "!"
+"""Begins the other fields that replays need. Version 0.5 takes them for the errors of calls that it never
+makes."""
+
+_TURN = re.compile(re.escape(_NOTE) + r"(\d{1,15})/(\S+) (.+)", re.DOTALL)
 
 FORGOTTEN: Final = b"{}\n"
 """Replaces the error of a step that the next attempt is to call again."""
@@ -190,6 +196,30 @@ def is_error_field(name: str) -> bool:
     return name.startswith(_ERROR)
 
 
+def note_field(topic: str) -> str:
+    """The field of a note to later attempts. Its value is a JSON object and a line feed, without "error"."""
+    return _NOTE + topic
+
+
+def is_note_field(name: str) -> bool:
+    """Whether one of the fields that pass `is_error_field` is a note or a turn instead."""
+    return name.startswith(_NOTE)
+
+
+def turn_fields(number: int, call_field: str) -> dict[str, bytes]:
+    """What is stored of the turn of a result; ``call_field`` is the `error_field` of its call.
+
+    The number is in the name: version 0.5 would count any other value towards its limit for errors.
+    """
+    return {f"{_NOTE}{number}/{call_field.removeprefix(_ERROR)}": FORGOTTEN}
+
+
+def read_turn(field: str) -> tuple[int, str, str] | None:
+    """The number, the name of the step and the `error_field` of its call; None for any other field."""
+    found = _TURN.fullmatch(field)
+    return found and (int(found[1]), found[3], error_field(found[2], found[3]))
+
+
 def is_result_field(name: str) -> bool:
     """Whether a field of a task's hash is that of a step, and so holds its result or a `Wait`."""
     return name.startswith(Field.STEP) and not is_error_field(name)
@@ -223,4 +253,4 @@ def end_of_sleep(stored: bytes, wakes_at: float | None) -> float | None:
     if found is None:
         return None
     end_at = float(found[1])
-    return end_at if found[2] or (wakes_at is not None and abs(end_at - wakes_at) < _CLOCKS_S) else None
+    return end_at if found[2] or (wakes_at is not None and abs(end_at - wakes_at) < CLOCKS_S) else None

@@ -49,7 +49,7 @@ from chronosd.handlers.outcome import (
     safe_str,
     stack_of,
 )
-from chronosd.handlers.steps import Steps
+from chronosd.handlers.steps import Steps, cause_of
 from chronosd.ipc.board import MAX_THREADS, Board, Cell
 from chronosd.task import Task, running_task
 from chronosd.worker.execution import attempt_log, cancellation, flask_context, forks, termination
@@ -286,12 +286,14 @@ class Executor:
             value = await stepped(handler.func(task), cells, mark)
             if task.stored is not run and isinstance(task.stored, Steps):
                 task.stored.check_finished()
+                if task.stored.waits.last_checks:
+                    await stepped(task.stored.waits.run_last_checks_async(), cells, mark)
             outcome = SUCCEEDED if value is None else self._of_value(run, value)
         except BaseException as error:
             self._exit_if_forked(error)
             self._pass_on_interrupt(run, error)
             outcome = self._outcome_of(run, task, error)
-            _report_if_final(run, outcome, error)
+            _report_if_final(run, outcome, cause_of(task, error))
             flask_context.note_error(error)
         self._exit_if_forked(None)
         run.aio = None
@@ -394,11 +396,12 @@ class Executor:
             value = self._main_thread.call(run, task) if self._main_thread else run.handler.func(task)
             if task.stored is not run and isinstance(task.stored, Steps):
                 task.stored.check_finished()
+                task.stored.waits.run_last_checks()
             outcome = SUCCEEDED if value is None else self._of_value(run, value)
         except BaseException as error:
             self._exit_if_forked(error)
             outcome = self._outcome_of(run, task, error)
-            _report_if_final(run, outcome, error)
+            _report_if_final(run, outcome, cause_of(task, error))
             flask_context.note_error(error)
         self._exit_if_forked(None)
         if "flask" in sys.modules:

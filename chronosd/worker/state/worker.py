@@ -87,7 +87,9 @@ class WorkerState:
         self.capacity = Capacity(config.concurrency, config.recycle.max_tasks)
         self.isolation = Isolation(config.max_crashes)
         self.marks = PendingMarks(always_first=marks_first)
-        self.step_writer = StepWriter(self.queues, self.wake, is_confirmed=self.confirm is not None)
+        self.step_writer = StepWriter(
+            self.queues, self.wake, is_confirmed=self.confirm is not None, max_payload=self.max_payload
+        )
         dead_letters = DeadLetters.of(config, declared_options(config))
         self.writes = PendingWrites(self.queues, dead_letters, self.step_writer)
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from chronosd import Chain, SkipRetry, State, TaskFailed
+from chronosd import Chain, State
 from chronosd.testing import RecordingClient, make_task
 from tests.support import limited_jobs as jobs
 from tests.support.forms import FORMS, client_in_form
@@ -51,10 +51,11 @@ def test_a_task_that_a_cancellation_has_archived_says_so(form):
     assert (form.status(task).started_at, form.status(task).cancel_requested) == (None, True)
 
 
-@pytest.mark.parametrize("form", ["Worker"], indirect=True)
-def test_too_much_data_archives_the_task_at_once(form):
-    with pytest.raises(TaskFailed, match=r"progress data.*8"):
-        form.result(form.enqueue(jobs.report.bind(9000)), timeout=LONG_S)
+def test_a_report_with_too_much_data_arrives_without_it(form):
+    task = form.enqueue(jobs.report.bind(9000))
+    form.result(task, timeout=LONG_S)
+    progress = form.status(task).progress
+    assert (progress.done, progress.text, progress.data) == (1, "rows", None)
 
 
 @pytest.mark.parametrize("is_recording", [False, True])
@@ -66,9 +67,9 @@ def test_a_cancelled_workflow_says_so(client, is_recording):
     assert client.status(chain).cancel_requested
 
 
-def test_data_that_is_no_json_is_rejected():
-    with pytest.raises(SkipRetry, match="progress data"):
-        make_task({}).progress(data={"file": object()})
+def test_data_that_is_no_json_is_reported(caplog):
+    make_task({}).progress(data={"file": object()})
+    assert "the data is left out" in caplog.text
 
 
 def test_the_fields_of_an_earlier_attempt_do_not_count(client, redis, queue):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from chronosd import Client
+from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.message import decode
 from chronosd.task import State
@@ -188,14 +188,22 @@ def test_a_retry_finds_the_cursor_where_the_last_attempt_left_it(worker: MakeWor
 
 
 @pytest.mark.parametrize("kind", ["sleeps", "sleeps_sync", "sleeps_in_gather", "sleeps_in_pool"])
-def test_a_task_that_sleeps_goes_on_later_and_uses_up_no_retry(worker: MakeWorker, kind: str) -> None:
+def test_a_task_that_sleeps_goes_on_later_and_uses_up_no_retry(
+    worker: MakeWorker, inspector: Inspector, kind: str
+) -> None:
     one = worker(HANDLERS).start()
     task_id = one.enqueue(kind, max_retry=0, retention="1h")
     wait_until(lambda: one.ids(State.RETRY) == {task_id}, what="a task that sleeps")
     assert "task sleeps" in one.log_tail()
-    one.forward()
+    if kind == "sleeps_in_pool":  # a provisional sleep goes on when the task is due, but an operator ends it
+        one.forward()
+        wait_until(lambda: one.log_tail().count("task sleeps") == 2 and one.ids(State.RETRY) == {task_id})
+        inspector.run_task(task_id, one.queue.name)
+    else:
+        one.forward()
     one.wait_settled()
-    assert [(call.note, call.attempt) for call in one.ledger.entries("call")] == [("before", 1), ("after", 2)]
+    calls = [(call.note, call.attempt) for call in one.ledger.entries("call")]
+    assert calls == [("before", 1), ("after", 3 if kind == "sleeps_in_pool" else 2)]
     assert one.ids(State.COMPLETED) == {task_id}
     assert one.ledger.entries("caught") == []
 

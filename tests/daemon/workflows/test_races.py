@@ -280,5 +280,7 @@ def test_a_parent_gets_as_much_from_its_children_as_a_callback(form):
 
 @with_a_server
 def test_larger_results_archive_the_parent(form):
-    with pytest.raises(TaskFailed, match="the results of the task's children exceed 32 MiB in total"):
-        form.result(form.enqueue(jobs.map_texts.bind(17, 1_000_000, 2)), timeout=LONG_S)
+    with pytest.raises(
+        TaskFailed, match="the results of the task's steps and children exceed 32 MiB in total"
+    ):
+        form.result(form.enqueue(jobs.map_texts.bind(18, 1_000_000, 2)), timeout=LONG_S)

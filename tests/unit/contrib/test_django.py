@@ -19,7 +19,7 @@ from chronosd import BrokerUnavailable, Client, Task, trace
 from chronosd.client.outbox_table import DDL
 from chronosd.contrib.django import close_connections, close_connections_async, enqueue_on_commit, setup
 from chronosd.errors import InvalidTask
-from chronosd.testing import RecordingClient, Succeeded, run, run_async
+from chronosd.testing import RecordingClient, Sleeping, Succeeded, run, run_async
 from tests.support.documents import blocks, execute
 
 
@@ -51,6 +51,26 @@ def test_a_task_is_enqueued_when_the_transaction_has_committed() -> None:
     (task,) = client.enqueued
     assert task.id == info.id
     assert (task.kind, task.args, task.queue) == ("email:welcome", {"user_id": 1}, "mail")
+
+
+@pytest.mark.parametrize("place", ["inside", "after", "in a test case"])
+def test_a_wait_inside_a_transaction_is_reported_once(place: str, caplog: pytest.LogCaptureFixture) -> None:
+    from django.db import transaction
+    from django.test import TestCase
+
+    def handler(task: Task[Any]) -> None:
+        with transaction.atomic():
+            if place == "inside":
+                task.sleep("nap", 60)
+        task.sleep("nap", 60)
+
+    atomics = TestCase._enter_atomics() if place == "in a test case" else None
+    try:
+        assert [run(handler, kind=f"atomic {place}") for _ in range(2)] == [Sleeping("nap", 60)] * 2
+    finally:
+        if atomics:
+            TestCase._rollback_atomics(atomics)
+    assert caplog.text.count("waits at 'nap' inside transaction.atomic") == (place == "inside")
 
 
 def test_a_task_that_is_enqueued_after_the_commit_has_one_span(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -408,8 +408,8 @@ async def after_timeout():
 @pytest.mark.parametrize(
     ("body", "construct"),
     [
-        (first_completed, "asyncio.wait"),
-        (in_order_of_completion, "asyncio.as_completed"),
+        (first_completed, None),
+        (in_order_of_completion, None),
         (within_timeout, "asyncio.timeout"),
         (within_wait_for, "the timeout of asyncio.wait_for"),
         (wait_with_timeout, "the timeout of asyncio.wait"),
@@ -418,7 +418,7 @@ async def after_timeout():
         (with_group, None),
     ],
 )
-def test_a_sleep_inside_a_native_race_gets_one_warning(caplog, body, construct):
+def test_a_sleep_inside_a_native_time_limit_gets_one_warning(caplog, body, construct):
     async def handler(task):
         await body()
 
@@ -426,3 +426,22 @@ def test_a_sleep_inside_a_native_race_gets_one_warning(caplog, body, construct):
     assert [type(run(handler, kind=kind)) for _ in range(2)] == [Sleeping] * 2
     assert len(caplog.messages) == bool(construct)
     assert all(f"inside {construct}, " in text and "use task.first" in text for text in caplog.messages)
+
+
+@pytest.mark.parametrize("holder", ["variable", "collection"])
+def test_a_busy_branch_ends_with_the_attempt_if_a_variable_holds_it(holder):
+    started = []
+
+    async def handler(task):
+        started.append(asyncio.create_task(asyncio.sleep(3600)))
+        beat = started[0] if holder == "variable" else [started[0]]  # a library's own list, say
+        await nap()
+        return beat
+
+    async def main():
+        outcome = await run_async(handler, deadline=datetime.now(UTC) + timedelta(seconds=0.1))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        return outcome, started[0].cancelled()
+
+    assert asyncio.run(main()) == (Sleeping("nap", DAY), holder == "variable")

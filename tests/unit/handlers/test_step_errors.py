@@ -314,7 +314,9 @@ def test_a_step_that_has_failed_its_attempt_is_called_at_the_first_retry(body, c
     attempts = Attempts(handler)
     assert isinstance(attempts.until_awake(), Failed | Postponed)
     assert attempts.one() == Succeeded()
-    assert (service.calls.count("a"), caplog.text) == (2, "")
+    assert service.calls.count("a") == 2
+    has_acted = body in (passes_it_on, postpones)
+    assert ["in reaction to its error" in text for text in caplog.messages] == [True] * has_acted
 
 
 async def in_failing_group(slow):

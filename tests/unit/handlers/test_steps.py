@@ -15,10 +15,11 @@ import pytest
 
 from chronosd import InvalidTask, PayloadTooLarge, SkipRetry, Task
 from chronosd.errors import Sleep
-from chronosd.handlers.ledger import MAX_STEP, MAX_STEPS
+from chronosd.handlers.ledger import MAX_NAMES, MAX_RESULTS
 from chronosd.handlers.outcome import Rejected, Sleeping, from_exception
 from chronosd.handlers.steps import Steps
 from chronosd.testing import run
+from chronosd.values.payload import MAX_RESULT_BYTES
 
 
 @dataclass
@@ -91,7 +92,7 @@ def test_a_stored_result_of_another_type_archives_the_task_and_says_what_to_do()
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        ("x" * MAX_STEP, "it is larger than 64 KiB"),
+        pytest.param("x" * MAX_RESULT_BYTES, "raise max_payload", id="large"),
         (float("nan"), "nan cannot be stored as JSON"),
         (object(), "Unable to serialize"),
     ],
@@ -104,9 +105,17 @@ def test_a_result_that_cannot_be_stored_archives_the_task(value: Any, why: str) 
 
 
 def test_the_steps_of_a_task_have_a_limit_together() -> None:
-    task = task_with(**{f"s{i}": b"1" * MAX_STEP for i in range(MAX_STEPS // MAX_STEP - 1)})
-    with pytest.raises(SkipRetry, match=r"1 MiB in total; for a long loop, use task\.cursor"):
-        task.step("last", untyped, "x" * (MAX_STEP - 10))
+    large = b"1" * MAX_RESULT_BYTES
+    task = task_with(**{f"s{i}": large for i in range(MAX_RESULTS // MAX_RESULT_BYTES - 1)})
+    task.step("fits", untyped, "x" * (MAX_RESULT_BYTES - 2))
+    with pytest.raises(SkipRetry, match="32 MiB in total"):
+        task.step("last", untyped, "x" * (MAX_RESULT_BYTES - 2))
+
+
+def test_the_number_of_steps_is_bounded() -> None:
+    task = task_with(**{f"{i:095}": b"1" for i in range(MAX_NAMES // 100)})
+    with pytest.raises(SkipRetry, match=r"too many steps; for a long loop, use task\.cursor"):
+        task.step("x" * 100, untyped, 1)
 
 
 def test_a_type_that_cannot_be_read_is_refused_before_the_function_is_called() -> None:
@@ -230,9 +239,9 @@ def test_a_frozen_exception_passes_through_a_step() -> None:
 
 def test_a_task_cannot_sleep_for_ever_in_a_loop() -> None:
     """Each sleep is stored, and every attempt reads them all."""
-    task = task_with(**{f"nap {n}": b"1797513213.007" for n in range(50_000)})
+    task = task_with(**{f"nap {n}": b"1797513213.007" for n in range(80_000)})
     with pytest.raises(SkipRetry, match="to wait in a loop, raise RetryIn"):
-        task.sleep("nap 50000", "1m")
+        task.sleep("nap 80000", "1m")
 
 
 def test_a_progress_may_be_of_any_numbers() -> None:

@@ -107,7 +107,7 @@ def test_a_large_value_is_refused_before_it_is_serialised(route, shape):
     route([1])  # imports and caches
     tracemalloc.start()
     try:
-        with pytest.raises((PayloadTooLarge, SkipRetry), match=r"at least \d+ bytes long|larger than 64 KiB"):
+        with pytest.raises((PayloadTooLarge, SkipRetry), match=r"at least \d+ bytes long"):
             route(value)
         _, peak = tracemalloc.get_traced_memory()
     finally:

@@ -1,0 +1,9 @@
+-- Part of other scripts. Ends the timer of a provisional sleep, for a task that an operator wakes. Any other timer is
+-- stored as done when its sleep begins. See handlers/provisional.py, and sleep_until in tasks/steps.py.
+local function skip_timer(key)
+  local is_read, note = pcall(cjson.decode, redis.call('HGET', key, 'step:\31!sleep') or '{}')
+  if not (is_read and type(note) == 'table' and type(note.timer) == 'string') then return end
+  local field = 'step:' .. note.timer
+  local end_at = string.match(redis.call('HGET', key, field) or '', '^{"until":([%d.]+),"is_timer":true}\n$')
+  if end_at then redis.call('HSET', key, field, string.format('%.3f ', end_at)) end
+end

@@ -1,0 +1,49 @@
+"""Encodes a progress report. A report never ends a task, so what cannot be stored is left out."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import orjson
+
+from chronosd.handlers.outcome import describe, safe_str
+from chronosd.values.payload import encode_json
+
+MAX_TEXT: Final = 200
+"""Longest text of a report, in characters."""
+
+MAX_DATA: Final = 8 * 1024
+"""Most bytes of a report's data: listings read it for every active task."""
+
+
+def encode_progress(done: Any, total: Any, text: Any, data: Any) -> tuple[bytes, str]:
+    """The value of `Field.PROGRESS`, and what is wrong with the arguments; empty if nothing is."""
+    problems = []
+    if isinstance(done, Mapping) and data is None:
+        problems.append("expected a number first, got a dict, which is reported as data; pass it as data=")
+        done, data = 0, done
+    numbers = [_number(done), None if total is None else _number(total)]
+    for name, given, number in zip(("done", "total"), (done, total), numbers, strict=True):
+        if number is None and given is not None:
+            problems.append(f"{name} is left out: expected a finite number, got {safe_str(given, 50)!r}")
+    words = str(text)[:MAX_TEXT].encode("utf-8", "replace").decode()  # file names may have lone surrogates
+    raw = orjson.dumps([numbers[0] or 0, numbers[1], words, round(time.time(), 3)])
+    try:
+        if data is not None:
+            raw = b"%b,%b]" % (raw[:-1], encode_json(data, "data", MAX_DATA))
+    except Exception as error:  # the application's serialisers may raise anything
+        problems.append(f"the data is left out: {describe(error)}")
+    return raw, "; ".join(problems)
+
+
+def _number(value: Any) -> float | None:
+    if type(value) is int and abs(value) < 2**63:
+        return value
+    try:
+        number = float(value)  # a Decimal, say
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return number if math.isfinite(number) else None

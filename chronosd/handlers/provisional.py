@@ -1,0 +1,61 @@
+"""Ends a sleep early if the handler may have had more to do when it began.
+
+A branch that queues for another task's semaphore, or a thread beside the one that waits, cannot be told from
+one that will never go on. Such a sleep is *provisional*: the task also wakes after 1, 4, 16 s and so on, and
+then stays awake for 1, 3, 7 s, so that a long queue cannot starve it. A new result starts the series again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+import orjson
+
+from chronosd.broker.tasks.steps import Wait, note_field
+from chronosd.handlers.outcome import Sleeping
+
+_FIELD: Final = note_field("sleep")
+
+
+class EarlyWakes:
+    """The series of one task.
+
+    Args:
+        stored: all that earlier attempts have stored.
+        results: the results of steps, by field. Later results appear in it.
+    """
+
+    def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
+        self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
+        self._results = results
+        self.awake_until = 0.0
+        """The monotonic time at which half of the attempt's timeout is over. 0 outside a worker, where all
+        sleeps are final: no time passes, and no other task releases a lock."""
+
+    @property
+    def _count(self) -> int:
+        """How many early wakes in a row have brought no new result."""
+        return int(self._note["wakes"]) if self._note.get("results") == len(self._results) else 0
+
+    @property
+    def awake_s(self) -> float:
+        """How long the attempt waits for its other branches before another provisional sleep."""
+        return 2.0**self._count - 1
+
+    def shortened(self, sleep: Sleeping, wait: Wait | None) -> tuple[Sleeping, dict[str, bytes]]:
+        """The sleep that the attempt ends with, and the fields to store for the next one.
+
+        Args:
+            wait: its open form if it is provisional. A timer that is stored as done would end with the early
+                wake, so the note names it instead, for lua/parts/skip_timer.lua.
+        """
+        delay_s = 4.0**self._count
+        if wait is None or not self.awake_until or sleep.delay_s <= delay_s:
+            kept = {key: value for key, value in self._note.items() if key != "timer"}
+            return sleep, {} if kept == self._note else {_FIELD: orjson.dumps(kept) + b"\n"}
+        note: dict[str, object] = {"wakes": self._count + 1, "results": len(self._results)}
+        if sleep.wait is None:
+            note["timer"] = sleep.name
+        return replace(sleep, delay_s=delay_s, wait=wait), {_FIELD: orjson.dumps(note) + b"\n"}

@@ -1,0 +1,50 @@
+"""Stores the stack of a step's error, and gives it to the replayed error as a traceback.
+
+A call is stored with the name of its module, not with a path, so that nothing in Redis can make a worker read
+another file. The rebuilt frames have no variables, and run no code.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from traceback import walk_tb
+from types import FrameType, FunctionType, TracebackType
+from typing import Any, Final
+
+from chronosd.handlers.frames import is_of_handlers
+
+_MAX_CALLS: Final = 20
+
+
+def encode_stack(error: BaseException) -> list[tuple[str, int, str]]:
+    """Module, line and function of each call within the step. A deep stack loses its middle."""
+    calls = [
+        (str(frame.f_globals.get("__name__")), line or 0, frame.f_code.co_name)
+        for frame, line in walk_tb(error.__traceback__)
+        if not is_of_handlers(frame)
+    ]
+    del calls[_MAX_CALLS // 2 : -_MAX_CALLS // 2]
+    return calls
+
+
+def rebuild_stack(calls: Sequence[Sequence[Any]]) -> TracebackType | None:
+    """The traceback for a result of `encode_stack`."""
+    traceback = None
+    for module, line, function in reversed(calls):
+        traceback = TracebackType(traceback, _frame(module, line, function), -1, line)
+    return traceback
+
+
+def _frame(module: str, line: int, function: str) -> FrameType:
+    path = getattr(sys.modules.get(module), "__dict__", {}).get("__file__") or f"<{module}>"
+    code = _template.__code__.replace(
+        co_filename=path, co_name=function, co_qualname=function, co_firstlineno=line
+    )
+    frame: FrameType = FunctionType(code, {"__name__": module})().gi_frame
+    return frame
+
+
+def _template() -> Iterator[None]:
+    """A generator has a frame before it runs."""
+    yield
