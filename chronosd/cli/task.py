@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import chain, islice
 from textwrap import indent
 from typing import TYPE_CHECKING, Any
@@ -28,7 +28,7 @@ from chronosd.config.durations import span
 from chronosd.errors import BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.task import State
-from chronosd.wording import json_text, shortened
+from chronosd.wording import shortened
 
 if TYPE_CHECKING:
     from chronosd.inspector.describe import Fact
@@ -137,7 +137,7 @@ def show(named: Named, server: Server, as_json: bool) -> None:
 
     with server.inspector() as inspector:
         try:
-            found = find_task(inspector, server.config, *named)
+            found = find_task(inspector, server.config, *named, brief=not as_json)
         except TaskNotFound as error:
             # Scripts take exit code 1 and an empty stdout for "this task is not stored".
             code = say([f"chronosd: {explain(error)}"], RUNTIME)
@@ -195,9 +195,10 @@ def _details_as_json(
     """Everything that is stored of the task."""
     from chronosd.inspector.workflows import workflow_of
 
-    facts = asdict(found)
+    facts = asdict(replace(found, steps={}))
+    facts["steps"] = found.steps  # asdict would copy every value
     facts["fields"].pop("plan", None)  # the options of all later tasks, in an internal format
-    for name in ("raw", "message", "places"):
+    for name in ("raw", "message", "places", "step_starts"):
         del facts[name]
     message = None
     if found.message is not None:
@@ -226,10 +227,10 @@ def print_task(
 
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
     print_reasons(reasons)
-    if steps := {name: value for name, value in found.steps.items() if name not in found.sleeps}:
+    if steps := [name for name in found.steps if name not in found.sleeps]:
         click.echo("\nCompleted steps")
-        for name, value in steps.items():
-            click.echo(shown(f"  {name}  {shortened(json_text(value), _WIDE)}"))
+        for name in steps:
+            click.echo(shown(f"  {name}  {shortened(found.step_text(name), _WIDE)}"))
     if errors := errors_in_words(found):
         click.echo("\nErrors of steps and signals")
         for error in errors:

@@ -28,6 +28,7 @@ from chronosd.broker.tasks.options import OPTIONS, stored_timeout_s
 from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.signal_fields import received_values, result_of
 from chronosd.broker.tasks.steps import (
+    CLOCKS_S,
     Progress,
     Wait,
     awaited_events,
@@ -49,6 +50,8 @@ LONG_BYTES = 64 << 10
 
 _PAYLOAD_BYTES = 2048
 """How much of the base64 payload a brief listing reads."""
+_RESULT_BYTES = 1024
+"""How much of a step's result is kept if a task is read briefly."""
 _BEHIND_BYTES = 32 << 10
 """Room for the fields between the payload and the workflow. The last error is the longest of them."""
 _BULKY = re.compile(rb',"(chain|group_callback|result|prev_result|group_results)":')
@@ -205,6 +208,13 @@ class TaskDetails:
     """The last log lines of its newest unsuccessful attempt that logged any."""
     success: TaskAttempt | None = None
     """When and where a completed task ran; None if chronos-go or a version before 0.5 ran it."""
+    step_starts: Mapping[str, str] = field(default_factory=dict)
+    """If it was read briefly: the beginning of each long result, as JSON. Those are None in ``steps``."""
+
+    def step_text(self, name: str, *, pretty: bool = False) -> str:
+        """The result of a step as JSON, as far as it was read."""
+        start = self.step_starts.get(name)
+        return json_text(self.steps[name], pretty=pretty) if start is None else f"{start}…"
 
     @property
     def has_steps(self) -> bool:
@@ -228,11 +238,13 @@ class TaskDetails:
 
     @property
     def current_sleep(self) -> str | None:
-        """The name of the sleep in which it waits: the one that ends nearest to its due time."""
+        """The name of the sleep in which it waits: the one that ends first."""
         wakes_at = self.places.get(State.RETRY)
         if wakes_at is None or not self.is_sleeping or self.waits_for:
             return None
-        return _nearest(self.sleeps, wakes_at)
+        return min(
+            self.open_sleeps, key=self.open_sleeps.__getitem__, default=_nearest(self.sleeps, wakes_at)
+        )
 
     @property
     def in_workflow(self) -> bool:
@@ -262,8 +274,12 @@ class TaskDetails:
         fields: Mapping[str, Any],
         scores: Mapping[State, float],
         owner: tuple[str, str, float, int] | None,
+        brief: bool = False,
     ) -> Self:
-        """From a task's hash, its times in the sets, and its owner (entry, consumer, idle s, deliveries)."""
+        """From a task's hash, its times in the sets, and its owner (entry, consumer, idle s, deliveries).
+
+        With ``brief``, long results of steps are not decoded.
+        """
         raw = fields.get(Field.MSG)
         stored = number(fields.get(Field.STATE))
         state = State(stored) if stored in set(State) else None
@@ -282,6 +298,8 @@ class TaskDetails:
         progress, cursor = fields.get(Field.PROGRESS), fields.get(Field.CURSOR)
         steps, signals = _with_prefix(fields, Field.STEP), received_values(fields)
         waits = {name: wait for name, value in steps.items() if (wait := Wait.of(value))}
+        results = {name: result_of(value) for name, value in steps.items() if name not in waits}
+        long = {name: raw for name, raw in results.items() if brief and len(raw) > _RESULT_BYTES}
         wakes_at = scores.get(State.RETRY) if message and not message.last_err else None
         sleeps = _sleeps(fields, wakes_at)
         events = awaited_events(fields) if state is State.RETRY else []
@@ -307,7 +325,8 @@ class TaskDetails:
             log=read_log(fields.get(Field.LOG)),
             success=read_success(fields) if state is State.COMPLETED else None,
             blocked=json_object(fields.get(Field.BLOCKED)),
-            steps={name: _decoded(result_of(value))[0] for name, value in steps.items() if name not in waits},
+            steps={name: None if name in long else _decoded(raw)[0] for name, raw in results.items()},
+            step_starts={name: raw[:_RESULT_BYTES].decode("utf-8", "ignore") for name, raw in long.items()},
             subtasks={name: wait.child for name, wait in waits.items() if wait.child},
             signals={name: _decoded(value)[0] for name, value in signals.items()},
             waits_for=waits_for,
@@ -368,8 +387,8 @@ def _open_waits(
         names = _awaited(waits, events)
     else:
         names = sorted(name for name, wait in waits.items() if wait.has_event and not wait.failed_id)
-    if wakes_at is not None and not events and (current := _nearest(sleeps, wakes_at)):
-        timers[current] = sleeps[current]  # it is stored as done
+    if wakes_at is not None and not events and (current := _done_sleep(sleeps, timers, wakes_at)):
+        timers[current] = sleeps[current]
     found = []
     for name in names:
         wait = waits[name]
@@ -390,6 +409,12 @@ def _open_waits(
             )
     found += [OpenWait(name, "sleep", timers[name]) for name in sorted(timers, key=timers.__getitem__)]
     return tuple(found)
+
+
+def _done_sleep(sleeps: Mapping[str, float], timers: Mapping[str, float], wakes_at: float) -> str | None:
+    """The present sleep, if it is stored as done. One that ends early to look again is an open timer."""
+    name = _nearest(sleeps, wakes_at)
+    return None if name is None or (timers and sleeps[name] < wakes_at - CLOCKS_S) else name
 
 
 def _nearest(sleeps: Mapping[str, float], wakes_at: float) -> str | None:

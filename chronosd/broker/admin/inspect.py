@@ -201,7 +201,7 @@ def describe_in_full(
     return described(task, (yield from read_if_long(queue, task.id, msg, size)))
 
 
-def show_task(queue: QueueKeys, task_id: str) -> Command[TaskDetails | None]:
+def show_task(queue: QueueKeys, task_id: str, brief: bool = False) -> Command[TaskDetails | None]:
     """Everything that Redis stores of a task; None if it does not exist."""
 
     def parse(reply: Any) -> TaskDetails | None:
@@ -212,7 +212,7 @@ def show_task(queue: QueueKeys, task_id: str) -> Command[TaskDetails | None]:
             return None
         if owner:
             owner = (text(owner[0]), text(owner[1]), int(owner[2]) / 1000, int(owner[3]))
-        return TaskDetails.of(queue.name, task_id, fields, places, owner or None)
+        return TaskDetails.of(queue.name, task_id, fields, places, owner or None, brief)
 
     keys = (queue.stream, *queue.sets, queue.task(task_id))
     return call("show", keys, [GROUP, task_id, MAX_MESSAGE_BYTES], parse)

@@ -33,11 +33,13 @@ _TIMES = {
     State.COMPLETED: "Kept until",
 }
 
+_MAX_STEPS = 500
+
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """Everything that is known of the task."""
     queue, task_id = decode(request.path_params["queue"]), decode(request.path_params["task"])
-    task = await sources.ask(lambda inspector: inspector.show_task(queue, task_id))
+    task = await sources.ask(lambda inspector: inspector.show_task(queue, task_id, brief=True))
     reasons: Sequence[WaitReason] = ()
     group = None
     with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
@@ -46,8 +48,19 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     state = State.ACTIVE if task.entry else task.state
     message = task.message
     error = task.error or (message.last_err if message else "") or task.problem
+    steps = [name for name in task.steps if name not in task.sleeps]
     return {
-        "task": replace(task, message=None, raw=b"", args=None, result=None, steps={}, signals={}, fields={}),
+        "task": replace(
+            task,
+            message=None,
+            raw=b"",
+            args=None,
+            result=None,
+            steps={},
+            step_starts={},
+            signals={},
+            fields={},
+        ),
         "kind": message.kind if message else "unknown kind",
         "state": state.label if state is not None else "unknown",
         "error": error,
@@ -55,7 +68,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "log": log_rows(task.log) if task.log else [],
         "args": pretty(task.args) if message and not task.problem else "",
         "result": pretty(task.result) if message and message.result else "",
-        "steps": [(name, pretty(value)) for name, value in task.steps.items() if name not in task.sleeps],
+        "steps": [(name, task.step_text(name, pretty=True)) for name in steps[:_MAX_STEPS]],
+        "more_steps": max(len(steps) - _MAX_STEPS, 0),
         "reasons": [one for one in reasons if one.code != "not-due"],  # the heading has the time
         "buttons": buttons_for(queue, key=task.key),
         "is_sleeping": task.is_sleeping,

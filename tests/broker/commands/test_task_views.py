@@ -12,6 +12,7 @@ import pytest
 from chronosd import Chain, Group, Inspector
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.finish import Retried
+from chronosd.broker.tasks.steps import Wait
 from chronosd.handlers.outcome import Sleeping
 from chronosd.inspector import group_status
 from chronosd.task import State
@@ -95,6 +96,33 @@ def test_a_sleep_is_shown_as_a_sleep(
     assert str(int(task.sleeps["cool off"])) not in text
     inspector.run_task("a", "q")
     assert "cool off  ended early" in shown(bench_url, namespace, "q", "a")
+
+
+def test_listings_of_steps_decode_no_long_result(
+    bench: Bench, inspector: Inspector, bench_url: str, namespace: str
+) -> None:
+    rows = [{"row": number} for number in range(1000)]
+    sleep(bench, {"step:rows": json.dumps(rows).encode(), "step:count": b"1000"}, 60)
+    task = inspector.show_task("q", "a", brief=True)
+    assert (task.steps, [*task.step_starts]) == ({"rows": None, "count": 1000}, ["rows"])
+    assert inspector.show_task("q", "a").steps["rows"] == rows
+    assert json.loads(shown(bench_url, namespace, "q", "a", "--json"))["steps"]["rows"] == rows
+    assert '  rows  [{"row": 0}, {"row": 1}' in shown(bench_url, namespace, "q", "a")
+    assert '[{"row": 0}, {"row": 1}' in html.unescape(page(bench_url, namespace, "/tasks/q/a"))
+
+
+def test_a_page_lists_only_some_of_many_steps(bench: Bench, bench_url: str, namespace: str) -> None:
+    sleep(bench, {f"step:turn {number}": b"1" for number in range(600)}, 60)
+    text = page(bench_url, namespace, "/tasks/q/a")
+    assert (text.count("<dt>turn "), "And 100 more" in text) == (500, True)
+
+
+def test_a_sleep_that_ends_early_is_shown_until_its_real_end(bench: Bench, inspector: Inspector) -> None:
+    until = round(time.time()) + 7200
+    timer = Sleeping("cool off", 16, Wait(until=until, is_timer=True))
+    sleep(bench, Sleeping("earlier", -600).fields | timer.fields, 16)
+    task = inspector.show_task("q", "a")
+    assert (task.open_sleeps, task.current_sleep) == ({"cool off": until}, "cool off")
 
 
 def test_the_current_sleep_of_an_earlier_version_is_recognized(bench: Bench, inspector: Inspector) -> None:
