@@ -41,6 +41,8 @@ _PER_ROUND = 0.25
 _PER_TASK = 0.97
 _PER_TASK_AFTER_KILL = 0.997
 """The kill may have come from rare large tasks that happened to run together."""
+_MAX_CORRECTION = 3
+"""Times a need. Other tasks may have released memory just when one of a light kind ended."""
 _MIN_STEADY_S = 2.0
 _FADING_S = 4.0
 """The half-life of a fading need. In 512 MiB, 64 small tasks that never end have started after 20 s."""
@@ -163,14 +165,20 @@ class Need:
         self.share = max(self.share, average)
         self.largest = max(self.largest, average)
 
-    def remove_tasks(self, count: int, released: float) -> None:
-        """Learns from tasks that have ended. ``released`` has just been subtracted from ``held``."""
+    def remove_tasks(self, count: int, released: float, of_others: float) -> None:
+        """Learns from tasks that have ended.
+
+        Args:
+            released: has just been subtracted from ``held``.
+            of_others: was released too, but had been counted for other kinds, probably by mistake.
+        """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
         left = min(max(average * count - released, 0.0), self.held)
-        self.spread.add(released + min(left, released), count)  # more than that may be a cache
+        total = released + min(of_others, _MAX_CORRECTION * self.size * count)
+        self.spread.add(total + min(left, released), count)  # more than that may be a cache
         large = self.spread.mean + self.spread.variance**0.5
-        self.peak = max(self.peak * self.peak_kept**count, released / count, released_earlier, large)
+        self.peak = max(self.peak * self.peak_kept**count, total / count, released_earlier, large)
         self.largest = max(self.largest, self.peak)
         self.held -= left
         if self.has_ended or self.running > 1:  # else it is what the first task has imported or loaded
@@ -257,10 +265,11 @@ class Needs:
         ended = {need: count for need in self.active if (count := need.running - counts.get(need, 0))}
         peak = max(peak, before)
         self._share_rise(peak - before)
-        released = self._share_fall(peak - used, ended)
+        released, of_others = self._share_fall(peak - used, ended)
+        expected = sum(need.size * count for need, count in ended.items())
         for need in list(self.active):
             if need in ended:
-                need.remove_tasks(ended[need], released[need])
+                need.remove_tasks(ended[need], released[need], of_others * need.size * ended[need] / expected)
             need.fade(span_s, now)
             need.note_held()
             self._store(need)
@@ -278,9 +287,14 @@ class Needs:
             need.held += size * weight / total if total else 0.0
             need.note_held()
 
-    def _share_fall(self, size: float, ended: Mapping[Need, int]) -> dict[Need, float]:
-        """Takes the fall from the likeliest owners first. Returns what the ended tasks have released."""
+    def _share_fall(self, size: float, ended: Mapping[Need, int]) -> tuple[dict[Need, float], float]:
+        """Takes the fall from the likeliest owners first.
+
+        Returns what it has taken from each kind with ended tasks, and from all other kinds together.
+        """
         before = {need: need.held for need in ended}
+        others = self.active - ended.keys()
+        others_before = sum(need.held + need.leftover for need in others)
 
         def take(needs: Collection[Need], most: Callable[[Need], float]) -> Iterable[tuple[Need, float]]:
             nonlocal size
@@ -296,7 +310,8 @@ class Needs:
         for owners in (ended, self.active):
             for need, taken in take(owners, lambda need: need.held):
                 need.held -= taken
-        return {need: held - need.held for need, held in before.items()}
+        of_others = others_before - sum(need.held + need.leftover for need in others)
+        return {need: held - need.held for need, held in before.items()}, of_others
 
     def _of_key(self, key: int) -> Need:
         if key not in self._by_key:

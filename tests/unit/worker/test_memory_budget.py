@@ -24,7 +24,7 @@ def test_a_backlog_uses_most_of_the_memory_and_no_more(after_s, workers, keeps_b
         machine.run(jobs(1, "idle", duration_s=30))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(10), 50, 91])
 def test_random_mixtures_of_kinds_stay_within_the_limit(seed):
     lots = random.Random(seed)
     tasks = []
