@@ -192,6 +192,10 @@ class Need:
         self.running -= count
         self.most_held, self.has_ended = self.held, True
 
+    def distrust_share(self) -> None:
+        """Turns what was measured into a guess: it may have been the memory of another kind."""
+        self.guess, self.share = max(self.guess, self.share), 0.0
+
     def fade(self, span_s: float, now: float) -> None:
         """Lowers the estimates if no task has ended for longer than usual, and the tasks no longer grow."""
         if self.largest > 1.05 * self.grown_to + MIB:
@@ -270,6 +274,8 @@ class Needs:
         for need in list(self.active):
             if need in ended:
                 need.remove_tasks(ended[need], released[need], of_others * need.size * ended[need] / expected)
+            elif of_others > MIB and ended and not need.has_ended:
+                need.distrust_share()
             need.fade(span_s, now)
             need.note_held()
             self._store(need)
