@@ -28,7 +28,6 @@ from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field, 
 from chronosd.handlers.error_codec import encode_error, rebuild_error
 from chronosd.handlers.frames import is_of_handlers
 from chronosd.handlers.outcome import describe
-from chronosd.values.payload import encode_args
 from chronosd.wording import shortened
 
 _log = logging.getLogger("chronosd.worker")
@@ -343,8 +342,9 @@ def fingerprint(func: object, args: Any, kwargs: Any) -> int:
     if type(func) is not FunctionType or func.__closure__ or "<" in func.__qualname__:
         return 0
     try:
-        return zlib.crc32(encode_args([func.__module__, func.__qualname__, args, kwargs]))
-    except Exception:  # the application's serialisers may raise anything
+        # not `encode_args`: it would read a file or generator to its end, and evaluate a lazy query
+        return zlib.crc32(orjson.dumps([func.__module__, func.__qualname__, args, kwargs]))
+    except orjson.JSONEncodeError:
         return 0
 
 

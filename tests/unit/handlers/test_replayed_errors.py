@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import io
 import re
 import subprocess
 import weakref
@@ -50,6 +51,24 @@ def test_a_handler_that_raises_a_collected_error_retries_all_of_them(caplog):
     assert isinstance(attempts.one(), Failed)
     assert attempts.one() == Succeeded()
     assert (service.calls, caplog.text) == (["charge", "cancel", *mails, *mails[::2]], "")
+
+
+@pytest.mark.parametrize("rows", [lambda: io.StringIO("a\nb"), lambda: (row for row in ["a\n", "b"])])
+def test_a_failed_step_leaves_its_arguments_unread(rows, calls):
+    def handler(task):
+        source = rows()
+        with contextlib.suppress(ConnectionError):
+            task.step("upload", upload, source)
+        return task.step("upload", upload, source)
+
+    assert Attempts(handler).one() == Succeeded(b"2")
+
+
+def upload(rows):
+    CALLS.append("upload")
+    if len(CALLS) == 1:
+        raise ConnectionError
+    return len(list(rows))
 
 
 @pytest.mark.parametrize("reacts_in_block", [True, False])
