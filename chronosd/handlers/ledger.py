@@ -7,7 +7,7 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Hashable, Mapping
 from functools import cached_property, partial
 from typing import NoReturn, Protocol
 
@@ -161,8 +161,12 @@ class Ledger:
         if self.stopped_by == "request" and not self.is_async() and not _is_handling(Interrupted):
             raise Interrupted("request")
 
-    def begin(self, name: str, sort: Sort) -> Call:
-        """Checks the name of a step: it is the first of that name in this attempt, and of the same sort."""
+    def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
+        """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
+
+        Args:
+            place: see `chronosd.handlers.step_errors.place_of`; None for a wait.
+        """
         if not self.is_async():  # else when it is awaited
             self.check_running()
         check_step_name("step", name)
@@ -173,7 +177,7 @@ class Ledger:
             del self.waits[field]
         self.used.add(name)
         if sort in ("step", "run", "first"):
-            self.store_soon(self.errors.note_reaction())
+            self.store_soon(self.errors.note_reaction(place))
         return self.errors.begin(name, self.suspension.enclosing_field())
 
     def has_result(self, name: str) -> bool:
@@ -225,9 +229,9 @@ class Ledger:
         if self.errors.discard(call):
             self.store_soon({call.field: FORGOTTEN})
 
-    def replay_error(self, call: Call) -> None:
+    def replay_error(self, call: Call, place: Hashable) -> None:
         """See `StepErrors.replay`."""
-        self.errors.replay(call, self._repeat_step)
+        self.errors.replay(call, place, self._repeat_step)
         if not self.has_result(call.name):
             self.store_soon(self.errors.warn_if_acted_on(call))
 

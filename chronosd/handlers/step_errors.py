@@ -4,7 +4,8 @@ An error is stored for each call, because a loop may call a step again. When an 
 may have caused that are forgotten, and the retry calls their steps again. An error is *handled* once its
 branch has gone on to another step or wait. It is then final, unless the attempt fails with this very error,
 or with one that comes from no step. An error is *acted on* if a step or child has begun in its ``except`` or
-``finally`` block. Other handled errors are *collected*: if the handler raises one, all are retried.
+``finally`` block. Other handled errors are *collected*: if the handler raises one, all of the same loop
+are retried. The others stay, since the handler may have reacted to them outside that block.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ import threading
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from traceback import walk_tb
-from types import FunctionType
+from types import FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 import orjson
@@ -42,10 +43,13 @@ _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""Like `FORGOTTEN`, for an error that the handler has acted on."""
+"""Like `FORGOTTEN`, for an error that the handler has or may have acted on."""
 
 _MAX_LINKS: Final = 5000
 """Causes and members of groups that are searched for the errors of steps."""
+
+_MAX_LINES: Final = 6
+"""Callers that tell places apart, since an application may make all its steps through one helper."""
 
 
 class Call(NamedTuple):
@@ -68,6 +72,10 @@ class _Raised:
     """The `Call`, or the failure of a child. Other errors are not kept, because their frames may be large."""
     sort: _Sort
     branch: weakref.ref[object]
+    place: Hashable
+    """The `place_of` its step."""
+    number: int
+    """How many exceptions this attempt had noted before it."""
     is_replayed: bool = False
     is_handled: bool = False
     is_acted_on: bool = False
@@ -87,6 +95,8 @@ class StepErrors:
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
         """This error is recognised even if the handler drops its traceback."""
+        self._begun: dict[Hashable, int] = {}
+        """By `place_of`, how many exceptions were noted when its latest step began. None is a child."""
         self._is_full = False
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
@@ -118,10 +128,11 @@ class StepErrors:
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
-    def replay(self, call: Call, repeat: Callable[[Call, bytes], NoReturn]) -> None:
+    def replay(self, call: Call, place: Hashable, repeat: Callable[[Call, bytes], NoReturn]) -> None:
         """Raises the error that an earlier attempt got from this call, if there is one.
 
         Args:
+            place: the `place_of` the step.
             repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
         """
         form = self._form(call.field)
@@ -146,7 +157,7 @@ class StepErrors:
         except Exception as problem:
             self._repeat(call, form["error"], f"its class cannot be rebuilt ({describe(problem)})")
             return
-        self._note(call.field, call, "error", is_replayed=True)
+        self._note(call.field, call, "error", place, is_replayed=True)
         self._latest = error, call
         raise error
 
@@ -164,8 +175,9 @@ class StepErrors:
             return {}
         self._has_warned = True
         _log.warning(
-            "step %r is called again, although an earlier attempt has run another step or a child in reaction"
-            " to its error; if that error is final, catch it within the step and return a value instead",
+            "step %r is called again, although an earlier attempt has run another step or a child, perhaps"
+            " in reaction to its error; if that error is final, catch it within the step and return a value"
+            " instead",
             call.name,
         )
         return {_WARNED: FORGOTTEN}
@@ -190,14 +202,15 @@ class StepErrors:
         raw = self._stored.get(field)
         return {} if raw is None else dict(orjson.loads(raw))
 
-    def record(self, call: Call, error: Exception, turn: int, called: int) -> bytes | None:
+    def record(self, call: Call, error: Exception, place: Hashable, turn: int, called: int) -> bytes | None:
         """Notes what a step has raised, and returns the value to store for it, if any.
 
         Args:
+            place: the `place_of` the step.
             turn: its number among concurrent outcomes, or 0.
             called: the `fingerprint` of the call.
         """
-        self._note(call.field, call, "error")
+        self._note(call.field, call, "error", place)
         self._latest = error, call
         if call.field in self._repeated:
             return None
@@ -225,10 +238,13 @@ class StepErrors:
         self.reopened[field] = reopened
         self._note(field, error, "child")
 
-    def _note(self, field: str, source: object, sort: _Sort, *, is_replayed: bool = False) -> None:
+    def _note(
+        self, field: str, source: object, sort: _Sort, place: Hashable = None, *, is_replayed: bool = False
+    ) -> None:
         if len(self._raised) < 2 * MAX_ERRORS:
             self._raised.pop(id(source), None)  # an error that was cancelled before its turn
-            raised = _Raised(field, source, sort, weakref.ref(_current_branch()), is_replayed)
+            branch = weakref.ref(_current_branch())
+            raised = _Raised(field, source, sort, branch, place, len(self._raised), is_replayed)
             self._raised[id(source)] = raised
             self._unhandled.append(raised)
 
@@ -252,8 +268,11 @@ class StepErrors:
         self._size -= len(raw)
         return bool(raw)
 
-    def note_reaction(self) -> dict[str, bytes]:
+    def note_reaction(self, place: Hashable) -> dict[str, bytes]:
         """A step or child begins. Returns the fields that mark the errors in hand as acted on."""
+        if not self._raised:
+            return {}
+        self._begun[place] = len(self._raised)
         fields = {}
         for raised in self._in_hand():
             if raised.sort == "error" and not raised.is_acted_on:
@@ -298,11 +317,8 @@ class StepErrors:
         all_raised = list(self._raised.values())
         causes = _linked(error, lambda one: bool(self._failures(one)))
         fatal = {raised for cause in causes for raised in self._failures(cause)}
-        collected = {
-            one for one in all_raised if one.sort == "error" and one.is_handled and not one.is_acted_on
-        }
-        if fatal & collected:
-            fatal |= collected
+        collected = self._collected_with(fatal)
+        fatal |= collected
         keeps_handled = error is None or bool(fatal)
         fields: list[str] = []
         has_kept = has_forgotten = False
@@ -315,8 +331,24 @@ class StepErrors:
                 has_kept, has_forgotten = has_kept or is_kept, has_forgotten or not is_kept
             if not is_kept:
                 fields += [raised.field, *(self._within(raised.field) if raised.is_replayed else ())]
-        stored = (field for field in fields if field in self._stored)
-        return {field: _ACTED_ON if self._form(field).get("acted") else FORGOTTEN for field in stored}
+        followed = {raised.field for raised in collected if self._is_followed(raised)}
+        return {
+            field: _ACTED_ON if field in followed or self._form(field).get("acted") else FORGOTTEN
+            for field in fields
+            if field in self._stored
+        }
+
+    def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
+        """The collected errors that have the place of a collected one among ``fatal``."""
+        errors = (raised for raised in self._raised.values() if raised.sort == "error")
+        collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
+        places = {raised.place for raised in fatal & collected}
+        return {raised for raised in collected if raised.place in places}
+
+    def _is_followed(self, raised: _Raised) -> bool:
+        """Whether a child or a step of another place has begun since, which may have been a reaction."""
+        begun = self._begun.items()
+        return any(noted > raised.number for place, noted in begun if place != raised.place)
 
     def _within(self, outer_field: str) -> Iterator[str]:
         scope = scope_within(outer_field)
@@ -335,6 +367,18 @@ def scope_of(field: str) -> str:
     """The `scope_within` in which the call with this field was made."""
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
+
+
+def place_of(frame: FrameType | None) -> Hashable:
+    """Equal for the steps of one loop: the application's lines that have led to the call in this frame."""
+    lines: list[tuple[int, int]] = []
+    while frame is not None and len(lines) < _MAX_LINES:
+        if not str(frame.f_globals.get("__name__")).startswith(("chronosd.", "asyncio.")):
+            lines.append((id(frame.f_code), frame.f_lineno))
+        elif lines:
+            break
+        frame = frame.f_back
+    return tuple(lines)
 
 
 def fingerprint(func: object, args: Any, kwargs: Any) -> int:

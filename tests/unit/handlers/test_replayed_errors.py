@@ -53,6 +53,55 @@ def test_a_handler_that_raises_a_collected_error_retries_all_of_them(caplog):
     assert (service.calls, caplog.text) == (["charge", "cancel", *mails, *mails[::2]], "")
 
 
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_a_collected_error_retries_no_step_outside_its_loop(is_gathered):
+    mails = [f"mail {number}" for number in range(40)]
+    service = Service(charge=1, **dict.fromkeys(mails[::2], 1))
+
+    async def error_of(task, name):
+        try:
+            return await service.step(task, name)
+        except Declined as error:
+            return error
+
+    async def handler(task):
+        declined = await error_of(task, "charge")
+        await service.step(task, "cancel" if declined else "ship")
+        if is_gathered:
+            errors = await asyncio.gather(*(error_of(task, mail) for mail in mails))
+        else:
+            errors = [await error_of(task, mail) for mail in mails]
+        await service.step(task, "audit")
+        if errors[0]:
+            raise errors[0]
+
+    attempts = Attempts(handler)
+    assert isinstance(attempts.one(), Failed)
+    assert attempts.one() == Succeeded()
+    assert sorted(service.calls) == sorted(["charge", "cancel", *mails, "audit", *mails[::2]])
+
+
+def test_a_collected_error_that_other_steps_have_followed_is_retried_with_a_warning(caplog):
+    service = Service(a=1, b=1)
+
+    def handler(task):
+        errors = {}
+        for order in "ab":
+            try:
+                service.step(task, order)
+            except Declined as error:
+                errors[order] = error
+        for order in errors:
+            task.step(f"cancel {order}", str, order)
+        if errors:
+            raise errors["a"]
+
+    attempts = Attempts(handler)
+    assert isinstance(attempts.one(), Failed)
+    assert (attempts.one(), service.calls) == (Succeeded(), [*"abab"])
+    assert [ACTED in text for text in caplog.messages] == [True]
+
+
 @pytest.mark.parametrize("rows", [lambda: io.StringIO("a\nb"), lambda: (row for row in ["a\n", "b"])])
 def test_a_failed_step_leaves_its_arguments_unread(rows, calls):
     def handler(task):
