@@ -7,12 +7,15 @@ is imported or run. An attribute that has no JSON, such as ``error.response``, c
 from __future__ import annotations
 
 import base64
+import json
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
@@ -32,6 +35,9 @@ _ROOM_FOR_TEXT = 56 * 1024
 _DYNAMIC, _TEXT = "__getattr__", "__str__"
 """Among the names of a remnant's other attributes, where version 0.5 ignores them: its class makes up
 attributes, and it is text."""
+
+_KEPT_HEADER = re.compile(r"retry-after|content-type|rate-?limit|request-id")
+"""Other headers of a response may hold credentials, so only their names are stored."""
 
 _SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     int: (hex, lambda text: int(text, 16)),
@@ -108,6 +114,44 @@ class _LostText(Remnant):
         self._use()
 
 
+class _Headers(Remnant):
+    """Stands for the headers of a response. ``values`` has None for each that is not stored."""
+
+    def __init__(self, values: dict[str, str | None], missing: Callable[[str], NoReturn]) -> None:
+        super().__init__("Headers", bool(values), {}, _DYNAMIC, missing)
+        self._values = values
+
+    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # it can answer
+        return name.lower() in self._values
+
+    def __getitem__(self, name: str) -> str:  # type: ignore[override]  # it can answer
+        if (value := self._values[name.lower()]) is None:
+            self._missing(f"the header {name}")
+        return value
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Like that of a dict."""
+        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+
+
+def encode_response(error: BaseException) -> dict[str, Any]:
+    """The headers and text of ``error.response`` from requests or httpx; empty if it has no such response.
+
+    `rebuild_error` finds them under the key "response". Nothing is read from the network.
+    """
+    response: Any = vars(error).get("response")
+    if type(response).__module__.partition(".")[0] not in ("requests", "httpx"):
+        return {}
+    headers = {name.lower(): value for name, value in response.headers.items()}
+    form: dict[str, Any] = {
+        "headers": {name: value if _KEPT_HEADER.search(name) else None for name, value in headers.items()}
+    }
+    content = vars(response).get("_content")  # the public attribute would read a stream
+    if type(content) is bytes and len(content) <= _ROOM_FOR_TEXT and response.text.encode() == content:
+        form["text"] = response.text
+    return form
+
+
 def encode_error(error: BaseException, *, with_details: bool) -> dict[str, Any]:
     """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
 
@@ -127,6 +171,8 @@ class _Encoder:
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
         self._open.add(id(error))
         members = {name: value for name, value in _members(error) if value is not None}
+        if isinstance(error, AttributeError):
+            members.pop("obj", None)  # Python attaches it, and it may be the application's settings
         form: dict[str, Any] = {
             "classes": [_name_of(one) for one in type(error).__mro__ if issubclass(one, BaseException)],
             "text": str(error)[:_MAX_TEXT].encode(errors="backslashreplace").decode(),
@@ -165,7 +211,7 @@ class _Encoder:
                 return [kind.__name__, [self.value(one, depth + 1) for one in value]]
         attributes = {
             name: one
-            for name, one in (dict(_members(value)) | dict(getattr(value, "__dict__", ()))).items()
+            for name, one in (*_made_up(value), *_members(value), *getattr(value, "__dict__", {}).items())
             if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT)
         }
         others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
@@ -207,6 +253,18 @@ def _members(value: object) -> Iterator[tuple[str, Any]]:
                 yield name, member.__get__(value)
 
 
+def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
+    """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
+    if not hasattr(type(value), "__getattr__"):
+        return
+    for holder in (value, *getattr(value, "__dict__", {}).values()):
+        if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
+            for name, item in list(dict.items(holder)):
+                with suppress(Exception):  # it is the library's code
+                    if _is_plain(item, _MAX_TEXT_OF_REMNANT) and getattr(value, name) is item:
+                        yield name, item
+
+
 def _name_of(kind: type) -> list[str]:
     return [str(kind.__module__), kind.__qualname__]
 
@@ -228,8 +286,20 @@ def rebuild_error(
         raise AttributeError(what)
 
     error = _Decoder(lacks, warn).error(form)
+    if "response" in form and type(response := vars(error).get("response")) is Remnant:
+        vars(response).update(_response_attributes(form["response"], lacks))
     is_built = True
     return error
+
+
+def _response_attributes(form: Mapping[str, Any], missing: Callable[[str], NoReturn]) -> dict[str, Any]:
+    attributes: dict[str, Any] = {"headers": _Headers(form["headers"], missing)}
+    if (text := form.get("text")) is not None:
+        attributes |= {"text": text, "content": text.encode()}
+        with suppress(ValueError, RecursionError):  # each library has its own error for that
+            json.loads(text)
+            attributes["json"] = partial(json.loads, text)
+    return attributes
 
 
 class _Decoder:

@@ -18,6 +18,7 @@ import weakref
 import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from traceback import walk_tb
 from types import FrameType, FunctionType
@@ -26,7 +27,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn
 import orjson
 
 from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field, is_note_field, note_field
-from chronosd.handlers.error_codec import encode_error, rebuild_error
+from chronosd.handlers.error_codec import encode_error, encode_response, rebuild_error
 from chronosd.handlers.frames import is_of_handlers
 from chronosd.handlers.outcome import describe
 from chronosd.wording import shortened
@@ -274,12 +275,24 @@ class StepErrors:
             return {}
         self._begun[place] = len(self._raised)
         fields = {}
-        for raised in self._in_hand():
+        for raised, error in self._in_hand().items():
             if raised.sort == "error" and not raised.is_acted_on:
                 raised.is_acted_on = True
                 if (form := self._form(raised.field)) and "acted" not in form:
-                    fields[raised.field] = self._stored[raised.field] = _encoded(form | {"acted": True})
+                    raw = self._with_reaction(form, error)
+                    self._size += len(raw) - len(self._stored[raised.field])
+                    fields[raised.field] = self._stored[raised.field] = raw
         return fields
+
+    def _with_reaction(self, form: dict[str, Any], error: BaseException) -> bytes:
+        """An error that is acted on also keeps its HTTP response: a repeated call might leave the path."""
+        form = form | {"acted": True}
+        with suppress(Exception):  # it is the library's code
+            if "raised" in form and (response := encode_response(error)):
+                raw = _encoded(form | {"raised": form["raised"] | {"response": response}})
+                if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= _DETAILS_BYTES:
+                    return raw
+        return _encoded(form)
 
     def note_progress(self, root: object) -> None:
         """The current branch has finished a step or reached a wait, so it has handled its errors.
@@ -296,10 +309,10 @@ class StepErrors:
                 self.reopened.pop(raised.field, None)
         self._unhandled = [one for one in self._unhandled if not one.is_handled]
 
-    def _in_hand(self) -> set[_Raised]:
+    def _in_hand(self) -> dict[_Raised, BaseException]:
         """The errors whose ``except`` or ``finally`` block is running."""
         errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
-        return {raised for error in errors for raised in self._origins(error)}
+        return {raised: error for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
         """The steps and waits that have raised an exception. Their frames in its traceback have the calls."""

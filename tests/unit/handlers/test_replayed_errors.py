@@ -12,6 +12,7 @@ import weakref
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import httpx
 import pytest
 
 from chronosd import RetryIn
@@ -206,14 +207,32 @@ class Card:
 
 
 class Dynamic:
-    """Like the objects of Stripe's library."""
+    """Makes up its attributes in a way that cannot be listed."""
 
     def __init__(self, **data):
-        self._data = data
+        self._find = data.get
+
+    def __getattr__(self, name):
+        if name.startswith("_") or (value := self._find(name)) is None:
+            raise AttributeError(name)
+        return value
+
+
+class StripeObject:
+    def __init__(self, **data):
+        self._data, self._options = data, {"api_key": "sk_secret"}
 
     def __getattr__(self, name):
         try:
             return self.__dict__["_data"][name]
+        except KeyError:
+            raise AttributeError(name) from None
+
+
+class OlderStripeObject(dict):
+    def __getattr__(self, name):
+        try:
+            return self[name]
         except KeyError:
             raise AttributeError(name) from None
 
@@ -255,6 +274,8 @@ def test_a_replayed_error_does_not_answer_for_what_it_lacks(attached, use, caplo
         (SimpleNamespace(status=402), lambda value: bool(f"{value}")),
         (SimpleNamespace(status=402), lambda value: getattr(value, "id", None)),
         (SimpleNamespace(status=402), lambda value: (value != None, value.status)),  # noqa: E711
+        (StripeObject(decline_code="funds"), lambda value: value.decline_code),
+        (OlderStripeObject(decline_code="funds"), lambda value: value.decline_code),
         pytest.param("x" * 70_000, lambda _: None, id="long unused"),
         pytest.param("é\n" * 10_000, str, id="long text"),
         pytest.param(b"\xff" * 30_000, bytes, id="long bytes"),
@@ -351,6 +372,64 @@ def test_a_loop_that_has_made_the_same_call_again_is_not_archived(name, failures
                 task.sleep(f"pause {number}", 1)
 
     assert until_done(Attempts(handler)) == Succeeded()
+
+
+def polls():
+    CALLS.append("poll")
+    headers = {"Retry-After": "7", "Set-Cookie": "session=secret"}
+    request = httpx.Request("GET", "https://example.com", headers={"Authorization": "secret"})
+    status = 425 if len(CALLS) == 1 else 200
+    httpx.Response(status, json={"state": "queued"}, headers=headers, request=request).raise_for_status()
+
+
+def polling(read):
+    def handler(task):
+        told = []
+        for number in range(10):
+            try:
+                task.step(f"poll {number}", polls)
+                break
+            except httpx.HTTPStatusError as error:
+                told.append(read(error.response))
+                task.step(f"tell {number}", str)
+                task.sleep(f"pause {number}", 1)
+        return told
+
+    return Attempts(handler)
+
+
+@pytest.mark.parametrize(
+    ("read", "told"),
+    [
+        (lambda response: response.json()["state"], b'["queued"]'),
+        (lambda response: response.text[2:7], b'["state"]'),
+        (lambda response: b"queued" in response.content, b"[true]"),
+        (lambda response: response.headers["retry-after"], b'["7"]'),
+        (lambda response: response.headers.get("X-Absent", 1), b"[1]"),
+        (lambda response: "Set-Cookie" in response.headers, b"[true]"),
+    ],
+)
+def test_a_loop_that_acts_on_an_http_response_gets_it_again(read, told, calls, caplog):
+    attempts = polling(read)
+    assert (attempts.until_awake(), calls, caplog.text) == (Succeeded(told), ["poll"] * 2, "")
+    assert "secret" not in str(attempts.fields)
+
+
+def test_a_header_that_is_not_stored_is_not_taken_for_absent(calls):
+    assert isinstance(polling(lambda response: response.headers.get("Set-Cookie")).until_awake(), Postponed)
+
+
+def test_a_response_that_is_not_acted_on_and_private_data_are_not_stored(calls):
+    settings = SimpleNamespace(key="secret")
+
+    def handler(task):
+        for func in (polls, with_attached(StripeObject()), lambda: settings.misspelt):
+            with contextlib.suppress(Exception):
+                task.step("fails", func)
+
+    attempts = Attempts(handler)
+    assert attempts.one() == Succeeded()
+    assert not re.search("queued|secret", str(attempts.fields))
 
 
 def test_calls_of_one_function_for_different_orders_are_no_polling(calls):
