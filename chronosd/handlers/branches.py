@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from collections.abc import Collection, Iterable, Iterator
 from contextvars import Context
 from functools import cached_property
@@ -53,6 +54,7 @@ class Snapshot:
     """
 
     def __init__(self, task: Task[Any] | None, root: Branch | None, parked: Collection[Branch]) -> None:
+        self.taken_at = time.monotonic()
         self._roots, self._parked = [] if root is None else [root], parked
         branches = {*self._roots, *parked, *(() if task is None else _branches_of(task))}
         self.awaited = {one: _awaited(one) for one in branches if not one.done()}
@@ -122,6 +124,12 @@ class Snapshot:
             of_branch = [name for pair in _frames_with_owners(branch) if (name := _time_limit(*pair))]
             found.update(of_branch[:1])  # `wait_for` uses `timeout`
         return found
+
+    def wait_timeouts(self) -> list[float]:
+        """The timeouts, in seconds, of the calls of ``asyncio.wait`` around the parked branches."""
+        frames = (frame for branch in self._leading if branch in self._joined for frame in _frames(branch))
+        waits = (frame for frame in frames if frame.f_code is asyncio.wait.__code__)
+        return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
     def owned(self) -> list[Branch]:
         """The branches that end with the handler.

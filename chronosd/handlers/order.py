@@ -7,6 +7,9 @@ the event loop has passed the previous one on. Calls in sequence have no turns.
 A replay may not reach a turn, because the code has changed or a retry takes another path. Once no branch can
 go on, or after a grace period, a new outcome goes ahead, since the missing call may follow it. If there is
 none, the turn is passed over. A warning says so if it is reached later.
+
+The handler's time limits keep running while an outcome waits for a missing turn. If one cancels the call, the
+handler must not take that for the outcome: the attempt ends, and later ones wait for no missing turn.
 """
 
 from __future__ import annotations
@@ -14,12 +17,14 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import Context
 from typing import Any, Final, Literal, NamedTuple
 
 from chronosd.broker.tasks.steps import FORGOTTEN, note_field
+from chronosd.errors import RetryIn
 from chronosd.handlers.branches import Branch, Snapshot, gather_of, is_held_elsewhere
 from chronosd.handlers.parking import GRACE_S, POLL_S
 from chronosd.handlers.step_errors import Call, scope_of, scope_within
@@ -31,6 +36,13 @@ _log = logging.getLogger("chronosd.worker")
 _GAP: Final = 8
 """Iterations of the event loop between two outcomes. Each ``gather`` or ``TaskGroup`` takes two."""
 
+_SHARE_OF_TIMEOUT: Final = 0.1
+"""How much of its timeout an attempt may spend on waiting for missing turns."""
+
+_SHARE_OF_WAIT: Final = 0.5
+"""The same for the timeout of an ``asyncio.wait`` around a call, which cancels nothing when it runs out."""
+
+_NO_WAITING: Final = note_field("hurry")
 
 Past = Literal["none", "open", "ended", "repeated", "cancelled"]
 """What earlier attempts have stored of a call. A repeated one has an error that cannot be replayed."""
@@ -106,7 +118,11 @@ class Order:
         self._highest = 0
         self._ahead: set[int] = set()
         """The numbers of the outcomes without which no earlier turn could be reached."""
+        self.waited_s = 0.0
+        """How long outcomes have waited for missing turns."""
+        self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
         self._grace_s = GRACE_S
+        """What is left of the grace period for turns that are then passed over."""
         self._shares_lock = self._has_warned = False
 
     def enter(self, call: Call, past: Past) -> Turn:
@@ -131,6 +147,9 @@ class Order:
             root = self._suspension.root
             self._loop, self._task = loop if root is None else root.get_loop(), running_task.get()
             self._handle = self._previous = None
+            if self._task is not None and self._task.deadline_at is not None:
+                left_s = self._task.deadline_at - time.time()
+                self._max_wait_s = min(self._max_wait_s, _SHARE_OF_TIMEOUT * left_s)
         return loop is self._loop and not self._suspension.is_over
 
     def _drop_within(self, field: str) -> None:
@@ -175,8 +194,13 @@ class Order:
             turn.future = asyncio.get_running_loop().create_future()
             self._waiting.add(turn)
             self._advance()
+            waited_s = self.waited_s
             try:
                 await turn.future
+            except asyncio.CancelledError:
+                if self._is_next_missing() or (turn.past == "ended" and self.waited_s > waited_s):
+                    self._repeat_without_waiting(turn)
+                raise
             finally:
                 self._waiting.discard(turn)
         self._pending.pop(turn.number, None)
@@ -184,6 +208,13 @@ class Order:
         self._previous = turn
         self._count_down(_GAP)
         self._advance()
+
+    def _repeat_without_waiting(self, turn: Turn) -> None:
+        """Ends the attempt if the handler has cancelled a call that only a missing turn has held up."""
+        if self._suspension.is_live and _NO_WAITING not in self._notes:
+            self._store({_NO_WAITING: FORGOTTEN})
+            reason = f"step {turn.call.name!r} was cancelled while the replay waited for another branch"
+            self._suspension.postpone(turn.call.name, RetryIn(0, reason, charge=False))
 
     def leave(self, turn: Turn) -> None:
         """A call has ended, perhaps without an outcome."""
@@ -199,6 +230,9 @@ class Order:
             heapq.heappop(self._numbers)
         return self._numbers[0] if self._numbers else 0
 
+    def _is_next_missing(self) -> bool:
+        return self._pending.get(self._first()) is None
+
     def _follows_at_once(self, turn: Turn) -> bool:
         """Nothing sees a result that goes straight into a ``gather``, before that has the next one too."""
         previous = self._previous
@@ -213,7 +247,7 @@ class Order:
             if self._follows_at_once(turn):
                 _resume(turn)
         elif self._handle is None:
-            self._schedule(POLL_S[0], self._watch, time.monotonic(), POLL_S[0], None)
+            self._schedule(POLL_S[0], self._watch, self.waited_s, time.monotonic(), POLL_S[0], None)
 
     def _count_down(self, iterations: int) -> None:
         if iterations:
@@ -231,29 +265,44 @@ class Order:
         else:
             self._handle = self._loop.call_soon(callback, *args, context=Context())
 
-    def _watch(self, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
-        """Passes over the next turn once no branch can reach it."""
+    def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
+        """Passes over the next turn once no branch can reach it. ``before_s`` is the earlier `waited_s`."""
         self._handle = None
-        if not self._waiting or self._pending.get(self._first()) is not None:
+        if not self._waiting or not self._is_next_missing():
             return
-        if self._suspension.is_over or time.monotonic() >= began_at + self._grace_s:
-            self._grace_s = 0.0  # or a heartbeat would delay each missing turn
+        late_s = time.monotonic() - began_at
+        self.waited_s = before_s + late_s
+        if self._suspension.is_over or self.waited_s >= self._max_wait_s:
             self._pass_over(is_overdue=True)
+            return
+        # a running step may hold the lock that the missing call needs
+        is_working = self._suspension.count_running() > len(self._waiting)
+        if late_s >= (GRACE_S if is_working else self._grace_s):
+            self._grace_s = 0.0  # or a heartbeat would delay each missing turn
+            if is_working:  # and so would a long step
+                self._max_wait_s = 0.0
+            self._pass_over(is_overdue=True)
+            return
+        if self._grace_s <= 0:
+            self._schedule(POLL_S[0], self._watch, before_s, began_at, poll_s, None)
             return
         snapshot = self._suspension.snapshot(
             self._task, [turn.branch for turn in self._waiting if turn.branch]
         )
         is_at_rest = not snapshot.busy()
-        if (
+        if any(self.waited_s >= _SHARE_OF_WAIT * timeout_s for timeout_s in snapshot.wait_timeouts()):
+            self._pass_over(is_overdue=True)
+        elif (
             is_at_rest
             and earlier
             and earlier.awaited == snapshot.awaited
             and not self._may_get_lock(snapshot)
         ):
+            self._grace_s -= time.monotonic() - earlier.taken_at  # thousands of branches make that slow
             self._pass_over(is_overdue=False)
         else:
             poll_s = min(2 * poll_s, POLL_S[1])
-            self._schedule(poll_s, self._watch, began_at, poll_s, snapshot if is_at_rest else None)
+            self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_at_rest else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
         """Whether a branch waits for a lock or semaphore that another task may release."""

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from traceback import walk_stack
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from chronosd.broker.tasks.steps import Wait
 from chronosd.errors import RetryIn, SkipRetry, Sleep
@@ -22,6 +22,9 @@ from chronosd.handlers.parking import LOOK_S, POLL_S, Parking, Work, enclosing_w
 from chronosd.handlers.provisional import EarlyWakes
 from chronosd.task import Task
 
+if TYPE_CHECKING:
+    from chronosd.handlers.ledger import Store
+
 
 class Suspension:
     """Whether one attempt has ended at a wait, and how."""
@@ -30,6 +33,8 @@ class Suspension:
         self.wakes = wakes
         self.root: Branch | None = None
         """The asyncio task that runs an async handler."""
+        self.store: Store | None = None
+        """Tells whether the worker has stopped the attempt."""
         self._working: set[Work] = set()
         self.outcome: Outcome | None = None
         """The outcome of a frozen attempt, unless the worker has stopped it."""
@@ -46,6 +51,11 @@ class Suspension:
     @property
     def is_frozen(self) -> bool:
         return self._ending is not None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether nothing has ended the attempt, so that a cancellation is the handler's own."""
+        return not (self.is_frozen or self.is_over or (self.store is not None and self.store.stopped_by))
 
     def check(self) -> None:
         """Raises what has ended the attempt, if anything has."""
@@ -145,6 +155,11 @@ class Suspension:
     def work(self, field: str) -> Work:
         """Surrounds a step or wait."""
         return Work(field, self._working, self._work_ended)
+
+    def count_running(self) -> int:
+        """How many steps and waits have begun and are not parked, without the steps around others."""
+        working = list(self._working)
+        return len({one for one in working if not one.parked} - {one.outer for one in working})
 
     def enclosing_field(self) -> str:
         """`Work.field` of the step within which this code runs; empty outside steps."""

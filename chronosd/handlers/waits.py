@@ -80,6 +80,7 @@ class Waits:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
+        ledger.suspension.store = ledger.store
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
         """By topic, what is to be done once the handler has returned."""
 

@@ -13,6 +13,7 @@ from chronosd import current_task
 from chronosd.broker.tasks.steps import FORGOTTEN, is_note_field
 from chronosd.handlers import order
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
+from chronosd.handlers.suspension import Suspension
 from tests.support.attempts import Attempts
 
 LATE = "ends in another order"
@@ -111,6 +112,7 @@ def collecting(shape, shop, seen):
 def patient(monkeypatch):
     """A replay that waits for the grace period runs into the timeout of the test."""
     monkeypatch.setattr(order, "GRACE_S", 3600)
+    monkeypatch.setattr(order, "_SHARE_OF_TIMEOUT", 10)
 
 
 @pytest.mark.parametrize("sequence", ["cba", "bac"])
@@ -322,3 +324,133 @@ def test_the_event_loops_of_a_sync_handler_keep_their_order(run_loop):
 
     assert Attempts(handler).until_awake() == Succeeded()
     assert seen == ["cbazy"] * 2
+
+
+async def in_timeout(call):
+    async with asyncio.timeout(limit_s()):
+        return await call
+
+
+async def in_wait_for_around_gather(call):
+    return await asyncio.wait_for(asyncio.gather(call), limit_s())
+
+
+def limit_s():
+    """Only the second attempt, whose other branch is late, has a limit that can run out."""
+    return 0.05 if current_task().attempt == 2 else 3600
+
+
+def paying(limited, shop, effects):
+    async def handler(task):
+        has_paid = asyncio.Event()
+
+        async def late():
+            while task.attempt > 1 and not has_paid.is_set():  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+            await shop.step("a")
+
+        async def pay():
+            try:
+                await limited(shop.step("b"))
+            except TimeoutError:
+                has_paid.set()
+                await task.step("invoice", effects.append, "invoice")
+            finally:
+                has_paid.set()
+
+        await asyncio.gather(late(), pay())
+        await task.sleep("nap", 60)
+
+    return handler
+
+
+@pytest.mark.parametrize("limited", [in_timeout, in_wait_for_around_gather])
+def test_a_time_limit_does_not_take_away_a_result_that_waits_for_its_turn(limited, patient, caplog):
+    shop, effects = Shop("ab"), []
+    attempts = Attempts(paying(limited, shop, effects))
+    assert isinstance(attempts.one(), Sleeping)
+    assert attempts.one() != Succeeded()
+    assert attempts.one() == Succeeded()
+    assert (shop.ended, effects, caplog.text.count(LATE)) == (["a", "b"], [], 1)
+
+
+def test_a_replay_does_not_wait_for_a_turn_until_asyncio_wait_times_out(patient, monkeypatch):
+    async def in_long_wait(call):
+        await asyncio.wait([asyncio.ensure_future(call)], timeout=3600)
+
+    monkeypatch.setattr(order, "_SHARE_OF_WAIT", 0.0)
+    assert Attempts(paying(in_long_wait, Shop("ab"), [])).until_awake() == Succeeded()
+
+
+def test_a_worker_that_stops_a_waiting_result_lets_the_handler_clean_up(patient):
+    shop, effects = Shop("ab"), []
+
+    async def handler(task):
+        async def stop():
+            if task.attempt == 1:
+                await shop.step("a")
+            else:
+                attempts.stopped_by = "request"
+                root.cancel()
+
+        root, other = asyncio.current_task(), asyncio.create_task(stop())
+        try:
+            await shop.step("b")
+        except asyncio.CancelledError:
+            root.uncancel()
+            await task.step("clean up", effects.append, "clean up")
+        await other
+        await task.sleep("nap", 60)
+
+    attempts = Attempts(handler)
+    assert (attempts.until_awake(), effects) == (Succeeded(), ["clean up"])
+
+
+def test_the_steps_of_a_periodic_branch_do_not_use_up_the_timeout_of_a_replay(patient, monkeypatch):
+    async def handler(task):
+        async def report():
+            await asyncio.sleep(3600 * (task.attempt - 1))
+            await shop.step("a")
+
+        reporter = asyncio.create_task(report())
+        await shop.step("b")
+        reporter.cancel()
+        await task.sleep("nap", 60)
+
+    shop = Shop("ab")
+    attempts = Attempts(handler)
+    assert isinstance(attempts.one(), Sleeping)
+    monkeypatch.setattr(order, "_SHARE_OF_TIMEOUT", 0.0001)
+    assert attempts.one() == Succeeded()
+
+
+def test_a_retry_of_many_branches_inspects_them_only_within_the_grace_period(monkeypatch):
+    async def call(number):
+        if current_task().attempt == 1 and number % 2:
+            raise ValueError(number)
+
+    async def handler(task):
+        limit = asyncio.Semaphore(2)
+
+        async def branch(number):
+            async with limit:
+                await task.step(str(number), call, number)
+            seen.append(number)
+
+        errors = await asyncio.gather(*map(branch, range(400)), return_exceptions=True)
+        if any(errors):
+            raise ExceptionGroup("calls", [*filter(None, errors)])
+
+    def counting(*args):
+        looks.append(None)
+        return snapshot(*args)
+
+    seen, looks, snapshot = [], [], Suspension.snapshot
+    monkeypatch.setattr(Suspension, "snapshot", counting)
+    attempts = Attempts(handler)
+    assert isinstance(attempts.one(), Failed)
+    monkeypatch.setattr(order, "GRACE_S", 0.05)
+    first, seen = seen, []
+    assert attempts.one() == Succeeded()
+    assert [number for number in seen if number in first] == first
+    assert len(looks) <= 60  # each takes at least a millisecond of the grace period
