@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from chronosd.broker.tasks.steps import Wait
 from chronosd.errors import RetryIn, SkipRetry, Sleep
@@ -22,8 +22,12 @@ from chronosd.handlers.parking import LOOK_S, POLL_S, Parking, Work, enclosing_w
 from chronosd.handlers.provisional import EarlyWakes
 from chronosd.task import Task
 
-if TYPE_CHECKING:
-    from chronosd.handlers.ledger import Store
+
+class Stoppable(Protocol):
+    """The part of `chronosd.handlers.ledger.Store` that tells whether the worker has stopped the attempt."""
+
+    @property
+    def stopped_by(self) -> str: ...
 
 
 class Suspension:
@@ -33,8 +37,7 @@ class Suspension:
         self.wakes = wakes
         self.root: Branch | None = None
         """The asyncio task that runs an async handler."""
-        self.store: Store | None = None
-        """Tells whether the worker has stopped the attempt."""
+        self.store: Stoppable | None = None
         self._working: set[Work] = set()
         self.outcome: Outcome | None = None
         """The outcome of a frozen attempt, unless the worker has stopped it."""
