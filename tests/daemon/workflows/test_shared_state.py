@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from itertools import count
 
 import pytest
 
 from chronosd import Signal, State, Worker, current_task, handler
+from chronosd.errors import TaskActive
 from chronosd.testing import RecordingClient
 from tests.support.waiting import LONG_S, wait_until
 from tests.support.waiting_jobs import KEPT
@@ -52,6 +54,12 @@ def approvals_in_threads():
 
     with ThreadPoolExecutor(3) as pool:
         return [vote.result() for vote in [pool.submit(copy_context().run, ask, name) for name in APPROVERS]]
+
+
+@handler("shared:nap in a thread", **KEPT)
+async def nap_in_a_thread():
+    await asyncio.to_thread(lambda: current_task().sleep("nap", "3d"))
+    return "awake"
 
 
 @handler("shared:one wait", **KEPT)
@@ -112,7 +120,17 @@ def changing_chat():
         task.step(f"reply:{turn}", str, text)
 
 
-FUNCTIONS = [approvals, approvals_in_threads, one_wait, many_steps, agent, chat, async_chat, changing_chat]
+FUNCTIONS = [
+    approvals,
+    approvals_in_threads,
+    nap_in_a_thread,
+    one_wait,
+    many_steps,
+    agent,
+    chat,
+    async_chat,
+    changing_chat,
+]
 
 
 @pytest.fixture(autouse=True)
@@ -150,6 +168,16 @@ def test_the_sleep_of_a_sync_handler_without_threads_is_final(running, client, i
     task = client.enqueue(one_wait.bind())
     found = wait_until(lambda: (found := inspector.find_task(task.id)).is_sleeping and found)
     assert found.places[State.RETRY] == pytest.approx(found.waits_until, abs=600)
+
+
+def test_an_operator_ends_the_timer_of_a_provisional_sleep(running, client, inspector):
+    def wakes():
+        with suppress(TaskActive):  # an early wake came first
+            return inspector.find_task(task.id).is_sleeping and inspector.run_task(task.id)
+
+    task = client.enqueue(nap_in_a_thread.bind())
+    wait_until(wakes)
+    assert client.result(task, timeout=LONG_S) == "awake"
 
 
 def test_thousands_of_gathered_steps_store_their_turns(running, client):
