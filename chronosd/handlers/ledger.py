@@ -205,7 +205,10 @@ class Ledger:
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
             self.suspension.suspend(sleep)
         if (after_s := self.errors.cancelled_after(call)) is not None:
-            await asyncio.sleep(after_s + GRACE_S)
+            # its cancellation comes later by the time for which the replay waits for late branches
+            until = time.monotonic() + after_s + GRACE_S - self.order.waited_s
+            while (left_s := until + self.order.waited_s - time.monotonic()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(left_s)
             _log.warning(
                 "step %r is called again: an earlier attempt cancelled it, but not this one", call.name
             )

@@ -454,3 +454,24 @@ def test_a_retry_of_many_branches_inspects_them_only_within_the_grace_period(mon
     assert attempts.one() == Succeeded()
     assert [number for number in seen if number in first] == first
     assert len(looks) <= 60  # each takes at least a millisecond of the grace period
+
+
+def test_a_cancelled_step_is_not_called_while_the_replay_waits_for_a_late_branch(monkeypatch):
+    calls = []
+
+    async def endless():
+        calls.append(None)
+        await asyncio.sleep(3600)
+
+    async def handler(task):
+        loser = asyncio.create_task(task.step("loser", endless))
+        await asyncio.sleep(0)
+        if task.attempt > 1:
+            task.stored.ledger.order.waited_s += 3600
+            await asyncio.sleep(0.1)
+        loser.cancel()
+        await asyncio.wait([loser])
+        await task.sleep("nap", 60)
+
+    monkeypatch.setattr("chronosd.handlers.ledger.GRACE_S", 0.01)
+    assert (Attempts(handler).until_awake(), len(calls)) == (Succeeded(), 1)
