@@ -15,6 +15,9 @@ import time
 from chronosd.linux import libc
 
 _M_ARENA_MAX = -8
+_KEPT_BYTES = 16 << 20
+"""At the end of the arena, between two trims; otherwise temporary arrays fault their pages in again and
+again. glibc keeps twice the size of the largest mapped block that was freed."""
 _INTERVAL_S = 4.0
 _TRIMMING_SHARE = 0.005  # of a core
 
@@ -24,6 +27,7 @@ def use_one_arena() -> None:
     is_chosen = "MALLOC_ARENA_MAX" in os.environ or "malloc.arena_max" in os.environ.get("GLIBC_TUNABLES", "")
     if not is_chosen and hasattr(libc(), "malloc_trim"):
         libc().mallopt(_M_ARENA_MAX, 1)
+        bytes(_KEPT_BYTES // 2)  # allocated and freed at once
 
 
 def trim() -> None:
