@@ -132,7 +132,7 @@ def test_a_kind_that_computes_after_a_download_counts_during_the_download():
 
 @pytest.mark.parametrize(
     ("cpu_s", "age_s", "expected"),
-    [(0.004, 0.004, 64), (0.01, 0.01, 8), (0.01, 2, 64), (0.1, 0.1, 2), (0.1, 2, 8), (0.4, 1, 2), (9, 9, 2)],
+    [(0.01, 0.01, 64), (0.02, 0.02, 4), (0.01, 2, 64), (0.1, 0.1, 2), (0.1, 2, 8), (0.4, 1, 2), (9, 9, 2)],
 )
 def test_the_number_of_starts_follows_the_cpu_time_of_a_task(cpu_s, age_s, expected):
     budget = new_budget()
@@ -145,6 +145,14 @@ def test_one_quick_task_does_not_make_a_new_kind_pass_for_light():
     budget.start(0, QUEUE, "report")
     budget.end(0, 0.0, 0.001)
     assert starts(budget, "report") == 2
+
+
+def test_a_new_kind_that_waits_briefly_is_batched_while_its_cost_is_mostly_a_guess():
+    budget = new_budget()
+    for key in range(8):
+        budget.track(key, QUEUE, "job")
+        budget.end(key, 0.0001, 0.05)
+    assert starts(budget, "job") >= 8
 
 
 def test_few_tasks_compute_at_once_if_each_waits_first():
