@@ -1,4 +1,4 @@
-"""Handlers whose branches share a list, a semaphore or a thread pool, and signals that nobody takes."""
+"""Handlers whose branches share a list, a semaphore or a thread pool, and signals that no step takes."""
 
 from __future__ import annotations
 
