@@ -42,6 +42,7 @@ groups:
           description: Delayed tasks may not start, or another host may recover tasks that still run here. The log says why.
 
       - alert: ChronosDeadLetters
+        # Silent while parents have handled all new failures of the queue, which is known within a minute.
         expr: |
           count by (job, queue, kind) (
             increase(chronos_tasks_processed_total{outcome="archived"}[10m]) > 0
@@ -52,23 +53,40 @@ groups:
                 unless last_over_time(chronos_tasks_processed_total{outcome="archived"}[1h] offset 10m)
             )
           )
+          unless on (job, queue) (
+            increase(chronos_dead_letters_total{decision="handled"}[11m]) > 0
+            unless on (job, queue) increase(chronos_dead_letters_total{decision=~"none|diverged"}[11m]) > 0
+          )
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Tasks of kind {{ $labels.kind }} in queue {{ $labels.queue }} are archived"
           description: "`chronosd task ls {{ $labels.queue }} archived` shows why, `chronosd task run-all {{ $labels.queue }}` runs them again."
 
       - alert: ChronosDeadLettersGrow
-        # Expired tasks are archived too. In a queue that has some, only failures count.
+        # Expired tasks and decisions are archived too. In a queue that has some, only failures count.
         expr: |
           max by (job, queue) (delta(chronos_queue_tasks{state="archived"}[6h])) > 100
           unless (
             sum by (job, queue) (max_over_time(chronos_tasks_processed_total{outcome="expired"}[6h])) > 0
             unless sum by (job, queue) (increase(chronos_tasks_processed_total{outcome="archived"}[6h])) > 100
           )
+          unless (
+            max by (job, queue) (increase(chronos_dead_letters_total{decision!="none"}[6h])) > 0
+            unless max by (job, queue) (increase(chronos_dead_letters_total{decision="none"}[6h])) > 100
+          )
+        for: 1m
         labels: {severity: critical}
         annotations:
           summary: "More than 100 tasks of queue {{ $labels.queue }} were archived in 6 hours"
           description: "Run them again or delete them: see `chronosd help dead-letters`. After archived_retention they are deleted."
+
+      - alert: ChronosHandledFailures
+        expr: max by (job, queue) (increase(chronos_dead_letters_total{decision="handled"}[1h])) > 100
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 100 children in queue {{ $labels.queue }} failed in an hour, and their parents handled that"
+          description: "This may show an outage; `chronosd task errors {{ $labels.queue }}` has the errors. Do not rerun them."
 
       - alert: ChronosTasksExpire
         expr: |

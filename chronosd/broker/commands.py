@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cache
@@ -20,6 +20,7 @@ import hiredis
 from chronosd.errors import BrokerError, BrokerUnavailable, ConfigError, ErrorClass
 from chronosd.snapshot import lua_sources
 
+K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 
 BATCH = 500
@@ -193,6 +194,36 @@ def send(command: Command[T]) -> Operation[T]:
     """An operation that returns the result of one command. Raises BrokerError."""
     (result,) = yield from send_all([command])
     return result
+
+
+def run_together(operations: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
+    """Runs operations side by side, so that they share their round trips.
+
+    Returns the results and the errors by key, so that one failing queue, such as a queue whose key has the
+    wrong type, does not hold up the others.
+    """
+    results: dict[K, T] = {}
+    errors: dict[K, BrokerError] = {}
+    waiting: dict[K, list[Command[Any]]] = {}
+
+    def resume(key: K, replies: list[Any] | None) -> None:
+        try:
+            waiting[key] = operations[key].send(replies)  # type: ignore[arg-type] # None begins it
+        except StopIteration as end:
+            results[key] = end.value
+        except BrokerError as error:
+            errors[key] = error
+
+    for key in operations:
+        resume(key, None)
+    while waiting:
+        batch, waiting = waiting, {}
+        replies = yield [command for commands in batch.values() for command in commands]
+        at = 0
+        for key, commands in batch.items():
+            resume(key, replies[at : at + len(commands)])
+            at += len(commands)
+    return results, errors
 
 
 @dataclass(slots=True)  # not frozen, like Command

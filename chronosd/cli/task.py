@@ -172,6 +172,8 @@ def _row(one: ListedTask, state: State, options: Sequence[str]) -> list[object]:
     at = {State.PENDING: one.enqueued_at, State.ACTIVE: one.started_at}.get(state, one.at)
     when = None if at is None else relative(at, time.time())
     error = one.problem or one.error or one.last_err
+    if one.decision and one.decision != error:
+        error = f"({one.decision}) {error}"
     return [
         one.id,
         one.kind or "-",

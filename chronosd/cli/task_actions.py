@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from chronosd.inspector.selection import Counts
 
 _MAX_LISTED = 100
-_LISTED = ("queue", "id", "kind", "at", "last_err", "error", "retried", "crashes")
+_LISTED = ("queue", "id", "kind", "at", "last_err", "error", "retried", "crashes", "decision")
 _PURGEABLE = tuple(state.label for state in State if state is not State.ACTIVE)
 
 _queue_argument = click.argument("queue", required=False, shell_complete=complete_queues)
@@ -104,6 +104,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
 @click.option(
     "--rate", metavar="N[/PERIOD]", help="Run at most N tasks per second, or per period: 6/m, 1/5m."
 )
+@click.option("--include-decisions", is_flag=True, help="Also run the dead letters that are decisions.")
 @click.option("--dry-run", is_flag=True, help="List the tasks, but change nothing.")
 @yes_option
 @server_options
@@ -118,6 +119,7 @@ def run_all(
     since: str | None,
     limit: int | None,
     rate: str | None,
+    include_decisions: bool,
     dry_run: bool,
     yes: bool,
     server: Server,
@@ -129,6 +131,10 @@ def run_all(
     task.sleep are never woken. On a terminal, --all-queues requires confirmation.
 
     Skips tasks that fail while this command runs, and tasks whose unique lock is held by another task.
+
+    Leaves out decisions, which a rerun would undo: a task that was cancelled while it waited or by its
+    parent, a child whose failure the parent has handled, and a task whose replay has left its path.
+    `task run ID` runs one of them.
 
     \b
     Examples:
@@ -158,20 +164,32 @@ def run_all(
         queues, since_at = _queues(server, inspector, queue), parse_since(inspector, since)
         selection = Selection(queues, chosen, kind, error, reason, since=since_at, sleeping=False)
         if all_queues or State.RETRY in chosen:
-            counts = selection.count(inspector)
+            counts = selection.count(inspector, workflows=all_queues and not include_decisions)
         else:  # the time of archiving identifies the dead letters, so they need not be read twice
             counts = Selection(queues, chosen).count(inspector, most_ids=0)
         if all_queues and counts.total and not dry_run:
             most = f"at most {limit} of " if limit is not None and limit < counts.total else ""
-            if not confirmed_on_terminal("run", most + _described(counts, chosen, queue), yes):
+            what = most + _described(counts, chosen, queue)
+            if counts.decisions and not include_decisions:
+                what += f", except {'' if counts.is_all_read else 'at least '}{_decisions(counts.decisions)}"
+            if not confirmed_on_terminal("run", what, yes):
                 return RUNTIME
-        done = selection.run(inspector, counts.snapshots, report, limit=limit, rate=per_s, dry_run=dry_run)
+        done = selection.run(
+            inspector,
+            counts.snapshots,
+            report,
+            limit=limit,
+            rate=per_s,
+            dry_run=dry_run,
+            include_decisions=include_decisions,
+        )
     progress.end()
     if as_json:
         result: dict[str, Any] = {
             "queue": queue,
             "run": 0 if dry_run else done.moved,
             "refused": done.refused,
+            "left_out": done.left_out,
         }
         if dry_run:
             result |= {"would_run": done.moved, "tasks": [_brief(task) for task in listed]}
@@ -181,7 +199,13 @@ def run_all(
     action = "would be run" if dry_run else "now pending"
     refused = f", {done.refused} skipped" if done.refused else ""
     click.echo(f"{_place(queue, len(by_queue))}: {counted(done.moved, 'task')} {action}{refused}")
+    if done.left_out:
+        note(f"left out {_decisions(done.left_out)}, which a rerun would undo: see --include-decisions")
     return OK
+
+
+def _decisions(count: int) -> str:
+    return f"{counted(count, 'decision')} (cancelled or handled)"
 
 
 def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool) -> None:

@@ -87,6 +87,7 @@ def _facts(one: Reason, now: float) -> dict[str, Any]:
         "error": one.error,
         "reason": one.name,
         "count": one.count,
+        "decisions": one.decisions,
         "last_24h": one.count_since(now - _DAY_S),
         "newest_at": one.times[-1],
         "sample": one.sample,
@@ -98,6 +99,7 @@ def _cause_facts(cause: Cause) -> dict[str, Any]:
         "error": cause.error,
         "reason": cause.name,
         "count": cause.count,
+        "decisions": sum(one.decisions for one in cause.reasons),
         "queues": sorted({one.queue for one in cause.reasons}),
         "kinds": sorted({one.kind for one in cause.reasons}),
     }
@@ -114,14 +116,19 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
         f" {recent} in the last 24h, newest {relative(newest.times[-1], now)}"
     )
     click.echo(f"  {shown(cause.error)}")
+    if decisions := sum(one.decisions for one in cause.reasons):
+        click.echo(f"  {counted(decisions, 'task', 'is')} cancelled or handled, and left out of bulk reruns")
     click.echo(f"  show one:  {command('task show', newest.queue, newest.sample)}")
-    click.echo(f"  run one:   {command('task run', newest.queue, newest.sample)}")
+    if failures := [sample for one in cause.reasons for sample in one.samples if sample.decision is None]:
+        failure = max(reversed(failures), key=lambda sample: sample.at)
+        click.echo(f"  run one:   {command('task run', failure.queue, failure.id)}")
     if cause.name:
         queue = queues if len(queues) == 1 else ()
         selection = {
             "all_queues": not queue,
             "reason": newest.name if len(cause.reasons) == 1 else cause.name,
         }
-        click.echo(f"  run all:   {command('task run-all', *queue, **selection)}")
+        if decisions < cause.count:
+            click.echo(f"  run all:   {command('task run-all', *queue, **selection)}")
         click.echo(f"  delete:    {command('queue purge', *queue, **selection)}")
     click.echo()

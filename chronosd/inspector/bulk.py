@@ -21,6 +21,7 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.enqueue import Holder
 from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.workflow import Afterwards
+from chronosd.broker.workflows.decisions import with_decisions
 from chronosd.client.options import TaskId
 from chronosd.client.results import place_of
 from chronosd.errors import DuplicateTask, TaskActive, TaskNotFound
@@ -55,6 +56,8 @@ class Page:
     """Not run, because another task holds their unique lock."""
     next: str = ""
     """Where the next page begins; empty at the end."""
+    left_out: list[ListedTask] = field(default_factory=list)
+    """Matching dead letters that were not run, because each has a ``decision``."""
 
 
 @dataclass(slots=True)
@@ -69,11 +72,14 @@ class Moves:
     """How many were not run, because another task holds their unique lock."""
     states: dict[str, int] = field(default_factory=dict)
     """By state: how many were deleted."""
+    left_out: int = 0
+    """How many matching dead letters were not run, because they are decisions."""
 
     def add(self, page: Page) -> None:
         self.seen += page.seen
         self.moved += len(page.moved)
         self.refused += len(page.refused)
+        self.left_out += len(page.left_out)
         for task in page.moved if self.states else ():
             self.states[task.state.label] += 1
 
@@ -94,6 +100,8 @@ class Count:
     """How many of them a chain or a group waits for, among those whose messages were read."""
     is_all_read: bool = True
     """False if there are tasks whose messages were not read: ``in_workflows`` may be too low."""
+    decisions: int = 0
+    """How many of those that were read are decisions, which `Inspector.run_all` leaves out by default."""
 
     @property
     def total(self) -> int:
@@ -193,13 +201,14 @@ def count(
 
 
 def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: float | None) -> Operation[None]:
-    """Adds to ``found.in_workflows``; running out of time does not make the count of tasks inexact."""
+    """Adds to ``in_workflows`` and ``decisions``; running out of time leaves the count of tasks exact."""
     sample = Count(found.snapshot, {}, is_all_read=until is not None)
     if until is not None:
         yield from _count_matches(
             queue, state, Matching(), sample, min(until, time.monotonic() + _WORKFLOWS_S)
         )
     found.in_workflows += sample.in_workflows
+    found.decisions += sample.decisions
     found.is_all_read &= sample.is_all_read
 
 
@@ -213,11 +222,12 @@ def _count_matches(
         rows, is_last, end = yield from _read(
             queue, state, after, found.snapshot, matching, brief=matching.text is None
         )
-        for task, *_ in rows:
-            if task in found.snapshot and matching(task) and (one := digest(task.id)) not in ids:
+        for task in (yield from with_decisions(queue, [row.task for row in rows if matching(row.task)])):
+            if task in found.snapshot and (one := digest(task.id)) not in ids:
                 ids.add(one)
                 found.sleeping += task.is_sleeping
                 found.in_workflows += task.in_workflow
+                found.decisions += task.decision is not None
         found.states[state.label] = len(ids)
         if is_last:
             return ids
@@ -236,6 +246,7 @@ def run_all(
     rate: float | None,
     dry_run: bool,
     state: State = State.ARCHIVED,
+    include_decisions: bool = False,
 ) -> Iterator[Page]:
     """Runs the dead letters of a queue again, or its retries now. Tasks in `Task.sleep` are never woken.
 
@@ -259,7 +270,11 @@ def run_all(
         most = PAGE if rate is None else max(1, min(PAGE, int(rate * _PACE_S)))
         if limit is not None:
             most = min(most, limit - moved)
-        page = runner.drive(_run_page(queue, state, after, most, start, is_chosen, dry_run=dry_run))
+        page = runner.drive(
+            _run_page(
+                queue, state, after, most, start, is_chosen, dry_run=dry_run, decisions=include_decisions
+            )
+        )
         if state is State.RETRY:
             retried.update(digest(task.id) for task in page.moved)
         yield page
@@ -390,8 +405,9 @@ def _run_page(
     is_chosen: Callable[[ListedTask], bool],
     *,
     dry_run: bool,
+    decisions: bool,
 ) -> Operation[Page]:
-    """Runs up to ``limit`` chosen tasks of one page.
+    """Runs up to ``limit`` chosen tasks of one page; with ``decisions`` also the dead letters that have one.
 
     Tasks archived after ``start`` are left alone: one that fails at once would be run for ever.
     """
@@ -408,6 +424,11 @@ def _run_page(
         page.seen += 1
         if row.raw is not None and is_chosen(row.task):
             chosen.append(row)
+    decided = yield from with_decisions(queue, [row.task for row in chosen])
+    chosen = [row._replace(task=task) for row, task in zip(chosen, decided, strict=True)]
+    if not decisions:
+        page.left_out = [row.task for row in chosen if row.task.decision]
+        chosen = [row for row in chosen if not row.task.decision]
     # chronos-go and earlier releases give one score to tasks that they archive together
     chosen.sort(key=lambda row: (row.score or 0.0, row.task.enqueued_at or 0.0))
     gone: list[_Candidate] = []

@@ -16,7 +16,9 @@ names stay valid after tasks have been run again.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
+import time
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,8 +31,9 @@ from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import read_page
 from chronosd.broker.commands import Operation, redis_command, send, send_all
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks.cancel import CANCELLED
+from chronosd.broker.tasks.cancel import CANCELLED, Decision
 from chronosd.broker.tasks.finish import EXPIRED, failure_before_expiry
+from chronosd.broker.workflows.decisions import is_in_child, with_decisions
 from chronosd.config.command_line import command
 from chronosd.errors import InvalidTask
 from chronosd.task import State
@@ -76,6 +79,9 @@ _MAX_DIFFERENT = 20
 """Different words that are counted at one place of an error. Further ones are counted together."""
 SAMPLES = 5
 _MAX_ARGS = 200
+
+_CHILDREN_S = 60.0
+"""How long the decisions of children are relied on."""
 
 _NAME = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{1,10})?")
 
@@ -214,6 +220,7 @@ class Sample:
     at: float
     """When it was archived, in unix seconds."""
     queue: str = ""
+    decision: Decision | None = None
 
 
 @dataclass(slots=True)
@@ -236,6 +243,13 @@ class Reason:
     """The HTTP statuses in the error, each after the position of its word."""
     varying: set[int] = field(default_factory=set, repr=False)
     """The positions at which its errors differ in more than identifiers."""
+    decided: dict[Decision | None, list[float]] = field(default_factory=dict, repr=False)
+    """``times`` by `ListedTask.decision`, which is None for ordinary failures."""
+
+    @property
+    def decisions(self) -> int:
+        """How many of them bulk reruns leave out."""
+        return self.count - len(self.decided.get(None, ()))
 
     @property
     def pattern(self) -> ErrorPattern:
@@ -269,8 +283,10 @@ class Reason:
             counts[word if word in counts or len(counts) < _MAX_DIFFERENT else ""] += 1
         at = task.at or 0.0
         insort(self.times, at)
+        insort(self.decided.setdefault(task.decision, []), at)
         if at == self.times[-1]:
-            self.samples.append(Sample(task.id, shortened(task.args_text, _MAX_ARGS), at, task.queue))
+            args = shortened(task.args_text, _MAX_ARGS)
+            self.samples.append(Sample(task.id, args, at, task.queue, task.decision))
 
     def widen(self, shared: list[str | None]) -> None:
         """Sets the words that all errors still have in common."""
@@ -336,12 +352,18 @@ class Reasons:
         self.unread = 0
         """How many older ones, archived at ``since`` or later, were left out because of ``newest``."""
         self._since = since
+        self._outdated_at = math.inf
         self._into = into
         self._last: tuple[float, int] | None = None
         """When the last one that was read was archived, and how many of that instant have been read."""
         self._found: defaultdict[tuple[object, ...], list[Reason]] = defaultdict(list)
         """By what errors of one reason have in common: kind, number of words, first word, HTTP status."""
         self._counts: defaultdict[str, int] = defaultdict(int)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether they must be read anew, because a parent may have handled a child's failure since."""
+        return time.monotonic() > self._outdated_at
 
     @property
     def all(self) -> list[Reason]:
@@ -354,6 +376,8 @@ class Reasons:
         pattern = _pattern_of(task)
         (self._into or self)._reason(task.kind, pattern).add(task, pattern.words)
         self.seen += 1
+        if is_in_child(task.id):
+            self._outdated_at = min(self._outdated_at, time.monotonic() + _CHILDREN_S)
         self._last = (at, self._last[1] + 1 if self._last and self._last[0] == at else 1)
 
     def _reason(self, kind: str, pattern: ErrorPattern) -> Reason:
@@ -392,8 +416,11 @@ class Reasons:
         if start >= self.total:
             return False
         rows = (yield from send(read_page(queue, State.ARCHIVED, str(start), PAGE, brief=True))).rows
+        tasks = []
         for task, msg, size in rows:
-            self.add((yield from describe_briefly(queue, task, msg, size)))
+            tasks.append((yield from describe_briefly(queue, task, msg, size)))
+        for task in (yield from with_decisions(queue, tasks)):
+            self.add(task)
         return len(rows) == PAGE
 
 

@@ -111,6 +111,7 @@ RELOADS = "chronos_reloads_total"
 LOOP_AGE = "chronos_loop_age_seconds"
 LEASES_LOST = "chronos_leases_lost_total"
 TRIMMED = "chronos_tasks_trimmed_total"
+DEAD_LETTERS = "chronos_dead_letters_total"
 LEADER = "chronos_scheduler_leader"
 LAST_FIRED = "chronos_schedule_last_fired_timestamp_seconds"
 OUTBOX_AGE = "chronos_outbox_oldest_row_age_seconds"
@@ -165,6 +166,12 @@ FAMILIES: Sequence[Family] = (
         "counter",
         ("queue", "state"),
         "Archived and completed tasks deleted because there were too many.",
+    ),
+    Family(
+        DEAD_LETTERS,
+        "counter",
+        ("queue", "decision"),
+        "New dead letters in the whole cluster; bulk reruns leave out all whose decision is not none.",
     ),
     Family(LEADER, "gauge", ("schedule",), "1 if this daemon fires the schedule."),
     Family(LAST_FIRED, "gauge", ("schedule",), "Unix time of the schedule's last enqueued occurrence."),

@@ -24,6 +24,7 @@ from chronosd.broker.tasks.attempts import (
     read_stack,
     read_success,
 )
+from chronosd.broker.tasks.cancel import Decision
 from chronosd.broker.tasks.options import OPTIONS, stored_timeout_s
 from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.signal_fields import received_values, result_of
@@ -108,6 +109,8 @@ class ListedTask:
     priority: int = 0
     expires_at: float | None = None
     """Unix seconds after which no attempt starts."""
+    decision: Decision | None = None
+    """Why a bulk rerun leaves this dead letter out: ``cancelled``, ``handled`` or ``diverged``."""
 
     @property
     def args_text(self) -> str:
@@ -210,6 +213,8 @@ class TaskDetails:
     """When and where a completed task ran; None if chronos-go or a version before 0.5 ran it."""
     step_starts: Mapping[str, str] = field(default_factory=dict)
     """If it was read briefly: the beginning of each long result, as JSON. Those are None in ``steps``."""
+    decision: Decision | None = None
+    """See ``ListedTask.decision``."""
 
     def step_text(self, name: str, *, pretty: bool = False) -> str:
         """The result of a step as JSON, as far as it was read."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+from typing import Any, Final, Literal
 
 from chronosd.broker.commands import BATCH, Command, call, in_parts, text
 from chronosd.broker.keys import GROUP, QueueKeys
@@ -26,6 +26,16 @@ from chronosd.broker.tasks.once import call_once
 
 CANCELLED = "cancelled"
 """The error of a task that was cancelled after it had started."""
+
+Decision = Literal["cancelled", "handled", "diverged"]
+"""Why a dead letter is no ordinary failure: see `chronosd.broker.workflows.decisions`."""
+
+DECISIONS: Final[dict[Decision, str]] = {
+    "cancelled": "cancelled while waiting, or by the parent",
+    "handled": "failed, but the parent has handled that or no longer waits",
+    "diverged": "a step has succeeded after the handler had acted on its error",
+}
+"""Each decision in words."""
 
 
 class Cancellation(Enum):

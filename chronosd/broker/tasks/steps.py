@@ -93,6 +93,10 @@ class Progress:
         return f"{far} {self.text}".rstrip()
 
 
+LEFT_PATH: Final = "was called again because its error could not be replayed, and has now succeeded"
+"""Identifies the error of a task whose replay has left its path. It follows the name of the step."""
+
+
 class Wait(NamedTuple):
     """The step of a wait, such as `Task.run` or `Task.sleep`, without a result. The result replaces it.
 

@@ -13,6 +13,7 @@ task, and the state is read from those keys. Scripts add notes on what a missing
     operations       shows or cancels a workflow, with or without a record
     waiting          wakes a task when its child has ended, or a signal has arrived
     orphans          cancels a child whose parent has ended or restarted
+    decisions        tells which dead letters a rerun must leave alone
     checks           the schedule on which daemons check records
     failed_members   reports dead letters to groups with ``allow_failures``
 

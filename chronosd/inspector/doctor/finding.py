@@ -34,6 +34,7 @@ _STOPS_A_QUEUE = {"blocked-loop", "hidden-backlog", "redis-unavailable", "stream
 _HARMFUL_WARNINGS = {
     "blocked-workflow",
     "daemon-vanished",
+    "diverged-replays",
     "new-dead-letters",
     "poison",
     "pool-not-running",

@@ -193,33 +193,3 @@ def succeeded(
             errors[queue(item)] = reply
         else:
             yield item, reply
-
-
-def run_together(operations: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
-    """Runs operations side by side, so that they share their round trips.
-
-    Returns the results and the errors by key, so that one failing queue, such as a queue whose key has the
-    wrong type, does not hold up the others.
-    """
-    results: dict[K, T] = {}
-    errors: dict[K, BrokerError] = {}
-    waiting: dict[K, list[Command[Any]]] = {}
-
-    def resume(key: K, replies: list[Any] | None) -> None:
-        try:
-            waiting[key] = operations[key].send(replies)  # type: ignore[arg-type] # None begins it
-        except StopIteration as end:
-            results[key] = end.value
-        except BrokerError as error:
-            errors[key] = error
-
-    for key in operations:
-        resume(key, None)
-    while waiting:
-        batch, waiting = waiting, {}
-        replies = yield [command for commands in batch.values() for command in commands]
-        at = 0
-        for key, commands in batch.items():
-            resume(key, replies[at : at + len(commands)])
-            at += len(commands)
-    return results, errors

@@ -14,10 +14,11 @@ from dataclasses import dataclass, replace
 from chronosd.broker import server
 from chronosd.broker.admin.consumers import consumers
 from chronosd.broker.admin.inspect import QueueStats, queue_names, stats_of
-from chronosd.broker.commands import Operation, redis_command, send, send_each
+from chronosd.broker.commands import Operation, redis_command, run_together, send, send_each
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.log import get_logger
+from chronosd.supervisor.maintenance.decision_counts import DecisionCounts
 from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
@@ -54,6 +55,7 @@ class QueueMetrics:
         unserved: is told of queues that no daemon serves.
         is_unchanged: whether a queue still has the tasks that it had at an instant.
         paused: the served queues that are paused; a pause does not wake a queue.
+        decisions: counts among the new dead letters of the queues that are read.
     """
 
     name = "queue_metrics"
@@ -68,7 +70,9 @@ class QueueMetrics:
         clock: Callable[[], float] = time.monotonic,
         is_unchanged: Sleeps = never,
         paused: Callable[[], frozenset[str]] = frozenset,
+        decisions: DecisionCounts | None = None,
     ) -> None:
+        self._decisions = decisions
         self._is_unchanged = is_unchanged
         self._paused = paused
         self._counts: dict[str, QueueStats] = {}
@@ -92,6 +96,7 @@ class QueueMetrics:
             names = (*self._served, *others[:_MAX_QUEUES])
         else:
             names = tuple(name for name in others if name not in announced)[:_MAX_QUEUES]
+        earlier = self._counts
         stats = yield from self._count(names)
         known = announced.union(self._served)
         waits = {one.queue: one.pending + one.scheduled + one.retry for one in stats if not one.paused}
@@ -113,7 +118,22 @@ class QueueMetrics:
         )
         self.read_at = self._clock()
         self._unserved.note(unserved, self.read_at)
-        return PassResult()
+        return (yield from self._count_decisions(stats, earlier))
+
+    def _count_decisions(
+        self, stats: Sequence[QueueStats], earlier: Mapping[str, QueueStats]
+    ) -> Operation[PassResult]:
+        if self._decisions is None:
+            return PassResult()
+        counting = {
+            one.queue: self._decisions.count(
+                self._namespace.queue(one.queue),
+                may_have_new=one.archived > 0 and one is not earlier.get(one.queue),  # else the queue sleeps
+            )
+            for one in stats
+        }
+        _, errors = yield from run_together(counting)
+        return PassResult(has_progress=True, errors=errors)
 
     def _count(self, names: Sequence[str]) -> Operation[list[QueueStats]]:
         began_at, paused = self._clock(), self._paused()

@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from chronosd.broker.commands import Operation
+from chronosd.broker.commands import Operation, run_together
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.recover import hold_locks, recover
@@ -19,7 +19,7 @@ from chronosd.errors import BrokerError
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import log_outcomes
-from chronosd.supervisor.maintenance.loop import PassResult, run_together
+from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 log = get_logger("chronosd.supervisor")

@@ -37,11 +37,23 @@ class DeadLetterGroup:
     """The same for each queue."""
     unread_until: float = 0.0
     """For a reason: dead letters of its queue were left unread up to this unix time; 0 if none were."""
+    failure_times: tuple[float, ...] = ()
+    """``times`` without those of the decisions, which bulk reruns leave out."""
 
     @property
     def count(self) -> int:
         """How many there are."""
         return len(self.times)
+
+    @property
+    def decisions(self) -> int:
+        """How many of them bulk reruns leave out."""
+        return len(self.times) - len(self.failure_times)
+
+    @property
+    def failure_samples(self) -> list[Sample]:
+        """Those that are no decisions."""
+        return [sample for sample in self.samples if sample.decision is None]
 
     @property
     def error(self) -> str:
@@ -54,9 +66,9 @@ class DeadLetterGroup:
         where = {"queue": self.queues[0]} if len(self.queues) == 1 else {"all_queues": "yes"}
         return {**where, "reason": self.reason}
 
-    def count_since(self, instant: float) -> int:
-        """How many were archived at this unix time or later."""
-        return len(self.times) - bisect_left(self.times, instant)
+    def failures_since(self, instant: float) -> int:
+        """How many that are no decisions were archived at this unix time or later."""
+        return len(self.failure_times) - bisect_left(self.failure_times, instant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +130,7 @@ def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> Dead
         tuple(reversed(reason.samples)),
         tuple(_most(counts.most_common()) for _, counts in sorted(reason.differences.items())),
         unread_until=unread_until,
+        failure_times=tuple(reason.decided.get(None, ())),
     )
 
 
@@ -138,6 +151,7 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
         tuple(sorted(samples, key=lambda sample: -sample.at)[:SAMPLES]),
         by_kind=tuple(kinds.most_common()),
         by_queue=tuple(queues.most_common()),
+        failure_times=tuple(sorted(at for reason in cause.reasons for at in reason.decided.get(None, ()))),
     )
 
 

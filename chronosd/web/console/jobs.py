@@ -43,6 +43,7 @@ class Job:
     """What the log line about its end says besides."""
     moved: int = 0
     refused: int = 0
+    left_out: int = 0
     error: str = ""
     is_stopped: bool = False
     ended_at: float | None = None
@@ -57,6 +58,8 @@ class Job:
         parts = [f"{count} task{'' if count == '1' else 's'} of {self.queue} {self.verb} by {self.user}"]
         if self.refused:
             parts.append(f"{self.refused:,} skipped, because other tasks hold their unique locks")
+        if self.left_out:
+            parts.append(f"{self.left_out:,} left out as cancelled or handled")
         if self.ended_at is not None and self.is_stopped:
             parts.append("then stopped")
         return "; ".join([*parts, *([f"then: {self.error}"] if self.error else [])])
@@ -111,6 +114,7 @@ class Jobs:
         def note(page: Page) -> None:
             job.moved += len(page.moved)
             job.refused += len(page.refused)
+            job.left_out += len(page.left_out)
             if job.is_stopped:
                 raise _Stopped
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from chronosd.broker.commands import Command, Operation, redis_command
+from chronosd.broker.commands import Command, Operation, redis_command, run_together
 from chronosd.errors import BrokerRefused, BrokerUnavailable, ErrorClass
-from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult, run_together
+from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult
 from chronosd.supervisor.selector import align_to_tick
 
 

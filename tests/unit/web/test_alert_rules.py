@@ -32,6 +32,7 @@ EXPIRED = "chronos_tasks_processed_total queue=q kind=k outcome=expired"
 SUCCEEDED = "chronos_tasks_processed_total queue=q kind=k outcome=succeeded"
 DEAD = "chronos_queue_tasks queue=q state=archived"
 TRIMMED = "chronos_tasks_trimmed_total queue=q state="
+LETTERS = "chronos_dead_letters_total queue=q decision="
 DIED = "chronos_worker_exits_total reason=died signal=9"
 OF_KIND = "queue=q kind=k"
 
@@ -79,23 +80,33 @@ CASES = {
         Case("a loop that runs rarely", {"chronos_loop_age_seconds loop=janitor": "90x20"}, (20,)),
     ],
     "ChronosDeadLetters": [
-        Case("a kind that has run before", {**UP, ARCHIVED: "0x29 1x30"}, (29, 41), (30, 38), OF_KIND),
-        Case("the first task of a kind", {**UP, ARCHIVED: "_x30 1x30"}, (29, 41), (30, 38), OF_KIND),
+        Case("a kind that has run before", {**UP, ARCHIVED: "0x29 1x30"}, (29, 41), (31, 38), OF_KIND),
+        Case("the first task of a kind", {**UP, ARCHIVED: "_x30 1x30"}, (29, 41), (31, 38), OF_KIND),
         Case(
             "before the daemon's first scrape",
             {"chronos_redis_up": "_x30 1x30", ARCHIVED: "_x30 1x30"},
-            *((29, 41), (30, 38), OF_KIND),
+            *((29, 41), (31, 38), OF_KIND),
         ),
         Case(
             "the same count again after a restart",
             {**UP, ARCHIVED: "1x29 stale _x4 1x30"},
-            *((29, 34, 46), (35, 43), OF_KIND),
+            *((29, 34, 46), (36, 43), OF_KIND),
         ),
         Case("the first task succeeds", {**UP, ARCHIVED: "_x30 0x30", SUCCEEDED: "_x30 1x30"}, (30, 35)),
         Case(
             "scrapes fail for a while",
             {"chronos_redis_up": "1x29 stale _x14 1x30", ARCHIVED: "3x29 stale _x14 3x30"},
             (29, 45, 46, 50, 56),
+        ),
+        Case(
+            "a parent handles the failure",
+            {**UP, ARCHIVED: "0x29 1x30", f"{LETTERS}handled": "0x30 1x30", f"{LETTERS}none": "0x60"},
+            tuple(range(29, 45)),
+        ),
+        Case(
+            "one of two failures is handled",
+            {**UP, ARCHIVED: "0x29 2x30", f"{LETTERS}handled": "0x30 1x30", f"{LETTERS}none": "0x30 1x30"},
+            *((29, 41), (31, 38), OF_KIND),
         ),
         Case("tasks expire", {**UP, ARCHIVED: "0x30", EXPIRED: "0+5x30"}, (30,)),
     ],
@@ -104,6 +115,25 @@ CASES = {
         Case("many, but no new ones", {DEAD: "5000x60"}, (60,)),
         Case("expired tasks", {DEAD: "0+5x60", EXPIRED: "0+5x60", ARCHIVED: "0x60"}, (60,)),
         Case("both", {DEAD: "0+10x60", EXPIRED: "0+5x60", ARCHIVED: "0+5x60"}, (15,), (30,), "queue=q"),
+        Case(
+            "sleeping tasks are cancelled at once, and counted at the next scrape",
+            {DEAD: "0x9 500x50", f"{LETTERS}cancelled": "0x10 500x50", f"{LETTERS}none": "0x60"},
+            (10, 11, 12, 60),
+        ),
+        Case(
+            "handled failures",
+            {DEAD: "0+5x60", ARCHIVED: "0+5x60", f"{LETTERS}handled": "0+5x60", f"{LETTERS}none": "0x60"},
+            (60,),
+        ),
+        Case(
+            "cancellations beside failures",
+            {DEAD: "0+10x60", f"{LETTERS}cancelled": "0+5x60", f"{LETTERS}none": "0+5x60"},
+            *((15,), (30,), "queue=q"),
+        ),
+    ],
+    "ChronosHandledFailures": [
+        Case("an outage", {f"{LETTERS}handled": "0+5x60"}, (15,), (30,), "queue=q"),
+        Case("cancellations", {f"{LETTERS}handled": "0+1x60", f"{LETTERS}cancelled": "0+50x60"}, (60,)),
     ],
     "ChronosTasksExpire": [
         Case("a tenth", {EXPIRED: "0+10x30", SUCCEEDED: "0+90x30"}, (10,), (20,), "queue=q"),

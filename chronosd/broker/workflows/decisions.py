@@ -1,0 +1,141 @@
+"""Tells which dead letters are decisions, which a rerun would undo, instead of failures.
+
+The answer is derived and never stored: it changes when a parent handles its child's failure or lets it pass,
+and it also holds for the dead letters of earlier versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+from chronosd.broker.admin.facts import ListedTask
+from chronosd.broker.commands import Operation, redis_command, run_together, send, send_each, text
+from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.tasks.attempts import read_attempts
+from chronosd.broker.tasks.cancel import CANCELLED, Decision
+from chronosd.broker.tasks.enqueue import STATES
+from chronosd.broker.tasks.steps import LEFT_PATH, Wait
+from chronosd.broker.tasks.workflow import is_child, is_recorded
+from chronosd.broker.workflows.reader import find_record
+from chronosd.broker.workflows.record import Record
+from chronosd.errors import BrokerError
+from chronosd.task import State
+
+_WHILE_WAITING: Final = b"0-0"
+"""The value of `Field.CANCEL` if the cancellation has interrupted no new work."""
+
+_MAX_DEPTH: Final = 1000
+"""Ends the search in damaged records whose parents form a cycle."""
+
+_FIELDS: Final = (Field.STATE, Field.CANCEL, Field.ERROR, Field.ATTEMPTS)
+
+
+class _Child(NamedTuple):
+    """What matters of the workflow that a parent has started."""
+
+    is_wanted: bool
+    """Its parent would go on with its result, if need be after a rerun."""
+    may_fail: frozenset[str] = frozenset()
+    """Its tasks in groups with ``allow_failures``, whose failures the parent never has to handle."""
+
+
+def with_decisions(queue: QueueKeys, tasks: Sequence[ListedTask]) -> Operation[list[ListedTask]]:
+    """The tasks with their ``decision``. Ordinary failures cause no read. Raises BrokerError."""
+    ids = [task.id for task in tasks if task.state is State.ARCHIVED and _may_be_decision(task)]
+    found = yield from read_decisions(queue, ids)
+    return [replace(task, decision=found[task.id]) if task.id in found else task for task in tasks]
+
+
+def _may_be_decision(task: ListedTask) -> bool:
+    return task.error == CANCELLED or is_in_child(task.id) or LEFT_PATH in task.last_err
+
+
+def is_in_child(task_id: str) -> bool:
+    """Whether a task belongs to a child of `Task.run` or `Task.first`."""
+    return is_recorded(task_id) and is_child(task_id) and task_id[36:37] == ":"
+
+
+def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, Decision]]:
+    """The decisions among these dead letters, by id. Raises BrokerError."""
+    found: dict[str, Decision] = {}
+    if_unwanted: dict[str, Decision] = {}
+    for task_id, stored in zip(ids, (yield from _read_fields(queue, ids, _FIELDS)), strict=True):
+        if _state(stored) is not State.ARCHIVED:
+            continue
+        last = next(reversed(read_attempts(stored)), None)
+        # A task that failed before its worker heard of the request has the mark too.
+        is_cancelled = bool(stored[Field.CANCEL]) and (
+            text(stored[Field.ERROR]) == CANCELLED or last is None or last.outcome == CANCELLED
+        )
+        if stored[Field.CANCEL] == _WHILE_WAITING:
+            found[task_id] = "cancelled"
+        elif not is_cancelled and last is not None and _has_left_path(last.error):
+            found[task_id] = "diverged"
+        elif is_in_child(task_id):
+            if_unwanted[task_id] = "cancelled" if is_cancelled else "handled"
+    roots = {task_id[:36] for task_id in if_unwanted}
+    children, errors = yield from run_together({root: _read_child(queue, root, 0) for root in roots})
+    for error in errors.values():
+        raise error
+    for task_id, decision in if_unwanted.items():
+        child = children[task_id[:36]]
+        if not child.is_wanted and (decision == "cancelled" or task_id not in child.may_fail):
+            found[task_id] = decision
+    return found
+
+
+def _has_left_path(error: str) -> bool:
+    """A parent's error quotes that of its child, but has another type."""
+    return error.startswith("SkipRetry: step ") and LEFT_PATH in error
+
+
+def _read_child(queue: QueueKeys, root: str, depth: int) -> Operation[_Child]:
+    namespace = queue.namespace
+    record = yield from find_record(namespace, root, [queue.name])
+    if record is None or depth > _MAX_DEPTH:  # no parent could read its result
+        return _Child(is_wanted=False)
+    may_fail = frozenset(task.id for stage in record.stages if stage.allows_failures for task in stage.tasks)
+    is_stopped = yield from send(redis_command("EXISTS", queue.stopped(root), parse=bool))
+    return _Child(not is_stopped and (yield from _is_wanted(namespace, record, depth)), may_fail)
+
+
+def _is_wanted(namespace: Namespace, record: Record, depth: int) -> Operation[bool]:
+    if record.parent is None:
+        return True
+    queue, parent_id = namespace.queue(record.parent.queue), record.parent.task_id
+    step = Field.STEP + record.parent.step
+    (parent,) = yield from _read_fields(queue, [parent_id], (Field.STATE, Field.CANCEL, step))
+    state, wait = _state(parent), Wait.of(parent[step] or b"")
+    # A parent that lets the failure pass reopens its wait, which removes `failed_id`.
+    if wait is None or wait.child != record.id or wait.failed_id or state is State.COMPLETED:
+        return False
+    if state is not State.ARCHIVED:
+        return True
+    if parent[Field.CANCEL]:
+        return False
+    if not is_in_child(parent_id):
+        return True
+    outer = yield from _read_child(queue, parent_id[:36], depth + 1)  # the failure may be handled further up
+    return outer.is_wanted or parent_id in outer.may_fail
+
+
+def _read_fields(
+    queue: QueueKeys, ids: Sequence[str], fields: Sequence[str]
+) -> Operation[list[dict[str, Any]]]:
+    """A key of another type counts as a missing task."""
+    replies: list[Any] = yield from send_each(
+        [redis_command("HMGET", queue.task(id_), *fields) for id_ in ids]
+    )
+    for reply in replies:
+        if isinstance(reply, BrokerError) and "WRONGTYPE" not in str(reply):
+            raise reply
+    return [
+        dict.fromkeys(fields) if isinstance(reply, BrokerError) else dict(zip(fields, reply, strict=True))
+        for reply in replies
+    ]
+
+
+def _state(stored: dict[str, Any]) -> State | None:
+    return STATES.get(text(stored[Field.STATE]))
