@@ -6,6 +6,7 @@ and it also holds for the dead letters of earlier versions.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
@@ -25,6 +26,9 @@ from chronosd.task import State
 
 _WHILE_WAITING: Final = b"0-0"
 """The value of `Field.CANCEL` if the cancellation has interrupted no new work."""
+
+_DIVERGED: Final = re.compile(rf"""step (['"])(?:\\.|(?!\1)[^\\])*\1 {re.escape(LEFT_PATH)}""")
+"""Matches only the task's own error, and not that of a parent, which quotes it."""
 
 _MAX_DEPTH: Final = 1000
 """Ends the search in damaged records whose parents form a cycle."""
@@ -71,7 +75,7 @@ def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, 
         )
         if stored[Field.CANCEL] == _WHILE_WAITING:
             found[task_id] = "cancelled"
-        elif not is_cancelled and last is not None and _has_left_path(last.error):
+        elif not is_cancelled and last is not None and _DIVERGED.match(last.error):
             found[task_id] = "diverged"
         elif is_in_child(task_id):
             if_unwanted[task_id] = "cancelled" if is_cancelled else "handled"
@@ -84,11 +88,6 @@ def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, 
         if not child.is_wanted and (decision == "cancelled" or task_id not in child.may_fail):
             found[task_id] = decision
     return found
-
-
-def _has_left_path(error: str) -> bool:
-    """A parent's error quotes that of its child, but has another type."""
-    return error.startswith("SkipRetry: step ") and LEFT_PATH in error
 
 
 def _read_child(queue: QueueKeys, root: str, depth: int) -> Operation[_Child]:

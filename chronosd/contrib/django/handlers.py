@@ -65,6 +65,7 @@ def _handler_of(task: DjangoTask) -> Callable[[Task[Call]], Any]:
             value = as_received(await task.func(*attempt.args, **run.args.kwargs))
         except BaseException as error:
             stack = error.__traceback__  # to which the threads of the receivers would add themselves
+            await termination.expect_signal(error)
             if attempt.has_failed(error):
                 # not asend_robust: Django's receiver would not find the exception in sys.exc_info()
                 await sync_to_async(task_finished.send_robust)(attempt.sender, task_result=attempt.result)
@@ -120,7 +121,7 @@ class _Attempt:
         why = str(error) if isinstance(error, asyncio.CancelledError | Interrupted) else ""
         if isinstance(error, TaskLost) or why in (Cancelled.DRAIN.value, Cancelled.LOST.value):
             return False
-        if not why and termination.explains(error):
+        if not why and termination.explains(error, may_retry=self._is_retried and self._run.max_retry > 0):
             return False
         if why == Cancelled.TIMEOUT.value:
             error = TimeoutError("the task timed out").with_traceback(error.__traceback__)

@@ -292,6 +292,7 @@ class Executor:
         except BaseException as error:
             self._exit_if_forked(error)
             self._pass_on_interrupt(run, error)
+            await termination.expect_signal(error)
             outcome = self._outcome_of(run, task, error)
             _report_if_final(run, outcome, cause_of(task, error))
             flask_context.note_error(error)
@@ -362,7 +363,7 @@ class Executor:
         stands.
         """
         if run.cancelled is None:
-            return _uncharged_if_terminated(run.handler.outcome_of(task, error), error)
+            return _uncharged_if_terminated(run, run.handler.outcome_of(task, error), error)
         outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
         if run.cancelled is Cancelled.REQUEST:
             return CANCELLED
@@ -464,9 +465,10 @@ class Executor:
             self._main_thread.interrupt(run, why)
 
 
-def _uncharged_if_terminated(outcome: Outcome, error: BaseException) -> Outcome:
+def _uncharged_if_terminated(run: Run, outcome: Outcome, error: BaseException) -> Outcome:
+    may_retry = isinstance(outcome, Failed) and run.message.max_retry > 0
     # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
-    if isinstance(outcome, Failed | Rejected) and termination.explains(error):
+    if isinstance(outcome, Failed | Rejected) and termination.explains(error, may_retry=may_retry):
         return Postponed(MIN_DELAY_S, False, safe_str(f"interrupted by a stop: {outcome.error}"))
     return outcome
 

@@ -3,6 +3,7 @@
 Heroku and systemd's ``KillMode=control-group`` do that. The supervisor stops a worker with a message, so a
 SIGTERM to the worker itself has probably also ended its child processes. Handlers report such an end with any
 exception, so every exception counts from then on, provided that the worker has started a process at all.
+That is a guess, so a task that forbids a retry is repeated only if its error names the signal.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ _LOOP_S = 1.0
 """The longest wait for an event loop that is blocked."""
 _SENDER_S = 0.5
 """How much later than its child the worker may get the signal."""
+_POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The return codes of a program and of a shell."""
 
@@ -49,13 +51,29 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
     signal.siginterrupt(signal.SIGTERM, False)  # as the loop has set it
 
 
-def explains(error: BaseException) -> bool:
-    """Whether the signal may be the cause of a handler's exception. `SkipRetry` and `RetryIn` never count."""
-    if not _has_started_processes():
+def explains(error: BaseException, *, may_retry: bool) -> bool:
+    """Whether the signal may be the cause of a handler's exception. `SkipRetry` and `RetryIn` never count.
+
+    It never waits on an event loop: call `expect_signal` first.
+
+    Args:
+        may_retry: False if ``max_retry`` is 0, or ``retry_on`` does not have this exception.
+    """
+    if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False
     if not _has_arrived:
         _wait_for_signal(error)
     return _has_arrived and isinstance(from_exception(error), Failed)
+
+
+async def expect_signal(error: BaseException) -> None:
+    """Gives the signal time to arrive if the exception names it. A cancellation only ends the wait."""
+    if _has_arrived or not _names_sigterm(error):
+        return
+    until = time.monotonic() + _SENDER_S
+    with contextlib.suppress(asyncio.CancelledError):  # the run has noted its reason
+        while not _has_arrived and time.monotonic() < until:  # noqa: ASYNC110 - a signal handler sets it
+            await asyncio.sleep(_POLL_S)
 
 
 def _has_started_processes() -> bool:
@@ -75,10 +93,13 @@ def _has_started_processes() -> bool:
 
 def _wait_for_signal(error: BaseException) -> None:
     """A handler may notice the end of its child before the main thread has handled the signal."""
+    with contextlib.suppress(RuntimeError):  # no loop runs in this thread
+        asyncio.get_running_loop()
+        return
     if _names_sigterm(error):
         until = time.monotonic() + _SENDER_S
         while not _has_arrived and time.monotonic() < until:
-            time.sleep(0.005)
+            time.sleep(_POLL_S)
     elif _main_loop is not None and threading.current_thread() is not threading.main_thread():
         has_turned = threading.Event()
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -87,8 +108,10 @@ def _wait_for_signal(error: BaseException) -> None:
 
 
 def _names_sigterm(error: BaseException) -> bool:
-    """Whether it is, or was raised for, a `subprocess.CalledProcessError` of that signal."""
+    """Whether it is, contains or was raised for a `subprocess.CalledProcessError` of that signal."""
     try:
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(_names_sigterm, error.exceptions))
         causes = (error, error.__cause__, error.__context__)
         return any(getattr(cause, "returncode", None) in _DIED_OF_SIGTERM for cause in causes)
     except BaseException:  # the application's exception may raise anything

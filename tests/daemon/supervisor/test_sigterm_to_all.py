@@ -33,6 +33,16 @@ async def awaits(task):
 async def blocks(task):
     own_error(task)
 
+async def awaits_checked(task):
+    await asyncio.to_thread(checks, task)
+
+def pays(task):
+    subprocess.run(["true"])
+    ledger.write("start", task.id)
+    while not os.path.exists("fail"):
+        time.sleep(0.01)
+    raise TimeoutError("the bank is silent")
+
 def gives_up(task):
     subprocess.call(COMMAND)
     raise SkipRetry("never twice")
@@ -48,12 +58,12 @@ MAIN_THREAD = {"pools": {"one": {"queues": ["default"], "concurrency": 1, "worke
 
 @pytest.fixture
 def running(daemon, client):
-    """Starts a daemon with one task that has no retries; returns both."""
+    """Starts a daemon with one task, by default without retries; returns both."""
 
-    def start(kind, entry=None, args=(), **config):
+    def start(kind, entry=None, args=(), max_retry=0, **config):
         handlers = {"handlers": {kind: {"import": f"handlers:{kind}", **(entry or {})}}}
         one = daemon(handlers=HANDLERS, config=handlers | config, args=args).start()
-        return one, client.enqueue(kind, max_retry=0)
+        return one, client.enqueue(kind, max_retry=max_retry)
 
     return start
 
@@ -80,10 +90,11 @@ def terminate_all(one):
         ("checks", {}),
         ("checks", {"entry": {"retry_on": "OSError"}}),
         ("checks", {"args": ["--in-process"]}),
-        ("own_error", {}),
-        ("own_error", MAIN_THREAD),
-        ("awaits", {}),
-        ("blocks", {}),
+        ("awaits_checked", {}),
+        ("own_error", {"max_retry": 1}),
+        ("own_error", {"max_retry": 1, **MAIN_THREAD}),
+        ("awaits", {"max_retry": 1}),
+        ("blocks", {"max_retry": 1}),
     ],
 )
 def test_a_task_whose_child_is_terminated_too_uses_up_no_retry(running, inspector, kind, settings):
@@ -113,13 +124,23 @@ def test_a_child_that_is_terminated_during_an_ordinary_stop_fails_its_task(runni
     assert inspector.show_task("default", task.id).state is State.ARCHIVED
 
 
-def test_a_failure_counts_in_a_worker_that_has_started_no_process(running, inspector):
-    one, task = running("has_no_child")
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        ("has_no_child", {"max_retry": 1}),
+        ("pays", {"max_retry": 0}),
+        ("pays", {"max_retry": 5, "entry": {"retry_on": "ConnectionError"}}),
+    ],
+)
+def test_a_failure_counts_without_a_process_or_if_retries_are_forbidden(running, inspector, kind, settings):
+    one, task = running(kind, **settings)
     wait_until(one.ledger.starts)
     os.kill(one.worker_pids()[0], signal.SIGTERM)
     wait_until(lambda: one.ask("status")["workers"][0]["state"] == "draining")
     (one.directory / "fail").touch()
-    wait_until(lambda: inspector.show_task("default", task.id).state is State.ARCHIVED)
+    error = wait_until(lambda: inspector.show_task("default", task.id).message.last_err)
+    assert error in ("RuntimeError: its own fault", "TimeoutError: the bank is silent")
+    assert (inspector.show_task("default", task.id).state is State.ARCHIVED) is (kind == "pays")
 
 
 def test_the_stop_logs_no_error_and_the_template_runs_the_exit_hooks(daemon):
