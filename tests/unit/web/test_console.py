@@ -165,7 +165,9 @@ def stats(queue: str, *, paused: bool) -> QueueStats:
 
 def group(kind: str, count: int, error: str = "KeyError: 'price'", queue: str = "default") -> DeadLetterGroup:
     times = tuple(time.time() - age for age in range(count, 0, -1))
-    return DeadLetterGroup(kind, (queue,), (kind,), "1234abcd", ErrorPattern.of(error), times)
+    return DeadLetterGroup(
+        kind, (queue,), (kind,), "1234abcd", ErrorPattern.of(error), times, failure_times=times
+    )
 
 
 def rows(
