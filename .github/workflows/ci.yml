@@ -13,6 +13,8 @@ permissions:
 env:
   # The weekly run tries the newest linters and test tools.
   CI_UNPINNED: ${{ github.event_name == 'schedule' && '1' || '' }}
+  # Each stage has a job, and so a time limit, of its own.
+  CI_THOROUGH: "1"
 
 jobs:
   quick:
