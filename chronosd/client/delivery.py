@@ -198,8 +198,9 @@ class Bulk:
         if self._conflicts:
             ids = ", ".join(repr(draft.new.id) for draft in self._conflicts[:10])
             more = ", ..." if len(self._conflicts) > 10 else ""
+            holders = "unfinished" if all(draft.new.may_reuse_id for draft in self._conflicts) else "stored"
             raise TaskIdConflict(
-                f"task ids already in use by unfinished tasks: {ids}{more}{count}",
+                f"task ids already in use by {holders} tasks: {ids}{more}{count}",
                 task_id=self._conflicts[0].new.id,
             )
         if self._duplicates:

@@ -15,7 +15,6 @@ from time import monotonic, time
 from typing import Any, Final
 
 from chronosd.broker.commands import BATCH, BATCH_BYTES, Need
-from chronosd.broker.tasks.enqueue import Holder
 from chronosd.broker.tasks.outbox import shorten_receipts
 from chronosd.client import outbox_drivers
 from chronosd.client.client import Client
@@ -169,7 +168,7 @@ class Relay:
             report_rejected((draft for _, draft in done), self._wait)
             deleted += len(done)
             sent += sum(draft.reply in ("pending", "scheduled") for _, draft in done)
-            duplicates += [str(refusal(draft)) for _, draft in done if isinstance(draft.reply, Holder)]
+            duplicates += [problem for _, draft in done if (problem := refusal(draft))]
         self.backlog = yield from _count(database)
         return replace(
             self.backlog, deleted=deleted, sent=sent, duplicates=tuple(duplicates), postponed=postponed
@@ -242,7 +241,7 @@ class Relay:
                 if not is_cluster and reply.trouble in (ErrorClass.RETRY, ErrorClass.RECONNECT):
                     raise reply  # no answer, or no login: it would be the same for all further rows
                 postponed = postponed or f"queue {draft.queue.name}: {reply}"
-            elif reply == "conflict":
+            elif reply == "conflict" and draft.new.may_reuse_id:  # else it is a duplicate, and never wanted
                 # Its receipt refuses it for good. With a new one, an operator can clear the error to send it.
                 errors.append((_text(refusal(draft)), with_new_receipt(by_seq[seq].options), seq))
             else:

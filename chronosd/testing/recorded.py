@@ -56,6 +56,7 @@ class Recorded:
     """The values that ``signal`` has sent to it, by name; appended values as ``NAME #2`` and so on."""
     timeout: float | None = None
     """The time limit of the call, in seconds. It is not enforced."""
+    reuse_id: bool = True
     _started_at: float | None = field(default=None, init=False, compare=False, repr=False)
     _normal_lock: str = field(default="", init=False, compare=False, repr=False)
     _is_running: bool = field(default=False, init=False, compare=False, repr=False)

@@ -78,7 +78,8 @@ def test_the_command_has_a_flag_for_each_option_but_the_trace():
 def test_the_drafter_has_a_parameter_for_each_option_outside_flow_control():
     parameters = inspect.signature(Drafter._draft).parameters
     by_name = {name for name, parameter in parameters.items() if parameter.kind is parameter.KEYWORD_ONLY}
-    assert {name for name in by_name if not name.startswith("_")} == names("call", "kind")
+    rare = {"reuse_id"}  # a parameter would slow down every call
+    assert {name for name in by_name if not name.startswith("_")} == names("call", "kind") - rare
 
 
 def test_schedules_have_the_stored_options():

@@ -3,11 +3,12 @@
 --#include store
 local call, stream, scheduled = redis.call, KEYS[1], KEYS[2]
 
--- Whether a task that has not ended lives under the key, or something that is no task.
-local function is_used(key)
+-- Whether a task that has not ended lives under the key, or something that is no task. With `no_reuse`, a task
+-- that has ended counts too.
+local function is_used(key, no_reuse)
   local held = redis.pcall('HMGET', key, 'msg', 'state')
   if held.err then return true end
-  return held[1] and not has_ended(held[2])
+  return held[1] and (no_reuse or not has_ended(held[2]))
 end
 
 -- `mode` and `ms` are as in enqueue.lua. Returns 'pending' | 'scheduled', and the seconds until the task is due.

@@ -50,6 +50,16 @@ local function expiry_of(expires_at)
   return at > taken_ms and at or 1
 end
 
+-- For a task with steps but without `sid`: the hash is that of a task that had ended, and chronos-go has queued its id
+-- again. RunTask leaves the message as it was archived, whereas Enqueue writes a new message and leaves all other
+-- fields. Only a dead letter keeps its steps, as in run_task.lua.
+local function keeps_steps_after_go(key, msg, entry)
+  if redis.call('HGET', key, 'cancel') ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
+  if string.find(msg, '"state":' .. ARCHIVED, 1, true) then return true end
+  forget_steps(key)
+  return false
+end
+
 -- Adds a row for the task that an entry names, unless the task is gone. Returns true if it is going to start.
 local function take_task(entry, id)
   local key = prefix .. id
@@ -75,10 +85,7 @@ local function take_task(entry, id)
     if task[10] then expiry = expiry_of(task[10]) end
     details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }
   end
-  -- A task without `sid` has had no attempt: chronos-go has stored it under the id of one that had ended, and left
-  -- the steps of that.
-  if task[8] and not task[5] then forget_steps(key) end
-  if task[8] and task[5] then
+  if task[8] and (task[5] or keeps_steps_after_go(key, msg, entry)) then
     msg = with_steps(key, msg)
   elseif #msg <= budget then
     budget = budget - #msg
