@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from chronosd.broker.admin import actions
@@ -100,6 +102,16 @@ def test_the_result_of_a_step_forgets_crashes_and_a_cursor_does_not(bench: Bench
     assert "crashes" not in bench.hash()
 
 
+def end_after_a_step(bench: Bench, ended: str) -> None:
+    run = bench.take()
+    store(bench, run, CHARGED)
+    message = bench.message("a", retention=60)
+    if ended == "archived":
+        bench.run(finish.archive(bench.queue, [finish.Archived(run.entry, "a", message)]))
+    else:
+        bench.run(finish.retain(bench.queue, [finish.Retained(run.entry, message)]))
+
+
 @pytest.mark.parametrize(
     ("ended", "from_start", "left"),
     [("archived", False, CHARGED), ("archived", True, {}), ("completed", False, {})],
@@ -108,16 +120,40 @@ def test_a_dead_letter_that_is_run_again_keeps_its_steps(
     bench: Bench, ended: str, from_start: bool, left: dict[str, bytes]
 ) -> None:
     """Its card was charged. A completed task has done its work, and is run again to repeat it."""
-    run = bench.take()
-    store(bench, run, CHARGED)
-    message = bench.message("a", retention=60)
-    if ended == "archived":
-        bench.run(finish.archive(bench.queue, [finish.Archived(run.entry, "a", message)]))
-    else:
-        bench.run(finish.retain(bench.queue, [finish.Retained(run.entry, message)]))
+    end_after_a_step(bench, ended)
     assert bench.runner.drive(actions.run_task(bench.queue, "a", from_start=from_start)) == "moved"
     bench.fetch()
     assert bench.run(read_attempt(bench.queue, "a")).fields == left
+
+
+AFTER_GO = {
+    "dead letter rerun": ("archived", lambda go: go.run_task("a"), CHARGED),
+    "completed task rerun": ("completed", lambda go: go.run_task("a"), {}),
+    "new task": ("archived", lambda go: go.enqueue("a", retention=60), {}),
+    "new task with odd text": ("archived", lambda go: go.enqueue("a", kind='"state":5'), {}),
+    "new delayed task": ("archived", lambda go: (go.schedule("a", 0), go.forward()), {}),
+    "new task run early": ("archived", lambda go: (go.schedule("a", 2**32), go.run_task("a")), {}),
+}
+
+
+@pytest.mark.parametrize(("ended", "act", "left"), AFTER_GO.values(), ids=AFTER_GO)
+def test_of_the_ids_that_chronos_go_queues_again_only_a_dead_letter_keeps_its_steps(
+    bench: Bench, ended: str, act: Callable[[Go], object], left: dict[str, bytes]
+) -> None:
+    end_after_a_step(bench, ended)
+    act(Go(bench))
+    (run,) = bench.fetch()
+    assert (found_in(run.msg)[1] if isinstance(run.msg, list) else {}) == left
+    assert bench.run(read_attempt(bench.queue, "a")).fields == left
+
+
+def test_a_dead_letter_that_chronos_go_reruns_no_longer_counts_as_cancelled(bench: Bench) -> None:
+    """Otherwise its next failure would be reported as that cancellation."""
+    end_after_a_step(bench, "archived")
+    bench.redis.hset(bench.queue.task("a"), mapping={"cancel": "0-0", "error": "cancelled"})
+    Go(bench).run_task("a")
+    bench.fetch()
+    assert not bench.hash().keys() & {"cancel", "error"}
 
 
 def test_what_an_earlier_task_of_the_same_id_has_left_is_deleted(bench: Bench) -> None:

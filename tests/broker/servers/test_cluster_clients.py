@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosd import AsyncClient, BrokerUnavailable, Client, DuplicateTask, Inspector, State
+from chronosd import AsyncClient, BrokerUnavailable, Client, DuplicateTask, Inspector, State, TaskIdConflict
 from chronosd.broker.commands import BATCH
 from chronosd.cli.main import main
 from chronosd.client.draft import TaskInfo
@@ -42,6 +42,12 @@ def test_tasks_are_enqueued_into_queues_of_all_nodes(
     assert inspector.queue_names() == tuple(queues)
     assert [one.pending for one in inspector.stats_of(queues)] == [10, 10, 10]
     assert [one.scheduled for one in inspector.stats_of(queues)] == [1, 0, 0]
+
+
+def test_an_id_that_must_not_be_reused_conflicts_on_all_nodes(client: Client, queues: list[str]) -> None:
+    options = {"task_id": "{a}", "retention": "1h", "reuse_id": False}
+    with pytest.raises(TaskIdConflict, match=r"stored tasks.*\(tasks enqueued: 3\)"):
+        client.enqueue_many([("k", {}, {"queue": queue, **options}) for queue in queues * 2])
 
 
 def test_debounced_calls_with_a_key_are_merged_on_all_nodes(client: Client, queues: list[str]) -> None:

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from chronosd import BrokerUnavailable, Client, Task, trace
+from chronosd import BrokerUnavailable, Client, Task, TaskIdConflict, trace
 from chronosd.client.outbox_table import DDL
 from chronosd.contrib.django import close_connections, close_connections_async, enqueue_on_commit, setup
 from chronosd.errors import InvalidTask
@@ -191,6 +191,13 @@ def test_with_the_app_a_task_is_saved_with_the_transaction_and_nothing_is_raised
     (row,) = outbox.all()
     assert (row.task_id, row.kind, row.args) == (kept.id, "email:welcome", '{"user_id":1}')
     assert "to Redis; a daemon will" in caplog.text
+
+
+def test_an_id_that_must_not_be_reused_conflicts_after_the_commit() -> None:
+    client = RecordingClient(inline=True, handlers={"k": lambda task: None})
+    enqueue_on_commit(client, "k", task_id="ada", retention="1h")
+    with pytest.raises(TaskIdConflict, match="stored task"):
+        enqueue_on_commit(client, "k", task_id="ada", retention="1h", reuse_id=False)
 
 
 def test_with_the_app_a_recording_client_still_records(outbox: Any) -> None:
