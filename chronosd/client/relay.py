@@ -241,7 +241,7 @@ class Relay:
                 if not is_cluster and reply.trouble in (ErrorClass.RETRY, ErrorClass.RECONNECT):
                     raise reply  # no answer, or no login: it would be the same for all further rows
                 postponed = postponed or f"queue {draft.queue.name}: {reply}"
-            elif reply == "conflict" and draft.new.may_reuse_id:  # else it is a duplicate, and never wanted
+            elif reply == "conflict" and draft.new.may_reuse_id:  # else it is deleted, like any duplicate
                 # Its receipt refuses it for good. With a new one, an operator can clear the error to send it.
                 errors.append((_text(refusal(draft)), with_new_receipt(by_seq[seq].options), seq))
             else:

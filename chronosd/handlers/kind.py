@@ -63,8 +63,14 @@ def check_option_names(given: Iterable[str], known: Collection[str]) -> None:
 def _advice(name: str, known: Collection[str]) -> str:
     if name in _ADVICE and name not in known:
         return _ADVICE[name].format(name)
-    near = get_close_matches(name, known, n=1)
-    return f"did you mean {near[0]!r}?" if near else f"the options are {', '.join(sorted(known))}"
+    near = similar_option(name, known)
+    return f"did you mean {near!r}?" if near else f"the options are {', '.join(sorted(known))}"
+
+
+def similar_option(name: str, known: Iterable[str]) -> str | None:
+    """The option that ``name`` probably misspells. An argument such as ``user_id`` is not ``reuse_id``."""
+    candidates = [option for option in known if option != "reuse_id" or name.startswith("reu")]
+    return next(iter(get_close_matches(name, candidates, n=1)), None)
 
 
 class DeclarationOptions(KindOptions, PolicyOptions, total=False):
