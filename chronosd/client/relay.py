@@ -168,7 +168,7 @@ class Relay:
             report_rejected((draft for _, draft in done), self._wait)
             deleted += len(done)
             sent += sum(draft.reply in ("pending", "scheduled") for _, draft in done)
-            duplicates += [problem for _, draft in done if (problem := refusal(draft))]
+            duplicates += [reason for _, draft in done if (reason := refusal(draft))]
         self.backlog = yield from _count(database)
         return replace(
             self.backlog, deleted=deleted, sent=sent, duplicates=tuple(duplicates), postponed=postponed
