@@ -147,6 +147,25 @@ def test_of_the_ids_that_chronos_go_queues_again_only_a_dead_letter_keeps_its_st
     assert bench.run(read_attempt(bench.queue, "a")).fields == left
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_chronos_go_reruns_with_its_steps_a_dead_letter_that_no_worker_has_written(
+    bench: Bench, is_cancelled: bool
+) -> None:
+    run = bench.take()
+    store(bench, run, CHARGED)
+    if is_cancelled:
+        retry(bench, run)
+        for _ in range(2):  # the second time, it is cancelled between its rerun and its delivery
+            bench.runner.drive(actions.cancel_task(bench.queue, "a"))
+            assert Go(bench).run_task("a")
+    else:
+        bench.run(finish.archive(bench.queue, [finish.Archived(run.entry, "a", None)]))
+        assert Go(bench).run_task("a")
+    (again,) = bench.fetch()
+    assert isinstance(again.msg, list)
+    assert (found_in(again.msg)[1], bench.stored()) == (CHARGED, bench.message("a"))
+
+
 def test_a_dead_letter_that_chronos_go_reruns_no_longer_counts_as_cancelled(bench: Bench) -> None:
     """Otherwise its next failure would be reported as that cancellation."""
     end_after_a_step(bench, "archived")

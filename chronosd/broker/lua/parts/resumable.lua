@@ -6,7 +6,8 @@ local CLOCKS = 5 -- seconds by which the clocks of a worker and the server may d
 -- Whether a cancellation archives this waiting task, instead of deleting it.
 local function is_resumable(key, msg, archived)
   local steps, sid = unpack(redis.call('HMGET', key, 'steps', 'sid')) -- without `sid`: see take.lua
-  if not (steps and sid) or has_discard(msg) or type(redis.pcall('ZCARD', archived)) == 'table' then return false end
+  local has_own_steps = steps and (sid or string.find(msg, '"state":' .. ARCHIVED, 1, true))
+  if not has_own_steps or has_discard(msg) or type(redis.pcall('ZCARD', archived)) == 'table' then return false end
   for _, field in ipairs(redis.call('HKEYS', key)) do
     if string.sub(field, 1, 5) == 'step:' then return true end
   end
