@@ -144,6 +144,7 @@ def test_the_dead_letters_that_match_run_again_and_a_dry_run_lists_them(bench: B
         "queue": "q",
         "run": 1,
         "refused": 0,
+        "left_out": 0,
     }
     assert call("task", "run-all", "q", "--since", "1h", "--rate", "1000/sec", "--limit", "1").code == 0
     assert sorted(bench.look().waiting) == ["a", "b"]

@@ -269,6 +269,7 @@ def test_errors_as_json(bench: Bench, bench_url: str, call: Callable[..., str]) 
         "kind": "mail:send",
         "error": "KeyError: 'x'",
         "count": 1,
+        "decisions": 0,
         "last_24h": 1,
         "sample": "a",
     }
