@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from chronosd.ipc.costs import map_file, open_file
+from chronosd.ipc.row_locks import try_lock, unlock
 
 _ROWS = 512
 _MAX_KINDS = 21
@@ -79,7 +80,7 @@ class Reservations:
         """
         abandoned, self._abandoned = self._abandoned, {}
         for row in abandoned:
-            if self._try_lock(row):
+            if try_lock(self._fd, row):
                 self._leave_row()
                 self._own = row
                 break
@@ -118,20 +119,20 @@ class Reservations:
     def _lock_empty_row(self) -> int:
         """Also finds the abandoned rows. Raises OSError if every row is taken."""
         for row in self._used_rows():
-            if self._try_lock(row):
+            if try_lock(self._fd, row):
                 _PID.pack_into(self._map, row, _ENDED)  # after a restart, another process may have the id
                 if (reservation := self._read(row)).kinds:
                     self._abandoned[row] = reservation
-                self._unlock(row)
+                unlock(self._fd, row)
         for row in range(0, len(self._map), _ROW.size):
-            if row not in self._abandoned and self._try_lock(row):
+            if row not in self._abandoned and try_lock(self._fd, row):
                 return row
         raise OSError("every row is taken")
 
     def _leave_row(self) -> None:
         self.publish(Reservation())
         _PID.pack_into(self._map, self._own, _ENDED)
-        self._unlock(self._own)
+        unlock(self._fd, self._own)
 
     def _used_rows(self) -> Iterator[int]:
         for row in range(0, len(self._map), _ROW.size):
@@ -156,17 +157,3 @@ class Reservations:
             _PID.pack_into(self._map, row, _ENDED)
             return False
         return True
-
-    def _try_lock(self, row: int) -> bool:
-        import fcntl  # Windows lacks it
-
-        try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, row)
-        except (BlockingIOError, PermissionError):
-            return False
-        return True
-
-    def _unlock(self, row: int) -> None:
-        import fcntl
-
-        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, row)
