@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from logging import LogRecord
 from typing import Any
 from weakref import ref
 
@@ -75,8 +76,8 @@ class Run:
     """Its thread's CPU time on entering the handler, if known."""
     cpu_s: float = 0.0
     """The CPU time that its thread has used in the handler; set when the handler returns."""
-    log_lines: deque[tuple[float, str, str, str]] | None = None
-    """Time, level, logger and text of its last log lines; see `chronosd.worker.execution.attempt_log`."""
+    log_lines: deque[tuple[float, str, str, str, ref[LogRecord] | None]] | None = None
+    """Time, level, logger, text and record of its last log lines: `chronosd.worker.execution.attempt_log`."""
     log_count: int = 0
     saved_log_count: int = 0
     """``log_count`` when its lines were last stored while it was running."""

@@ -74,6 +74,14 @@ HANDLERS = """
         alone.handlers[0].addFilter(redact)
         alone.debug("below the handler's level")
         alone.info("card 4242")
+        try:
+            {}["key"]
+        except KeyError:
+            alone.exception("\\x1b[31mred\\x1b[0m\\nlookup")
+        logging.root.addHandler(file := logging.FileHandler("shop.log"))  # after the daemon's handler
+        file.format = lambda record: record.getMessage().replace("4242", "####")
+        log.info("card 4242")
+        logging.root.removeHandler(file)
         raise ValueError
 
     @handler("many")
@@ -188,6 +196,8 @@ def test_lines_are_kept_as_they_were_logged_but_without_secrets(shop):
         "\\x1b[2J\\ud800",
         "lookup\nKeyError: 'key'",
         "card ****",
+        "red\nlookup\nKeyError: 'key'",
+        "card ####",
     ]
     first = task.log.lines[0]
     assert (first.level, first.logger, task.log.attempt, task.log.omitted) == ("info", "shop", 1, 0)
@@ -253,7 +263,7 @@ def test_lines_are_kept_under_any_configuration_until_a_reload_turns_that_off(da
     one, shop = daemon(handlers=HANDLERS, config=CONFIG).start(), Shop(client)
     task = shop.run("reconfigured")
     assert task.message.last_err == "ValueError"
-    assert texts(task) == ["still kept", "own processors order=7"]
+    assert texts(task) == ["still kept", '{"order": 7, "event": "own processors"}']
     shown = json.loads(one.run_command("task", "show", task.id, "--json").stdout)
     assert shown["log"]["lines"][0]["text"] == "still kept"
     old = one.worker_pids()

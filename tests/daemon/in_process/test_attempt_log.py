@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from tests.support.waiting import LONG_S
 
 PROGRAM = """
-    import json, logging, sys, structlog
+    import json, logging, sys, orjson, structlog
     from chronosd import Inspector, TaskFailed, Worker, handler, testing
 
     logging.getLogger("chronosd").setLevel("CRITICAL")
@@ -24,6 +25,10 @@ PROGRAM = """
             while frame.f_code.co_filename == logging.__file__:
                 frame = frame.f_back
             print(frame.f_code.co_name, record.getMessage(), file=sys.stderr)
+
+    class Redacts:
+        def __init__(self, stream):
+            self.write, self.flush = lambda text: stream.write(text.replace("4242", "****")), stream.flush
 
     @handler("charge", max_retry=0)
     def charge():
@@ -43,46 +48,53 @@ PROGRAM = """
         testing.run(charge)  # outside a worker, the hooks do nothing
     print(json.dumps(log and [line.text for line in log.lines]))
 """
+DEFAULT_EVENT = "[warning  ] event card=4242"
 PRINTED = (
     "structlog.configure([redact, callsite, structlog.processors.KeyValueRenderer()], logger_factory={})"
 )
 SETUPS = {
-    "nothing": ("pass", ["warning", "event card='4242'"]),
-    "basicConfig": ("logging.basicConfig(level='INFO')", ["info", "warning", "event card='4242'"]),
-    "a handler that finds its caller": (
-        "logging.root.addHandler(FindsCaller())",
-        ["warning", "event card='4242'"],
+    "nothing": ("pass", ["warning", DEFAULT_EVENT]),
+    "basicConfig": (
+        "logging.basicConfig(level='INFO')",
+        ["INFO:shop:info", "WARNING:shop:warning", DEFAULT_EVENT],
     ),
+    "a handler that finds its caller": ("logging.root.addHandler(FindsCaller())", [DEFAULT_EVENT]),
     "a silenced logger": (
         "shop = logging.getLogger('shop'); shop.addHandler(logging.NullHandler()); shop.propagate = False",
-        ["event card='4242'"],
+        [DEFAULT_EVENT],
+    ),
+    "two handlers": (
+        "logging.root.handlers = [logging.StreamHandler(), logging.StreamHandler()]",
+        ["warning", DEFAULT_EVENT],
+    ),
+    "streams that may redact": (
+        "sys.stdout = Redacts(sys.stdout); logging.basicConfig(stream=Redacts(sys.stderr))",
+        [],
     ),
     "a formatter that changes the types of a record's fields": (
         "own = logging.StreamHandler(); own.format = lambda r: vars(r).update(**odd) or r.msg;"
         " odd = dict(message=dict(order=7), created='now'); logging.root.addHandler(own)",
-        ["warning", "event card='4242'"],
+        ["warning", DEFAULT_EVENT],
     ),
     "a value with __structlog__": (
         "Card = type('Card', (), dict(__structlog__=lambda _: '****'));"
         " structlog.configure([lambda _, __, event: dict(event, card=Card()),"
         " structlog.processors.JSONRenderer()],"
         " logger_factory=structlog.PrintLoggerFactory(sys.stderr))",
-        ["warning", "event card='****'"],
+        ["warning", '{"card": "****", "event": "event"}'],
     ),
     "structlog's processors": (
         PRINTED.format("structlog.PrintLoggerFactory(sys.stderr)"),
-        ["warning", "event card='****' func_name='charge'"],
+        ["warning", "card='****' event='event' func_name='charge'"],
     ),
     "structlog through logging": (
         PRINTED.format("structlog.stdlib.LoggerFactory(), wrapper_class=structlog.stdlib.BoundLogger"),
         ["warning", "card='****' event='event' func_name='charge'"],
     ),
-    "structlog's formatter": (
-        "structlog.configure([redact, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],"
-        " logger_factory=structlog.stdlib.LoggerFactory()); own = logging.StreamHandler();"
-        " own.setFormatter(structlog.stdlib.ProcessorFormatter(structlog.processors.JSONRenderer()));"
-        " logging.root.addHandler(own)",
-        ["warning", "event card='****'"],
+    "structlog's bytes": (
+        "structlog.configure([redact, structlog.processors.JSONRenderer(orjson.dumps)],"
+        " logger_factory=structlog.BytesLoggerFactory(sys.stderr.buffer))",
+        ["warning", '{"card":"****","event":"event"}'],
     ),
 }
 
@@ -97,7 +109,8 @@ def test_lines_are_kept_and_the_application_s_output_is_unchanged(program, name)
         output, errors = process.communicate(timeout=LONG_S)
         assert process.returncode == 0, errors
         *printed, kept = output.splitlines()
-        assert json.loads(kept) == (expected if mode == "on" else None)
+        texts = [re.sub(r"^\d\S+ \S+ |(?<=event) +(?= card)", "", text) for text in json.loads(kept) or ()]
+        assert texts == (expected if mode == "on" else [])
         outputs[mode] = [line.partition("[")[2] for line in printed], errors  # without structlog's time
     assert outputs["on"] == outputs["off"]
-    assert ("warning" in outputs["on"][1]) == ("warning" in expected)
+    assert ("warning" in outputs["on"][1]) == (name != "a silenced logger")
