@@ -167,16 +167,24 @@ class _Encoder:
         self._open: set[int] = set()
         self._with_details = with_details
         self._room = _ROOM_FOR_TEXT if with_details else 0
+        self._hidden: set[str | bytes] = set()
+        """Hidden SQL parameters. The error that SQLAlchemy wraps may hold one, as a UnicodeError does."""
 
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
         self._open.add(id(error))
         members = {name: value for name, value in _members(error) if value is not None}
         if isinstance(error, AttributeError):
             members.pop("obj", None)  # Python attaches it, and it may be the application's settings
+        attributes, text = members | vars(error), str(error)[:_MAX_TEXT]
+        withheld = {}
+        if attributes.get("hide_parameters") and attributes.get("params"):  # SQLAlchemy's StatementError
+            parameters = attributes.pop("params")
+            self._hidden.update(string for string in _strings(parameters) if str(string) not in text)
+            withheld["params"] = _remnant(parameters, {})
         form: dict[str, Any] = {
             "classes": [_name_of(one) for one in type(error).__mro__ if issubclass(one, BaseException)],
-            "text": str(error)[:_MAX_TEXT].encode(errors="backslashreplace").decode(),
-            "attributes": {name: self.value(one, depth) for name, one in (members | vars(error)).items()},
+            "text": text.encode(errors="backslashreplace").decode(),
+            "attributes": {name: self.value(one, depth) for name, one in attributes.items()} | withheld,
         }
         if isinstance(error, BaseExceptionGroup):
             form["group"] = [error.message, [self.error(one, depth + 1) for one in error.exceptions]]
@@ -194,6 +202,8 @@ class _Encoder:
         """A JSON scalar, or a list of a tag and its values."""
         kind = type(value)
         self._left -= 1
+        if self._is_hidden(value):
+            return _remnant(value, {})
         if _is_plain(value, _MAX_TEXT):
             return value
         if kind in _SCALARS and not (kind is bytes and len(value) > _MAX_TEXT):
@@ -212,12 +222,12 @@ class _Encoder:
         attributes = {
             name: one
             for name, one in (*_made_up(value), *_members(value), *getattr(value, "__dict__", {}).items())
-            if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT)
+            if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT) and not self._is_hidden(one)
         }
-        others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
-        others += [_DYNAMIC] if hasattr(kind, "__getattr__") else []
-        others += [_TEXT] if isinstance(value, str | bytes | bytearray) else []
-        return ["remnant", kind.__qualname__, _is_true(value), attributes, " ".join(others)]
+        return _remnant(value, attributes)
+
+    def _is_hidden(self, value: Any) -> bool:
+        return type(value) in (str, bytes) and value in self._hidden
 
     def _long_text(self, value: str | bytes) -> Any:
         """Its form if there is room for it; otherwise None."""
@@ -228,6 +238,23 @@ class _Encoder:
             return None
         self._room -= size
         return form
+
+
+def _remnant(value: Any, attributes: dict[str, Any]) -> list[Any]:
+    """The form of a `Remnant` that has only these attributes of a value."""
+    others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
+    others += [_DYNAMIC] if hasattr(type(value), "__getattr__") else []
+    others += [_TEXT] if isinstance(value, str | bytes | bytearray) else []
+    return ["remnant", type(value).__qualname__, _is_true(value), attributes, " ".join(others)]
+
+
+def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
+    """The strings among SQL parameters, which are one row or a list of rows."""
+    if type(parameters) in (str, bytes):
+        yield parameters
+    elif levels and isinstance(parameters, Mapping | list | tuple):
+        for item in parameters.values() if isinstance(parameters, Mapping) else parameters:
+            yield from _strings(item, levels - 1)
 
 
 def _is_plain(value: Any, longest: int) -> bool:

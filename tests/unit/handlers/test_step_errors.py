@@ -195,6 +195,15 @@ def test_an_error_that_cannot_be_replayed_is_raised_by_a_new_call_with_a_warning
     assert reason in caplog.text
 
 
+def test_hidden_sql_parameters_are_not_replayed_so_their_use_repeats_the_step(caplog):
+    error = sqlalchemy.exc.IntegrityError("insert", ("token",), ValueError("taken"), hide_parameters=True)
+    assert seen_in_attempts(raising(error), str) == ([str(error)] * 2, 1)
+    assert seen_in_attempts(raising(error), lambda error: error.params[0]) == (["token"] * 2, 2)
+    assert "step 'fails' is called again" in caplog.text
+    error.hide_parameters = False
+    assert seen_in_attempts(raising(error), lambda error: error.params[0]) == (["token"] * 2, 1)
+
+
 def test_too_many_errors_are_reported_once_and_fail_nothing(caplog):
     def handler(task):
         for _ in range(MAX_ERRORS + 5):
