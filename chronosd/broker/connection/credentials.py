@@ -37,7 +37,7 @@ class Login(NamedTuple):
     password: str | None
 
     def __repr__(self) -> str:
-        return f"Login({self.username!r}, ***)"
+        return "Login(***)"  # a URL without its colon makes the password the user
 
     def stripped(self, refusal: Exception) -> Login | None:
         """The login to try after a refusal: white space around a password is usually an editor's."""

@@ -30,7 +30,13 @@ from tests.support.waiting import LONG_S, wait_until
     ("url", "shown"),
     [
         ("redis://127.0.0.1:6379/0", "redis://127.0.0.1:6379/0"),
-        ("redis://user@h:1/0", "redis://user@h:1/0"),
+        ("redis://hunter2@h:1/0", "redis://***@h:1/0"),
+        ("rediss:///hun+ter/2=@h", "rediss://***@h"),
+        ("valkey+sentinel://hunter2@a:1,b:2/m", "valkey+sentinel://***@a:1,b:2/m"),
+        ("redis://ada@shop.example:hunter2@h", "redis://***@h"),
+        ("unix://hunter2@/run/redis.sock", "unix://***@/run/redis.sock"),
+        ("unix:///run/redis@6379.sock", "unix:///run/redis@6379.sock"),
+        ("https://shop.example/@ada", "https://shop.example/@ada"),
         ("redis://:hunter2@h", "redis://:***@h"),
         ("redis://user:hunt:er2@h:1/0", "redis://user:***@h:1/0"),
         ("redis://user:hun/ter2@h:1/0", "redis://user:***@h:1/0"),
@@ -61,6 +67,11 @@ def test_a_value_that_was_meant_to_be_a_url_is_masked_whatever_it_holds() -> Non
     assert mask("u:hunter2@h", is_url=True) == "u:***@h"
     assert mask("redis://u:hun ter'2@h", is_url=True) == "redis://u:***@h"
     assert mask("unix:///x?password=hun ter2", is_url=True) == "unix:///x?password=***"
+    assert mask("reddis://hunter2@h", is_url=True) == "reddis://***@h"
+
+
+def test_the_user_of_another_kind_of_url_stays_in_a_text() -> None:
+    assert mask("cloning ssh://git@h/shop") == "cloning ssh://git@h/shop"
 
 
 def test_a_long_text_without_passwords_takes_no_time() -> None:
@@ -68,6 +79,7 @@ def test_a_long_text_without_passwords_takes_no_time() -> None:
     began = time.thread_time()
     mask("a@b" + "://a:" * 200_000)
     mask("a@b" + "://a:" * 200_000, is_url=True)
+    mask("a@b" + "redis://" * 20_000)
     assert time.thread_time() - began < 10
 
 
