@@ -1,7 +1,8 @@
 """The value that ``task signal`` sends: its argument, what is piped to it, or true.
 
 Without an argument, stdin may be meant for another reader, such as the loop around the command. Input is
-therefore consumed only if the parent process is known to have another stdin.
+therefore consumed only if the parent process is known to have another stdin. A script should not depend on
+that, so an omitted value gets a note unless stdin is a terminal.
 """
 
 from __future__ import annotations
@@ -35,14 +36,24 @@ _ID: Final = re.compile(rb"\s*(?=\w)(?=.*\d)(?![\d.]+\s*$)", re.MULTILINE)
 def signal_value(argument: str | None) -> Any:
     """Raises InvalidTask if the value is not JSON, or if it is unclear whether stdin holds it."""
     if argument is None:
-        piped = _piped()
-        return _decoded(piped, "the value on stdin") if piped.strip() else True
+        return _omitted()
     if argument != "-":
         return _decoded(argument, "the value")
     given = sys.stdin.buffer.read(_MAX_BYTES)
     if not given.strip():
         raise InvalidTask("expected a JSON value on stdin, but it is empty")
     return _decoded(given, "the value on stdin")
+
+
+def _omitted() -> Any:
+    if sys.stdin is not None and sys.stdin.isatty():
+        return True
+    if not (piped := _piped()).strip():
+        note("no value was given, so true is sent; pass true, or - to wait for a value on stdin")
+        return True
+    value = _decoded(piped, "the value on stdin")
+    note("no value was given, so the input on stdin is sent; pass - to read it reliably")
+    return value
 
 
 def _decoded(given: str | bytes, what: str) -> Any:
@@ -71,16 +82,14 @@ def _piped() -> bytes:
         status = os.fstat(fd)
     except (OSError, ValueError):
         return b""
-    if stat.S_ISCHR(status.st_mode) or stat.S_ISDIR(status.st_mode):  # a terminal, or /dev/null
+    if stat.S_ISCHR(status.st_mode) or stat.S_ISDIR(status.st_mode):  # such as /dev/null
         return b""
-    if sys.platform == "win32":  # it cannot poll a pipe
-        note("stdin is ignored, so the value is true; pass - to read it")
-        return b""
-    if not _is_readable(fd):
-        note(f"no input on stdin within {_IDLE_S} s, so the value is true; pass true, or - to wait for input")
+    if sys.platform == "win32" or not _is_readable(fd):  # Windows cannot poll a pipe
         return b""
     if _is_own(status):
         return _read_until_idle(fd)
+    if stat.S_ISREG(status.st_mode) and os.lseek(fd, 0, os.SEEK_CUR) > 0:  # the parent is reading this file
+        return b""
     if _has_unread(fd, status) and not _ID.match(_peek(fd, status)):
         raise InvalidTask(
             "stdin has input that may be meant for the calling script;"
@@ -112,7 +121,7 @@ def _has_unread(fd: int, status: os.stat_result) -> bool:
     import termios
 
     if stat.S_ISREG(status.st_mode):
-        return os.lseek(fd, 0, os.SEEK_CUR) < status.st_size
+        return status.st_size > 0
     return any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))
 
 
@@ -121,7 +130,7 @@ def _peek(fd: int, status: os.stat_result) -> bytes:
     import ctypes
 
     if stat.S_ISREG(status.st_mode):
-        return os.pread(fd, _PEEKED_BYTES, os.lseek(fd, 0, os.SEEK_CUR))
+        return os.pread(fd, _PEEKED_BYTES, 0)
     if sys.platform != "linux":
         return b""
     reading, writing = os.pipe()

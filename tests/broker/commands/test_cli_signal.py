@@ -20,6 +20,7 @@ from tests.support.terminal import Terminal
 from tests.support.waiting import LONG_S
 
 IDS = ("job-1", "5b1c3c9e-0000-4000-8000-000000000000", "job-3")
+TRUE_IS_SENT = "no value was given, so true is sent"
 
 
 @pytest.fixture
@@ -52,20 +53,25 @@ def shell(bench_url, namespace, tmp_path):
 @pytest.mark.parametrize(
     "script",
     [
-        "echo '{\"approved\": false}' | send job-1 go",
         "printf '{\\n\"approved\": false\\n}' > value; send job-1 go - < value",
         "(sleep 3; echo '{\"approved\": false}') | send job-1 go -",
         "echo true | send job-1 go '{\"approved\": false}'",
     ],
 )
-def test_a_piped_value_is_sent_unless_there_is_an_argument(shell, sent, script):
+def test_an_argument_or_a_dash_decides_the_value(shell, sent, script):
     done = shell(script)
     assert (done.returncode, done.stderr, sent()[0]) == (0, "", {"approved": False})
 
 
-def test_without_input_the_value_is_true(shell, sent):
+def test_a_piped_value_is_sent_with_a_note(shell, sent):
+    done = shell("echo '{\"approved\": false}' | send job-1 go")
+    assert (done.returncode, sent()[0]) == (0, {"approved": False})
+    assert "the input on stdin is sent; pass -" in done.stderr
+
+
+def test_without_input_the_value_is_true_with_a_note(shell, sent):
     done = shell(f"send {IDS[0]} go < /dev/null; send {IDS[1]} go <&-; true | send {IDS[2]} go")
-    assert (done.stderr, sent()) == ("", [True] * 3)
+    assert (done.stderr.count(TRUE_IS_SENT), sent()) == (3, [True] * 3)
 
 
 def test_a_terminal_is_not_read(sent, bench_url, namespace, tmp_path):
@@ -73,6 +79,7 @@ def test_a_terminal_is_not_read(sent, bench_url, namespace, tmp_path):
     with Terminal(*words, env=os.environ, cwd=tmp_path) as terminal:
         terminal.type("false\n")
         assert (terminal.wait(), sent()[0]) == (0, True)
+    assert TRUE_IS_SENT not in terminal.text
 
 
 @pytest.mark.parametrize(("written", "value"), [(b"", True), (b"false", False)])
@@ -82,14 +89,26 @@ def test_a_pipe_that_stays_open_does_not_block(shell, sent, written, value):
         pipe.write(written)
         done = shell("exec send job-1 go", stdin)
     assert sent()[0] is value
-    assert ("no input on stdin" in done.stderr) == value
+    assert (TRUE_IS_SENT in done.stderr) == value
 
 
 @pytest.mark.parametrize("loop", ["cat ids | {}", "{} < ids"])
 def test_a_loop_over_ids_keeps_its_input(shell, sent, tmp_path, loop):
     (tmp_path / "ids").write_text("\n".join(IDS) + "\n")
     done = shell(loop.format("while read id; do send $id go; done"))
-    assert (done.stderr, sent()) == ("", [True] * 3)
+    assert (done.stderr.count(TRUE_IS_SENT), sent()) == (3, [True] * 3)
+
+
+def test_a_file_that_the_caller_has_begun_to_read_is_not_the_value(shell, client, bench, ns):
+    ids = [client.enqueue("kind", task_id=number).id for number in ("1001", "1002")]
+    shell("printf '1001\\n1002\\n' > ids; while read id; do send $id go; done < ids")
+    stored = [bench.redis.hget(ns.queue("default").task(task_id), Field.SIGNAL + "go") for task_id in ids]
+    assert [raw and json.loads(raw) for raw in stored] == [True, True]
+
+
+def test_a_shared_file_that_nobody_has_read_may_be_the_value(shell, sent):
+    done = shell("echo false > value; (send job-1 go; echo $?) < value")
+    assert (done.stdout, sent()[0]) == ("2\n", None)
 
 
 @pytest.mark.parametrize("line", ["42", '{"id": 7}', "rejected"])
@@ -135,5 +154,7 @@ def test_the_advice_for_an_answer_is_a_boolean(bench_url, value, advice):
 def test_a_note_names_the_awaited_signals_if_none_has_the_name(flow, bench_url, namespace, name, note):
     parent = Gatherer(flow)
     parent.sleep_in(parent.children(1) | {"approve": Wait(until=time.time() + 3600), "reject": Wait()})
-    done = CliRunner().invoke(signal, [parent.id, name, "--redis", bench_url, "--namespace", namespace])
+    done = CliRunner().invoke(
+        signal, [parent.id, name, "true", "--redis", bench_url, "--namespace", namespace]
+    )
     assert (done.exit_code, done.stderr.strip().removeprefix("chronosd: ")) == (0, note)
