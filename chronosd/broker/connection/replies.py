@@ -30,6 +30,13 @@ _CODES: dict[str, ErrorClass] = {
     "UNKILLABLE": ErrorClass.RETRY,
     "NOGROUP": ErrorClass.RECREATE,
 }
+_STREAM_DELETED = "UNBLOCKED the stream key no longer exists"
+"""What a blocked read gets instead of NOGROUP."""
+DATA_LOST = (
+    "the server has lost its data, with this queue's tasks; look for FLUSHDB, such as cache.clear() on the"
+    " same database, for eviction, or for a restart or failover without persistence"
+)
+"""Explains `ErrorClass.RECREATE` for a queue that a daemon has been serving."""
 _FULL = "max number of clients"
 _FULL_REPLY = f"-ERR {_FULL}".encode()
 """What a server begins to write, unasked, before it closes a connection for which it has no room."""
@@ -54,6 +61,8 @@ def classify(message: str) -> BrokerError:
         message = f"{message}: the server is part of a Redis Cluster; begin the URL with redis+cluster://"
     found = _CODE.match(message)
     trouble = _CODES[found[1]] if found else ErrorClass.OPERATOR
+    if message.startswith(_STREAM_DELETED):
+        trouble = ErrorClass.RECREATE
     if _FULL in message:  # it has no code of its own, and passes by itself
         trouble = ErrorClass.RETRY
         message += "; raise the server's maxclients, or use fewer connections (see `chronosd help redis`)"

@@ -17,7 +17,7 @@ from typing import Any
 
 from chronosd.broker import server
 from chronosd.broker.commands import Command, Operation, send_each
-from chronosd.broker.connection.replies import refuses_writes
+from chronosd.broker.connection.replies import DATA_LOST, refuses_writes
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import consume, enqueue, limits
 from chronosd.errors import BrokerError, ErrorClass
@@ -186,7 +186,7 @@ class QueueSetup:
             errors[""] = registered
         for name, is_created in succeeded(names, replies[: len(names)], errors):
             if is_created and name in self.ready:
-                log.warning("consumer group had vanished, created again", queue=name)
+                log.warning("consumer group had vanished, created again", queue=name, reason=DATA_LOST)
             self.ready.add(name)
         # One queue is enough: a key of the wrong type under another must not keep the daemon from starting.
         is_any_ready = any(name not in errors for name in served)

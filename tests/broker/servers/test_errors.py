@@ -53,6 +53,7 @@ SHA = "b1946ac92492d2347c6235b4d2611184b1946ac9"
         ),
         ("@user_script: 5: -READONLY You can't write against a read only replica.", ErrorClass.RECONNECT),
         ("UNBLOCKED force unblock from blocking operation, instance state changed", ErrorClass.RECONNECT),
+        ("UNBLOCKED the stream key no longer exists", ErrorClass.RECREATE),
         (
             "NOGROUP No such key 'k' or consumer group 'chronos' in XREADGROUP with GROUP option",
             ErrorClass.RECREATE,

@@ -31,6 +31,7 @@ def test_a_new_queue_has_its_group_and_is_served_when_the_reload_is_over(
         assert [group["name"] for group in groups] == [GROUP.encode()]
     wait_until(lambda: {waiting, delayed} <= set(one.ledger.ends()), what="the ready and the delayed task")
     assert "NOGROUP" not in one.log_text()
+    assert "lost its data" not in one.log_text()
 
 
 def test_a_removed_queue_keeps_what_it_has_and_resumes_when_it_is_put_back(

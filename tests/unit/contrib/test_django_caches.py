@@ -1,0 +1,68 @@
+"""Which of Django's caches would delete the tasks."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from django.core.cache.backends.redis import RedisCache
+
+from chronosd.config.load import load
+from chronosd.contrib.django import caches
+
+REDIS = "django.core.cache.backends.redis.RedisCache"
+
+
+@pytest.fixture
+def warnings(tmp_path, monkeypatch):
+    def warnings(url, cache):
+        (tmp_path / "chronos.yaml").write_text(f"redis: {url}\nqueues: [default]\ndjango: settings\n")
+        monkeypatch.setattr(caches, "settings", SimpleNamespace(CACHES={"pages": cache}))
+        return list(caches.cache_warnings(load(tmp_path / "chronos.yaml")))
+
+    return warnings
+
+
+@pytest.mark.parametrize("database", [0, 1])
+@pytest.mark.parametrize("options", [{}, {"db": "1"}])
+@pytest.mark.parametrize(
+    "location",
+    [
+        "redis://cache",
+        "redis://cache/",
+        "redis://:hunter2@CACHE:6379/0",
+        "redis://cache/1",
+        "redis://cache/0?db=1",
+        "redis://cache:6380",
+        "redis://cache/1,redis://replica/1",
+        ["redis://primary", "redis://cache"],
+    ],
+)
+def test_the_warning_follows_the_database_that_django_would_flush(warnings, location, options, database):
+    given = (
+        RedisCache(location, {"OPTIONS": options})._cache._get_connection_pool(write=True).connection_kwargs
+    )
+    flushed = given["host"], given.get("port", 6379), int(given.get("db", 0))
+    found = warnings(
+        f"redis://cache/{database}", {"BACKEND": REDIS, "LOCATION": location, "OPTIONS": options}
+    )
+    assert len(found) == (flushed == ("cache", 6379, database))
+    assert all("CACHES['pages']" in text and "hunter2" not in text for text in found)
+
+
+@pytest.mark.parametrize(
+    ("url", "backend", "location", "count"),
+    [
+        ("redis://localhost", "django_redis.cache.RedisCache", "redis://127.0.0.1:6379/0", 1),
+        ("redis+sentinel://a,b/main/2", "django_redis.cache.RedisCache", "redis://main/2", 1),
+        ("redis+cluster://a,b", "shop.Cache", "valkey://b", 1),
+        ("unix:///run/redis.sock", REDIS, "unix:///run/redis.sock?db=0", 1),
+        ("redis://cache", "django.core.cache.backends.dummy.DummyCache", "redis://cache", 0),
+        ("redis://cache", "shop.Memcached", "cache:6379", 0),
+        ("redis://cache", "shop.Cache", [("cache", 6379)], 0),
+        ("redis://cache", "shop.Cache", {"host": "cache"}, 0),
+        ("redis://cache", REDIS, None, 0),
+    ],
+)
+def test_other_backends_and_servers(warnings, url, backend, location, count):
+    assert len(warnings(url, {"BACKEND": backend, "LOCATION": location})) == count
