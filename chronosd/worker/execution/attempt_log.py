@@ -29,7 +29,7 @@ from chronosd.handlers.frames import clean
 from chronosd.handlers.outcome import describe
 from chronosd.task import running_task
 from chronosd.wording import shortened
-from chronosd.worker.execution.run import Run
+from chronosd.worker.execution.run import HeldLine, Run
 
 _HELD = 2 * MAX_LINE  # a longer text is masked before it is cut, which could hide a password's URL
 _MAX_NAME = 100
@@ -73,17 +73,16 @@ def _add(run: Run, level: str, name: str, text: str, record: logging.LogRecord |
     line = time.time(), level, name, text, None if record is None else ref(record)
     if run.log_lines is None:
         run.log_lines = deque(maxlen=MAX_LINES)
-    elif _is_last(run, record):
+    elif record is not None and run.log_lines and _is_from(run.log_lines[-1], record):
         run.log_lines[-1] = line
         return
     run.log_lines.append(line)
     run.log_count += 1
 
 
-def _is_last(run: Run, record: logging.LogRecord | None) -> bool:
-    """Whether the run's last line is that of this record."""
-    source = run.log_lines[-1][-1] if run.log_lines else None
-    return source is not None and record is not None and source() is record
+def _is_from(line: HeldLine, record: logging.LogRecord) -> bool:
+    source = line[-1]
+    return source is not None and source() is record
 
 
 def _is_log(stream: Any) -> bool:
@@ -99,14 +98,20 @@ def _add_event(level: str, event: Mapping[str, Any], record: logging.LogRecord |
     if task is None or (run := task._log_owner) is None:
         return
     try:
+        if record is None:
+            _add(run, level, str(event.get("logger", "")), _event_text(event, with_objects=True))
         # the text of an application's handler has precedence, since its formatter may redact
-        if record is None or not (record.name.startswith("chronosd.") or _is_last(run, record)):
-            _add(run, level, str(event.get("logger", "")), _event_text(event, record is None), record)
+        elif not (
+            record.name.startswith("chronosd.") or (run.log_lines and _is_from(run.log_lines[-1], record))
+        ):
+            has_fields = len(event) > 2  # beside "event" and "logger"
+            text = _event_text(event, with_objects=False) if has_fields else event["event"]
+            _add(run, level, record.name, text, record)
     except Exception:  # no task should fail for a wrong log call
         pass
 
 
-def _event_text(event: Mapping[str, Any], with_objects: bool) -> str:
+def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
     """The objects in a record's ``extra`` are left out, since a second ``repr`` could run a second query."""
     text = str(event.get("event", ""))
     for name, value in event.items():

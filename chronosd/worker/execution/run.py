@@ -16,6 +16,9 @@ from chronosd.handlers.load import Handler
 from chronosd.handlers.steps import Steps
 from chronosd.trace import trace_id
 
+HeldLine = tuple[float, str, str, str, ref[LogRecord] | None]
+"""Time, level, logger, text and record of a log line."""
+
 
 class Cancelled(Enum):
     """Why the worker cancelled a run."""
@@ -76,8 +79,8 @@ class Run:
     """Its thread's CPU time on entering the handler, if known."""
     cpu_s: float = 0.0
     """The CPU time that its thread has used in the handler; set when the handler returns."""
-    log_lines: deque[tuple[float, str, str, str, ref[LogRecord] | None]] | None = None
-    """Time, level, logger, text and record of its last log lines: `chronosd.worker.execution.attempt_log`."""
+    log_lines: deque[HeldLine] | None = None
+    """Its last log lines; see `chronosd.worker.execution.attempt_log`."""
     log_count: int = 0
     saved_log_count: int = 0
     """``log_count`` when its lines were last stored while it was running."""
