@@ -234,18 +234,18 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
 def signal(
     task_id: str, name: str, value: str | None, queue: str | None, append: bool, server: Server, as_json: bool
 ) -> int:
-    """Sends the value JSON, by default true, to a task that waits for the signal NAME.
+    """Sends the value JSON to a task that waits for the signal NAME.
 
     The task keeps the signal if it does not wait for it yet. Without --append, only the first value of a NAME
     counts.
 
-    '-' reads the value from stdin. Without JSON, a piped value is sent too, but a pipe that is empty, or
-    silent for 2 s, sends true: in scripts, pass '-' or the value. Input that the calling script shares is
-    never consumed: a list of ids is ignored, and other input is an error.
+    Pass a value, such as true, or '-' to read it from stdin. Without either, a value that is piped within 2 s
+    is sent, and otherwise true; a note says which, unless stdin is a terminal. Input that the calling script
+    shares is never consumed.
 
     \b
     Examples:
-      chronosd task signal 5b1c3c9e-... approval
+      chronosd task signal 5b1c3c9e-... approval true
       chronosd task signal refund-7 review '{"approved": false}'
       ./decide refund-7 | chronosd task signal refund-7 review -
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Collection, Sequence
 
 from chronosd import log
+from chronosd.broker.connection.replies import DATA_LOST
 from chronosd.errors import BrokerError, ErrorClass
 
 FIRST_S = 0.02
@@ -51,7 +52,8 @@ class Failures:
         self._counts[part] = count = self._counts.get(part, 0) + 1
         if count == 1:
             where = part if isinstance(part, str) else f"queue {self._queues[part]}"
-            _log.warning("redis failed", where=where, error=str(error), trouble=error.trouble.value)
+            text = DATA_LOST if error.trouble is ErrorClass.RECREATE else str(error)
+            _log.warning("redis failed", where=where, error=text, trouble=error.trouble.value)
         wait_s = pause_s(count, SOON_S if error.trouble is ErrorClass.RETRY else MAX_BACKOFF_S)
         self._retry_at[part] = time.monotonic() + wait_s
         return wait_s

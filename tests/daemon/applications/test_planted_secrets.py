@@ -17,6 +17,11 @@ from tests.support.django_project import write_project
 from tests.support.waiting import LONG_S, wait_until
 
 APPLICATION = (Path(__file__).parent / "apps" / "planted_secrets.py").read_text()
+SETTINGS = """
+del TASKS
+SECRET_KEY = "planted-key-secret"
+CACHES = dict(default=dict(BACKEND="django.core.cache.backends.redis.RedisCache", LOCATION={!r}))
+"""
 SECRET = re.compile(r"planted-([\w-]+?)-secret")
 
 SETUPS = {  # whether lines are stored, and the secrets that the setup's log shows
@@ -102,7 +107,7 @@ def test_no_secret_is_stored_or_shown_unless_the_log_has_it(
             "AWS_PROFILE": None,
         },
     )
-    write_project(one.directory, {"tasks.py": APPLICATION}, "del TASKS\nSECRET_KEY = 'planted-key-secret'\n")
+    write_project(one.directory, {"tasks.py": APPLICATION}, SETTINGS.format(one.redis_url))
     one.start()
 
     def run(kind, **args):
@@ -138,4 +143,6 @@ def test_no_secret_is_stored_or_shown_unless_the_log_has_it(
         assert "hide_parameters" in text, place
         assert set(SECRET.findall(text)) <= logged, place
     assert all(done.returncode == 0 for done in printed)
+    assert "cache.clear() deletes every task" in printed[0].stderr
+    assert "cache.clear() deletes every task" in one.log_records("django warning")[0]["warning"]
     assert "UnicodeEncodeError" in places["Redis"]

@@ -77,6 +77,8 @@ def test_after_flushall_the_groups_are_back_within_two_seconds_and_nothing_spins
     assert busy < 0.25, "a hot loop"
     assert rate < 1000
     assert len([record for record in one.log_records() if "task_id" not in record]) < 100
+    assert "the server has lost its data" in one.log_text()
+    assert "NOGROUP" not in one.log_text()
     assert one.stop() == 0
 
 
