@@ -12,14 +12,23 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from chronosd.broker.admin.facts import ListedTask
-from chronosd.broker.commands import Operation, redis_command, run_together, send, send_each, text
+from chronosd.broker.commands import (
+    Command,
+    Operation,
+    call,
+    redis_command,
+    run_together,
+    send,
+    send_each,
+    text,
+)
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.attempts import read_attempts
 from chronosd.broker.tasks.cancel import CANCELLED, Decision
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.steps import LEFT_PATH, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
-from chronosd.broker.workflows.reader import find_record
+from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.record import Record
 from chronosd.errors import BrokerError
 from chronosd.task import State
@@ -42,7 +51,7 @@ class _Child(NamedTuple):
     is_wanted: bool
     """Its parent would go on with its result, if need be after a rerun."""
     may_fail: frozenset[str] = frozenset()
-    """Its tasks in groups with ``allow_failures``, whose failures the parent never has to handle."""
+    """If it has finished, its tasks in groups with ``allow_failures``, whose failures decided nothing."""
 
 
 def with_decisions(queue: QueueKeys, tasks: Sequence[ListedTask]) -> Operation[list[ListedTask]]:
@@ -95,9 +104,13 @@ def _read_child(queue: QueueKeys, root: str, depth: int) -> Operation[_Child]:
     record = yield from find_record(namespace, root, [queue.name])
     if record is None or depth > _MAX_DEPTH:  # no parent could read its result
         return _Child(is_wanted=False)
-    may_fail = frozenset(task.id for stage in record.stages if stage.allows_failures for task in stage.tasks)
     is_stopped = yield from send(redis_command("EXISTS", queue.stopped(root), parse=bool))
-    return _Child(not is_stopped and (yield from _is_wanted(namespace, record, depth)), may_fail)
+    if not is_stopped and (yield from _is_wanted(namespace, record, depth)):
+        return _Child(is_wanted=True)
+    may_fail = frozenset(task.id for stage in record.stages if stage.allows_failures for task in stage.tasks)
+    if may_fail and (yield from read_record(namespace, record, is_brief=True)).state == "finished":
+        return _Child(is_wanted=False, may_fail=may_fail)
+    return _Child(is_wanted=False)
 
 
 def _is_wanted(namespace: Namespace, record: Record, depth: int) -> Operation[bool]:
@@ -105,19 +118,37 @@ def _is_wanted(namespace: Namespace, record: Record, depth: int) -> Operation[bo
         return True
     queue, parent_id = namespace.queue(record.parent.queue), record.parent.task_id
     step = Field.STEP + record.parent.step
-    (parent,) = yield from _read_fields(queue, [parent_id], (Field.STATE, Field.CANCEL, step))
+    (parent,) = yield from _read_fields(queue, [parent_id], (*_FIELDS, Field.AWAITS, step))
     state, wait = _state(parent), Wait.of(parent[step] or b"")
     # A parent that lets the failure pass reopens its wait, which removes `failed_id`.
     if wait is None or wait.child != record.id or wait.failed_id or state is State.COMPLETED:
         return False
     if state is not State.ARCHIVED:
-        return True
-    if parent[Field.CANCEL]:
+        has_failed = state is State.RETRY and not parent[Field.AWAITS]
+        return not (has_failed and (yield from _has_given_up(queue, parent_id, parent, record.id)))
+    if parent[Field.CANCEL] or (yield from _has_given_up(queue, parent_id, parent, record.id)):
         return False
     if not is_in_child(parent_id):
         return True
     outer = yield from _read_child(queue, parent_id[:36], depth + 1)  # the failure may be handled further up
     return outer.is_wanted or parent_id in outer.may_fail
+
+
+def _has_given_up(queue: QueueKeys, parent_id: str, parent: dict[str, Any], root: str) -> Operation[bool]:
+    """Whether a failed parent may have given up this child because of the final failure of another.
+
+    A handler that compensates for a failed ``gather`` and then raises leaves the other waits open. So beside
+    a final failure, only the child that the parent's error names is wanted. A rerun names the next one.
+    """
+    last = next(reversed(read_attempts(parent)), None)
+    if last is not None and root in last.error:
+        return False
+    return (yield from send(has_failed_wait(queue, parent_id)))
+
+
+def has_failed_wait(queue: QueueKeys, task_id: str) -> Command[bool]:
+    """Whether a task holds the failure of a child. Between attempts, such a failure is final."""
+    return call("has_failed_wait", (queue.task(task_id),), [], bool)
 
 
 def _read_fields(

@@ -6,6 +6,10 @@ import time
 
 import pytest
 
+from chronosd import Chain, Group
+from chronosd.broker.tasks import finish
+from chronosd.broker.tasks.attempts import attempt_fields
+from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.inspector import reasons
 from chronosd.inspector.operations import read_newest_dead_letters
 from chronosd.ipc.metrics import DEAD_LETTERS
@@ -13,6 +17,7 @@ from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.decision_counts import DecisionCounts
 from tests.broker.workflows.test_cancelled_sleepers import sleeper
 from tests.broker.workflows.test_orphans import AttemptOutcome
+from tests.broker.workflows.test_several_waits import fields_of
 
 
 @pytest.fixture
@@ -48,6 +53,53 @@ def test_a_failed_child_is_left_out_once_no_parent_waits_for_it(parent, inspecto
 def test_the_child_of_an_archived_parent_is_rerun(flow, parent, inspector):
     flow.bury(parent.run)
     assert decision_of_child(inspector) is None
+
+
+@pytest.mark.parametrize(
+    ("end", "final", "named", "expected"),
+    [
+        ("archived", [0], 0, ["handled", "handled"]),  # it has compensated for a gather, and raised again
+        ("retry", [0], 0, ["handled", "handled"]),
+        ("archived", [0], 1, ["handled", None]),  # its fallback has failed too
+        ("archived", [], 0, [None, None]),
+        ("asleep", [0], 0, ["handled", None]),
+    ],
+)
+def test_a_parent_that_fails_beside_a_final_failure_wants_only_the_child_that_it_names(
+    flow, inspector, end, final, named, expected
+):
+    parent = AttemptOutcome(flow)
+    ids = parent.waits_for(2)
+    for run in flow.fetch("children", 2):
+        flow.bury(run, "children")
+    fields = attempt_fields(1, time.time(), 0.1, "worker", "failed", f"step 'x': task {ids[named]} failed")
+    for i in final:
+        failed = parent.waits.pop(f"child {i}")._replace(failed_id=ids[i], error="boom")
+        fields[f"step:child {i}"] = failed.encode()
+    if end == "archived":
+        flow.run(finish.archive(parent.queue, [finish.Archived(parent.run.entry, parent.id, None, fields)]))
+    else:
+        fields |= fields_of(parent.waits) if end == "asleep" else {}
+        retried = finish.Retried(parent.run.entry, parent.id, parent.message, 3600, fields)
+        flow.run(finish.retry(parent.queue, [retried]))
+    assert [inspector.find_task(task_id).decision for task_id in ids] == expected
+
+
+@pytest.mark.parametrize(("last_link", "expected"), [("succeed", None), ("bury", "handled"), ("", "handled")])
+def test_a_tolerated_failure_is_left_out_if_the_parent_has_ended_before_its_child_has_finished(
+    flow, inspector, last_link, expected
+):
+    parent = AttemptOutcome(flow)
+    group = Group().add("member", queue="children").on_complete("sum", queue="last", allow_failures=True)
+    parent.waits_for(1, Chain().then_group(group))
+    (member,) = flow.fetch("children")
+    flow.bury(member, "children")
+    flow.runner.drive(report_failures(flow.queue("children")))
+    if last_link:
+        getattr(flow, last_link)(*flow.fetch("last"), name="last")
+    assert inspector.find_task(member.task_id).decision is None
+    parent.complete()
+    assert inspector.find_task(member.task_id).decision == expected
 
 
 def test_a_parent_whose_key_has_another_type_is_gone(flow, parent, inspector):
