@@ -19,6 +19,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from traceback import walk_tb
 from types import FrameType, FunctionType
@@ -80,6 +81,10 @@ class _Raised:
     is_replayed: bool = False
     is_handled: bool = False
     is_acted_on: bool = False
+
+
+_failed_child: ContextVar[_Raised | None] = ContextVar("chronosd_failed_child", default=None)
+"""The latest failure of a child in this branch. Branches that it starts afterwards inherit the value."""
 
 
 class StepErrors:
@@ -238,6 +243,7 @@ class StepErrors:
         """Notes the failure of a child, which its wait stores. A rerun waits again unless it is handled."""
         self.reopened[field] = reopened
         self._note(field, error, "child")
+        _failed_child.set(self._raised.get(id(error)))
 
     def _note(
         self, field: str, source: object, sort: _Sort, place: Hashable = None, *, is_replayed: bool = False
@@ -276,7 +282,9 @@ class StepErrors:
         self._begun[place] = len(self._raised)
         fields = {}
         for raised, error in self._in_hand().items():
-            if raised.sort == "error" and not raised.is_acted_on:
+            if raised.sort == "child":  # the step may end in another branch, as with ``gather``
+                self._note_handled(raised)
+            elif raised.sort == "error" and not raised.is_acted_on:
                 raised.is_acted_on = True
                 if (form := self._form(raised.field)) and "acted" not in form:
                     raw = self._with_reaction(form, error)
@@ -304,10 +312,14 @@ class StepErrors:
         branch, in_hand = _current_branch(), self._in_hand()
         collects = branch is root and not in_hand
         for raised in list(self._unhandled):
-            if raised.branch() is branch or raised in in_hand or (collects and _has_ended(raised.branch())):
-                raised.is_handled = True
-                self.reopened.pop(raised.field, None)
+            is_own = raised.branch() is branch or raised is _failed_child.get()
+            if is_own or raised in in_hand or (collects and _has_ended(raised.branch())):
+                self._note_handled(raised)
         self._unhandled = [one for one in self._unhandled if not one.is_handled]
+
+    def _note_handled(self, raised: _Raised) -> None:
+        raised.is_handled = True
+        self.reopened.pop(raised.field, None)
 
     def _in_hand(self) -> dict[_Raised, BaseException]:
         """The errors whose ``except`` or ``finally`` block is running."""

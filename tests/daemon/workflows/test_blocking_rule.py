@@ -130,8 +130,23 @@ def changes(before: str, after: str):
     return value
 
 
+@handler("rule:undoes", **KEPT)
+async def undoes(path: str, how: str):
+    task = current_task()
+
+    async def undo():
+        await task.step("undo", note, "undo")
+
+    child = task.run("read", read.bind(path))
+    try:
+        await (asyncio.gather(child) if how == "steps" else child)
+    except TaskFailed:
+        await asyncio.gather(task.step("undo", note, "undo") if how == "steps" else undo())
+        raise
+
+
 FUNCTIONS = [work, cleans_up, compensates, branches, releases, two_steps, polls, drained, changes]
-FUNCTIONS += [approve, async_approve, fetch, read, text]
+FUNCTIONS += [approve, async_approve, fetch, read, text, undoes]
 
 
 @pytest.fixture(autouse=True)
@@ -179,6 +194,15 @@ def test_the_failure_of_a_child_stays_final_once_it_is_handled(running, client, 
     with pytest.raises(TaskFailed, match="FileNotFoundError"):
         client.result(parent, timeout=LONG_S)
     assert effects == ["release"]
+
+
+@pytest.mark.parametrize("how", ["steps", "coroutines"])
+def test_a_compensation_in_another_branch_makes_the_failure_final(running, client, inspector, tmp_path, how):
+    parent = client.enqueue(undoes.bind(str(tmp_path / "paid"), how))
+    with pytest.raises(TaskFailed, match="FileNotFoundError"):
+        client.result(parent, timeout=LONG_S)
+    assert effects == ["undo"]
+    assert [task.decision for task in inspector.list_tasks("default", "archived").tasks] == ["handled", None]
 
 
 def test_a_cancelled_sync_handler_stops_at_its_next_step(running, client):
