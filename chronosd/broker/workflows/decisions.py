@@ -135,20 +135,20 @@ def _is_wanted(namespace: Namespace, record: Record, depth: int) -> Operation[bo
 
 
 def _has_given_up(queue: QueueKeys, parent_id: str, parent: dict[str, Any], root: str) -> Operation[bool]:
-    """Whether a failed parent may have given up this child because of the final failure of another.
+    """Whether a failed parent may have given up this child because of another failure.
 
     A handler that compensates for a failed ``gather`` and then raises leaves the other waits open. So beside
-    a final failure, only the child that the parent's error names is wanted. A rerun names the next one.
+    such a failure, only the child that the parent's error names is wanted. A rerun names the next one.
     """
     last = next(reversed(read_attempts(parent)), None)
     if last is not None and root in last.error:
         return False
-    return (yield from send(has_failed_wait(queue, parent_id)))
+    return (yield from send(has_reacted(queue, parent_id)))
 
 
-def has_failed_wait(queue: QueueKeys, task_id: str) -> Command[bool]:
-    """Whether a task holds the failure of a child. Between attempts, such a failure is final."""
-    return call("has_failed_wait", (queue.task(task_id),), [], bool)
+def has_reacted(queue: QueueKeys, task_id: str) -> Command[bool]:
+    """Between attempts: whether a task has handled a child's failure, or raised an error that it acted on."""
+    return call("has_reacted", (queue.task(task_id),), [], bool)
 
 
 def _read_fields(

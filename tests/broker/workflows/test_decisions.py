@@ -6,10 +6,11 @@ import time
 
 import pytest
 
-from chronosd import Chain, Group
+from chronosd import Chain, Group, Task
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.workflows.failed_members import report_failures
+from chronosd.handlers.steps import Steps
 from chronosd.inspector import reasons
 from chronosd.inspector.operations import read_newest_dead_letters
 from chronosd.ipc.metrics import DEAD_LETTERS
@@ -83,6 +84,24 @@ def test_a_parent_that_fails_beside_a_final_failure_wants_only_the_child_that_it
         retried = finish.Retried(parent.run.entry, parent.id, parent.message, 3600, fields)
         flow.run(finish.retry(parent.queue, [retried]))
     assert [inspector.find_task(task_id).decision for task_id in ids] == expected
+
+
+def test_a_parent_that_compensates_for_a_step_and_raises_its_error_wants_no_child(flow, parent, inspector):
+    def declined():
+        raise ValueError("declined")
+
+    def book(task):
+        try:
+            task.step("book", declined)
+        finally:
+            task.step("undo", str)
+
+    steps = Steps({}, None)
+    with pytest.raises(ValueError, match="declined") as raised:
+        book(Task(parent.id, "parent", "default", None, stored=steps))
+    fields = steps.ledger.errors.forget(raised.value)
+    flow.run(finish.archive(parent.queue, [finish.Archived(parent.run.entry, parent.id, None, fields)]))
+    assert decision_of_child(inspector) == "handled"
 
 
 @pytest.mark.parametrize(("last_link", "expected"), [("succeed", None), ("bury", "handled"), ("", "handled")])
