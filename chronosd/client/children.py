@@ -7,19 +7,23 @@ its record changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from types import GenericAlias
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from chronosd.broker.commands import Procedure
 from chronosd.broker.keys import Field
+from chronosd.broker.tasks.cancel import IN_WAIT
 from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import CHILD_RETENTION_S, Parent
+from chronosd.broker.workflows.status import SUCCEEDED
 from chronosd.client.core import Core
 from chronosd.client.declared_workflows import with_declarations
 from chronosd.client.delivery import accepted
@@ -27,10 +31,11 @@ from chronosd.client.wait_requests import request
 from chronosd.client.workflow_drafts import GroupPlan, draft_chain, id_for
 from chronosd.client.workflows import Chain, Group, WorkflowTask, queues_of, tasks_of
 from chronosd.errors import InvalidTask, SkipRetry, Sleep, SubtaskFailed, TaskActive, TaskNotFound
+from chronosd.handlers.calls import Blocking, Calls
 from chronosd.handlers.kind import Call, declared
+from chronosd.handlers.parking import retrieve_exception
 from chronosd.handlers.signature import result_type
 from chronosd.handlers.steps import Steps
-from chronosd.handlers.waits import Blocking, Calls
 from chronosd.task import Task
 
 _SLEEP_S: Final = 24 * 3600.0
@@ -44,7 +49,7 @@ class Children:
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
         self._core, self._waits, self._task = core, core.waits, task
-        self._steps, self._errors = steps.waits, steps.ledger.errors
+        self._steps, self._ledger, self._errors = steps.waits, steps.ledger, steps.ledger.errors
 
     def result(self, name: str, child: Chain | Group, wait: Wait) -> Calls[bytes]:
         """The JSON of a child's result. Raises `Sleep` while it runs, and SubtaskFailed."""
@@ -56,7 +61,7 @@ class Children:
                 return result
         wait, reading = yield from self._ended(name, child, wait)
         failed_id, error = wait.child, "its record is no longer stored"
-        if reading and reading.failure:
+        if reading and reading.failure and not _has_succeeded(reading):
             failed_id, error, _ = reading.failure
         elif reading:
             if result := (yield from request(self._core, self._waits.read_result(reading))):
@@ -87,6 +92,26 @@ class Children:
         if (yield from request(self._core, self._waits.find_record(wait.child, [self._task.queue]))):
             yield from request(self._core, procedure())
 
+    def stop(self, name: str) -> Calls[list[Sleep]]:
+        """Cancels the child of a cancelled wait. Returns the sleep until its end, if it still runs."""
+        wait = self._ledger.waits.get(Field.STEP + name)
+        if not (wait and wait.child) or wait.failed_id or wait.has_stopped or self._ledger.has_result(name):
+            return []
+        if (yield from self._is_running(wait)):
+            if not wait.is_abandoned:  # first: a retry must not take the cancellation for the child's failure
+                wait = wait._replace(is_abandoned=True, is_enqueued=True)
+                yield from self._steps.store_wait(name, wait)
+            yield from self.cancel(wait)
+            if (yield from self._is_running(wait)):
+                return [Sleep(name, _SLEEP_S, wait)]
+        yield from self._steps.store_wait(name, wait._replace(has_stopped=True))
+        return []
+
+    def _is_running(self, wait: Wait) -> Calls[bool]:
+        record = yield from request(self._core, self._waits.find_record(wait.child, [self._task.queue]))
+        reading = (yield from request(self._core, self._waits.read_child(record))) if record else None
+        return reading is not None and reading.is_running and not reading.facts.has_finished
+
     def _is_single(self, child: Chain | Group) -> bool:
         return (
             isinstance(child, Chain) and len(child.tasks) == 1 and [*queues_of(child)] == [self._task.queue]
@@ -102,11 +127,25 @@ class Children:
             if near and not self._core.is_recording:  # an empty or inline child has already ended
                 raise Sleep(name, _SLEEP_S, wait._replace(is_enqueued=True))
             record = yield from request(self._core, self._waits.find_record(wait.child, near))
-        wait = wait._replace(is_enqueued=True)
+        wait = wait._replace(is_enqueued=True, has_stopped=False)
         reading = (yield from request(self._core, self._waits.read_child(record))) if record else None
         if reading and reading.is_running and not reading.facts.has_finished:
             raise Sleep(name, _SLEEP_S, wait)
+        if reading and reading.facts.is_stopped and not _has_succeeded(reading):
+            if self._ledger.is_orphan(wait.child):
+                self._refuse_to_resume(name)
+            if wait.is_abandoned:
+                return (yield from self._ended(name, child, Wait(race=wait.race, until=wait.until)))
         return wait, reading
+
+    def _refuse_to_resume(self, name: str) -> NoReturn:
+        """The child has not failed, and a new one would repeat the work that it has done."""
+        self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
+        refusal = SkipRetry(
+            f"step {name!r}: the task cannot be resumed, because this child was cancelled with it; run it"
+            " with --from-start (from_start=True), which repeats all its steps and children"
+        )
+        self._ledger.refuse(name, refusal)
 
     def _failure(self, name: str, wait: Wait) -> SubtaskFailed:
         what = "workflow" if wait.failed_id == wait.child else "task"
@@ -128,11 +167,25 @@ class Children:
         first = draft(core.drafter, child, root=wait.child, parent=parent)
         yield from self._steps.store_wait(name, wait)  # also verifies that the attempt owns its task
         if isinstance(first, GroupPlan):
-            yield Blocking(core.send_group, core.asend_group, (first,))
+            yield Blocking(core.send_group, partial(self._send_fully, core.asend_group), (first,))
         else:
-            yield Blocking(core.send, core.asend, (first,))
+            yield Blocking(core.send, partial(self._send_fully, core.asend), (first,))
             accepted(first)
         return wait
+
+    async def _send_fully(self, send: Callable[[Any], Awaitable[object]], first: object) -> None:
+        """Delays a cancellation until the child has arrived: otherwise it could not be found and stopped."""
+        if self._core.is_recording:
+            await send(first)
+            return
+        sending = asyncio.ensure_future(send(first))
+        sending.add_done_callback(retrieve_exception)
+        try:
+            await asyncio.shield(sending)
+        except asyncio.CancelledError:
+            if self._ledger.stopped_by in ("", "request"):
+                await asyncio.wait([sending])
+            raise
 
     def _ordered_keys(self) -> Calls[list[tuple[str, str]]]:
         """The ordered keys that the task and its ancestors keep while they wait."""
@@ -143,6 +196,11 @@ class Children:
         if task.key and (yield from request(self._core, self._waits.holds_ordered_key(task))):
             held.append((task.queue, task.key))
         return held
+
+
+def _has_succeeded(child: Reading) -> bool:
+    """Whether all tasks of a child that runs no more have succeeded, even if it was cancelled meanwhile."""
+    return child.facts.has_finished or SUCCEEDED.issuperset(child.labels.values())
 
 
 def as_workflow(name: str, child: Any) -> Chain | Group:

@@ -29,12 +29,12 @@ from chronosd.client.signals import Read, Signals, time_left
 from chronosd.client.wait_requests import is_late, request
 from chronosd.client.workflows import Chain, Group
 from chronosd.errors import InvalidTask, SkipRetry, Sleep
+from chronosd.handlers.calls import Calls
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.kind import Call
 from chronosd.handlers.ledger import check_step_name
 from chronosd.handlers.step_sorts import RACE_MARK, refuse_change
 from chronosd.handlers.steps import Steps
-from chronosd.handlers.waits import Calls
 from chronosd.task import Signal, Task
 
 _RESULT = re.compile(rb'\[(null|"(?:[^"\\]|\\.)*"),(.*)\]', re.DOTALL)
@@ -107,6 +107,13 @@ class Race:
     def clean_up(self) -> Calls[None]:
         """See `chronosd.handlers.waits.Waiting`."""
         return self._forget([*self._open()])
+
+    def stop(self) -> Calls[list[Sleep]]:
+        """See `chronosd.handlers.waits.Waiting`."""
+        sleeps = []
+        for field in self._open():
+            sleeps += yield from self._children.stop(field.removeprefix(Field.STEP))
+        return sleeps
 
     def read(self, raw: bytes) -> tuple[str | None, Any]:
         """The name and the value of the winner, from the JSON of the result."""

@@ -13,10 +13,10 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.client.core import Core
 from chronosd.client.wait_requests import is_late, request
 from chronosd.errors import InvalidPayload, Sleep
+from chronosd.handlers.calls import Calls
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
 from chronosd.handlers.step_sorts import SIGNAL_MARK, refuse_change
 from chronosd.handlers.steps import Steps
-from chronosd.handlers.waits import Calls
 from chronosd.task import Task
 
 _log = logging.getLogger("chronosd.worker")

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from chronosd.broker.commands import Procedure
 from chronosd.client.core import Core
-from chronosd.handlers.waits import Blocking, Calls
+from chronosd.handlers.calls import Blocking, Calls
 
 T = TypeVar("T")
 

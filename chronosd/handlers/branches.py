@@ -104,11 +104,13 @@ class Snapshot:
     def _held(self) -> set[int]:
         return _held_by(self._leading)
 
+    def frames(self) -> Iterator[FrameType]:
+        """The frames of the handler and of the code around the waits."""
+        return (frame for branch in {*self._leading, *self._roots} for frame in _frames(branch))
+
     @cached_property
     def _variables(self) -> list[object]:
-        """The values of the variables of the handler and of the code around the waits."""
-        frames = (frame for branch in {*self._leading, *self._roots} for frame in _frames(branch))
-        return [value for frame in frames for value in frame.f_locals.values()]
+        return [value for frame in self.frames() for value in frame.f_locals.values()]
 
     @cached_property
     def _known(self) -> set[int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 import time
 from collections.abc import Awaitable, Hashable, Mapping
@@ -18,10 +17,12 @@ from chronosd.broker.tasks.steps import (
     is_error_field,
     is_note_field,
     is_result_field,
+    note_field,
     read_turn,
     turn_fields,
 )
-from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry
+from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep
+from chronosd.handlers.clean_up import CleanUp, is_handling_cancellation
 from chronosd.handlers.order import Order, StoredTurn, Turn
 from chronosd.handlers.outcome import Outcome, Sleeping
 from chronosd.handlers.parking import GRACE_S, Work
@@ -93,7 +94,8 @@ class Ledger:
         self.is_sync = False
         """Steps return no awaitables, although the thread runs an event loop: that of a test."""
         self.errors = StepErrors(fields)
-        self.suspension = Suspension(EarlyWakes(fields, self.fields))
+        self.clean_up = CleanUp(fields, self.fields)
+        self.suspension = Suspension(EarlyWakes(fields, self.fields), self.clean_up)
         self.unawaited = Unawaited()
         self.used: set[str] = set()
         self.names_size = sum(len(name) for name in results if is_result_field(name))
@@ -129,6 +131,10 @@ class Ledger:
     def _has_ended(self, name: str) -> bool:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
 
+    def is_orphan(self, child: str) -> bool:
+        """Whether the task was waiting for this child when it was cancelled; see lua/run_task.lua."""
+        return note_field(f"orphan {child}") in self._notes
+
     def turn(self, call: Call) -> Turn:
         """Surrounds an awaited step or wait."""
         past = self.errors.past(call)
@@ -157,9 +163,35 @@ class Ledger:
 
     def check_running(self) -> None:
         """Nothing goes on after a sleep. A cancelled sync handler stops here, but may still clean up."""
+        self.suspension.interrupt_if_waiting()
         self.suspension.check()
-        if self.stopped_by == "request" and not self.is_async() and not _is_handling(Interrupted):
+        if self.stopped_by == "request" and not self.is_async() and not is_handling_cancellation():
             raise Interrupted("request")
+
+    def reach(self, call: Call, work: Work) -> bool:
+        """A call is about to begin. False if it only replays an outcome, or leads to the open waits."""
+        is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
+        work.is_unfinished = is_unfinished and not self.stopped_by
+        work.branch = asyncio.current_task() if self.is_async() else None
+        return is_unfinished
+
+    def stop_if_cancelled(self, call: Call) -> None:
+        """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
+        clean_up, is_sync_handler = self.clean_up, self.suspension.root is None
+        must_be_handling = is_sync_handler or self.is_async()
+        if clean_up.is_cancelled and clean_up.stops(call.name, must_be_handling=must_be_handling):
+            clean_up.is_due = False
+            raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
+
+    async def park_if_cancelled(self, call: Call, work: Work) -> None:
+        """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
+        clean_up = self.clean_up
+        if clean_up.is_cancelled and clean_up.stops(
+            call.name, must_be_handling=work.branch in clean_up.branches
+        ):
+            while clean_up.is_due:
+                await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
+            raise asyncio.CancelledError("request")
 
     def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
         """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
@@ -167,6 +199,8 @@ class Ledger:
         Args:
             place: see `chronosd.handlers.step_errors.place_of`; None for a wait.
         """
+        self.suspension.interrupt_if_waiting()
+        self.clean_up.is_needed |= self.suspension.is_frozen
         if not self.is_async():  # else when it is awaited
             self.check_running()
         check_step_name("step", name)
@@ -201,6 +235,7 @@ class Ledger:
 
     async def begin_async(self, call: Call) -> None:
         """A step or wait is awaited. One that an earlier attempt has cancelled waits for that again."""
+        self.suspension.interrupt_if_waiting()
         self.suspension.check()
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
             self.suspension.suspend(sleep)
@@ -215,6 +250,9 @@ class Ledger:
 
     def note_cancellation(self, call: Call, work: Work) -> None:
         """Stores that the handler has cancelled an unfinished step or wait, as a failing TaskGroup does."""
+        self.suspension.interrupt_if_waiting()
+        if self.clean_up.has_stopped(call.name):
+            return
         is_replay = Field.STEP + call.name in self.fields and self.errors.cancelled_after(call) is None
         branch = asyncio.current_task()
         # without a request, the error comes from something that the step has awaited
@@ -299,14 +337,6 @@ def check_step_name(what: str, name: str) -> None:
         raise InvalidTask(
             f"{what}: the name must be a string of 1 to {MAX_NAME} printable characters (got {name!r:.250})"
         )
-
-
-def _is_handling(kind: type[BaseException]) -> bool:
-    """Whether this code runs in an ``except`` or ``finally`` block that such an exception has reached."""
-    error = sys.exception()
-    while error is not None and not isinstance(error, kind):
-        error = error.__context__
-    return error is not None
 
 
 def _is_in_event_loop() -> bool:

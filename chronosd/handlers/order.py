@@ -20,13 +20,12 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextvars import Context
 from typing import Any, Final, Literal, NamedTuple
 
 from chronosd.broker.tasks.steps import FORGOTTEN, note_field
 from chronosd.errors import RetryIn
 from chronosd.handlers.branches import Branch, Snapshot, gather_of, is_held_elsewhere
-from chronosd.handlers.parking import GRACE_S, POLL_S
+from chronosd.handlers.parking import GRACE_S, POLL_S, reschedule
 from chronosd.handlers.step_errors import Call, scope_of, scope_within
 from chronosd.handlers.suspension import Suspension
 from chronosd.task import Task, running_task
@@ -258,12 +257,7 @@ class Order:
 
     def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
         assert self._loop is not None
-        if self._handle is not None:
-            self._handle.cancel()
-        if delay_s:
-            self._handle = self._loop.call_later(delay_s, callback, *args, context=Context())
-        else:
-            self._handle = self._loop.call_soon(callback, *args, context=Context())
+        self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
 
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
         """Passes over the next turn once no branch can reach it. ``before_s`` is the earlier `waited_s`."""

@@ -3,6 +3,8 @@
 A wait that cannot finish parks its branch on a future. Once no step runs and each branch is parked or waits
 for another one, the attempt is frozen and its handler cancelled. An exception that is thrown into the handler
 instead would leave the branches of a ``TaskGroup`` running.
+
+A task that is to clean up is parked in the same way, and then cancelled without being frozen.
 """
 
 from __future__ import annotations
@@ -12,10 +14,11 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from chronosd.errors import Sleep
+from chronosd.errors import SkipRetry, Sleep
 from chronosd.handlers.branches import Branch, Snapshot, position
+from chronosd.handlers.clean_up import CleanUp, names_cancellation
 from chronosd.handlers.provisional import EarlyWakes
 from chronosd.task import Task, running_task
 
@@ -31,6 +34,9 @@ _LOOKS_PER_S: Final = 100
 
 _TURNS: Final = 5
 """Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
+
+_CANCEL_TURNS: Final = 20
+"""Turns in which a cancellation passes down nested task groups. A second one would interrupt a clean-up."""
 
 POLL_S: Final = (0.001, 0.05)
 """The first and the longest interval at which busy branches are checked."""
@@ -57,6 +63,16 @@ class Work:
         """How many waits within it are parked."""
         self.is_cut_short = False
         """The attempt has ended within it, so what it returns or raises does not count."""
+        self.is_unfinished = False
+        """It is no mere replay, and has begun before the worker has stopped the attempt."""
+        self.is_wait = False
+        self.branch: Branch | None = None
+        """The branch that awaits it, if it is unfinished."""
+
+    @property
+    def name(self) -> str:
+        """The name of the step or wait."""
+        return self.field.partition(" ")[2]
 
     def __enter__(self) -> Work:
         self._working.add(self)
@@ -86,31 +102,36 @@ def enclosing_work(working: set[Work]) -> Work | None:
     return work if work is not None and work._working is working else None
 
 
+class Attempt(Protocol):
+    """The part of `chronosd.handlers.suspension.Suspension` that `Parking` needs."""
+
+    root: Branch | None
+    refusal: SkipRetry | None
+    wakes: EarlyWakes
+    clean_up: CleanUp
+
+
 class Parking:
     """The parked waits of one attempt, in one event loop.
 
     Args:
-        root: the asyncio task that runs the handler; None if a test calls it directly.
         working: the steps and waits that have begun and not ended.
         freeze: makes the attempt end with these sleeps, unless it is ending already. Returns its exception.
     """
 
     def __init__(
-        self,
-        root: Branch | None,
-        working: set[Work],
-        freeze: Callable[[list[Sleep]], BaseException],
-        wakes: EarlyWakes,
+        self, attempt: Attempt, working: set[Work], freeze: Callable[[list[Sleep]], BaseException]
     ) -> None:
-        self.loop = asyncio.get_running_loop()
+        self.loop, root = asyncio.get_running_loop(), attempt.root
         self._root = root if root is not None and root.get_loop() is self.loop else None
         self._task = running_task.get()
-        self._working, self._freeze, self._wakes = working, freeze, wakes
+        self._attempt, self._working, self._freeze, self._wakes = attempt, working, freeze, attempt.wakes
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
         """The branches that are to end with the handler, and how often each had been cancelled before."""
-        self._has_cancelled = self._is_closed = False
+        self._stopped: set[Branch] = set()
+        self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
         self._progressed_at = self._look_at = time.monotonic()
         self._poll_s = POLL_S[0]
@@ -121,6 +142,11 @@ class Parking:
     def branches(self) -> list[Branch]:
         """The parked branches."""
         return [*self._parked]
+
+    @property
+    def unwinding(self) -> list[Branch]:
+        """The branches that are to end with the handler, and have not ended yet."""
+        return [one for one in self._stopped if not one.done()]
 
     @property
     def has_ended(self) -> bool:
@@ -161,16 +187,11 @@ class Parking:
             self.loop.call_soon_threadsafe(self._check_soon, context=Context())
 
     def _check_soon(self) -> None:
-        if self._ending is None:
+        if self._ending is None and not self._is_cancelling:
             self._schedule(0.0, self._check)
 
     def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
-        if delay_s:
-            self._handle = self.loop.call_later(delay_s, callback, *args, context=Context())
-        else:
-            self._handle = self.loop.call_soon(callback, *args, context=Context())
+        self._handle = reschedule(self.loop, self._handle, delay_s, callback, *args)
 
     def _after_turns(self, turns: int, callback: Callable[..., None], *args: object) -> None:
         if turns:
@@ -245,33 +266,60 @@ class Parking:
 
     def _end(self, snapshot: Snapshot) -> None:
         """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
+        clean_up = self._attempt.clean_up
+        if clean_up.is_due and self._attempt.refusal is None:
+            self._cancel(snapshot)
+            return
         self.has_cut_off = bool(snapshot.cut_off())
         self._ending = self._freeze(self.sleeps)
-        self._warn_of_time_limits(snapshot)
+        clean_up.is_needed |= names_cancellation(snapshot.frames())
+        if self._attempt.refusal is None:
+            self._warn_of_time_limits(snapshot)
         if self._root is None:
             self._fail(*self._parked)
             return
-        self._owned = {one: one.cancelling() for one in snapshot.owned() if one is not self._root}
-        for branch in self._owned:
-            branch.add_done_callback(retrieve_exception)
+        self._own(snapshot.owned())
         if self._root in self._parked:
             self._fail(self._root)
         else:
             self._has_cancelled = self._root.cancel("sleep")
         self._after_turns(_TURNS, self._cancel_others)
 
+    def _own(self, branches: list[Branch]) -> None:
+        self._owned = {one: one.cancelling() for one in branches if one is not self._root}
+        self._stopped.update(self._owned)
+        for branch in self._owned:
+            branch.add_done_callback(retrieve_exception)
+
+    def _cancel(self, snapshot: Snapshot) -> None:
+        """Gives the handler the cancellation of its task. The attempt goes on."""
+        clean_up = self._attempt.clean_up
+        clean_up.is_due, clean_up.branches = False, snapshot.owned()
+        self._own(snapshot.owned() if self._root is not None else self.branches)
+        self._has_cancelled = self._root is not None and self._root.cancel("request")
+        self._is_cancelling = True
+        self._after_turns(_CANCEL_TURNS, self._end_cancelling)
+
+    def _end_cancelling(self) -> None:
+        self._is_cancelling = False
+        self._cancel_owned("request")
+        self._check_soon()
+
     def _fail(self, *branches: Branch) -> None:
         for branch in branches:
             self._parked[branch][0].set_exception(self._freeze([]))
 
     def _cancel_others(self) -> None:
+        self._cancel_owned("sleep")
+        for future, _ in self._parked.values():
+            future.cancel()
+
+    def _cancel_owned(self, reason: str) -> None:
         """Ends the branches that the handler's cancellation has not reached, as under ``asyncio.wait``."""
         owned, self._owned = self._owned, {}
         for branch, requests in owned.items():
             if branch.cancelling() == requests:
-                branch.cancel("sleep")
-        for future, _ in self._parked.values():
-            future.cancel()
+                branch.cancel(reason)
 
     def close(self) -> None:
         """The handler has ended: so do the waits that it has left behind. From any thread."""
@@ -281,6 +329,21 @@ class Parking:
             self._root.uncancel()  # it may be the task of a test, which goes on
         if (self._parked or self._owned) and not self.loop.is_closed():
             self.loop.call_soon_threadsafe(self._cancel_others, context=Context())
+
+
+def reschedule(
+    loop: asyncio.AbstractEventLoop,
+    handle: asyncio.Handle | None,
+    delay_s: float,
+    callback: Callable[..., None],
+    *args: object,
+) -> asyncio.Handle:
+    """Replaces a scheduled call. The new one runs outside the context of any attempt."""
+    if handle is not None:
+        handle.cancel()
+    if delay_s:
+        return loop.call_later(delay_s, callback, *args, context=Context())
+    return loop.call_soon(callback, *args, context=Context())
 
 
 def within_timeout(delay_s: float, task: Task[Any] | None, since: float) -> float:

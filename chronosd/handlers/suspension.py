@@ -9,18 +9,25 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
+from itertools import takewhile
 from traceback import walk_stack
-from typing import Any, NoReturn, Protocol
+from types import FrameType
+from typing import Any, Final, NoReturn, Protocol
 
 from chronosd.broker.tasks.steps import Wait
-from chronosd.errors import RetryIn, SkipRetry, Sleep
+from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep
 from chronosd.handlers.branches import Branch, Snapshot
+from chronosd.handlers.clean_up import CleanUp, names_cancellation
 from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
 from chronosd.handlers.parking import LOOK_S, POLL_S, Parking, Work, enclosing_work, retrieve_exception
 from chronosd.handlers.provisional import EarlyWakes
 from chronosd.task import Task
+
+_UNWIND_S: Final = 0.5
+"""How long a sleep waits for branches to end. One that takes longer is assumed to have a clean-up."""
 
 
 class Stoppable(Protocol):
@@ -33,8 +40,8 @@ class Stoppable(Protocol):
 class Suspension:
     """Whether one attempt has ended at a wait, and how."""
 
-    def __init__(self, wakes: EarlyWakes) -> None:
-        self.wakes = wakes
+    def __init__(self, wakes: EarlyWakes, clean_up: CleanUp) -> None:
+        self.wakes, self.clean_up = wakes, clean_up
         self.root: Branch | None = None
         """The asyncio task that runs an async handler."""
         self.store: Stoppable | None = None
@@ -49,7 +56,9 @@ class Suspension:
         self._parking: Parking | None = None
         self._lingering: dict[Work, Sleep] = {}
         self._first_wait = Wait()
-        self._is_provisional = False
+        self._is_provisional = self._was_stopped = False
+        self._around: set[str] = set()
+        """The steps within whose functions the attempt was frozen."""
 
     @property
     def is_frozen(self) -> bool:
@@ -67,6 +76,8 @@ class Suspension:
 
     def suspend(self, sleep: Sleep) -> NoReturn:
         """Ends the attempt at once, for code that cannot be parked."""
+        if not self.is_frozen:
+            self.clean_up.is_needed |= names_cancellation(_calling_frames())
         raise self._freeze([sleep, *(self._parking.sleeps if self._parking else ())])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
@@ -128,6 +139,39 @@ class Suspension:
         if self._ending is None:
             self._begin_ending(type(error)(*error.args), None)
 
+    def interrupt_if_waiting(self) -> None:
+        """Freezes an attempt that the worker has stopped where no clean-up may begin.
+
+        That is in a wait or in a replay if the task is cancelled, and otherwise on the way to a clean-up.
+        """
+        if self.is_frozen or self.store is None or not (stopped_by := self.store.stopped_by):
+            return
+        clean_up, unfinished = self.clean_up, [one for one in list(self._working) if one.is_unfinished]
+        is_waiting = clean_up.is_replaying or any(one.is_wait for one in unfinished)
+        if not (clean_up.is_due or (stopped_by == "request" and is_waiting)):
+            return
+        self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(stopped_by))
+        clean_up.interrupt({one.name for one in unfinished} - self._around, self._around)
+        # other branches may unwind after the attempt has ended
+        has_branches = self.root is not None and any(one.branch is not self.root for one in unfinished)
+        clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
+
+    async def wind_up(self) -> None:
+        """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
+
+        A cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels none.
+        """
+        parking = self._parking
+        if parking is None or not parking.unwinding or isinstance(sys.exception(), GeneratorExit):
+            return
+        with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep
+            if self.is_live:
+                await asyncio.wait(parking.unwinding)
+        with suppress(asyncio.CancelledError):
+            if parking.unwinding and isinstance(self.outcome, Sleeping):
+                await asyncio.wait(parking.unwinding, timeout=_UNWIND_S)
+        self.clean_up.is_needed |= bool(parking.unwinding)
+
     async def park(self, work: Work, sleep: Sleep) -> None:
         """See `Parking.park`."""
         self.check()
@@ -141,7 +185,7 @@ class Suspension:
 
     def _parking_of(self, loop: asyncio.AbstractEventLoop) -> Parking:
         if self._parking is None or self._parking.loop.is_closed():
-            self._parking = Parking(self.root, self._working, self._freeze, self.wakes)
+            self._parking = Parking(self, self._working, self._freeze)
         return self._parking
 
     def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
@@ -182,11 +226,14 @@ class Suspension:
             parking.close()
 
     def shorten(self) -> dict[str, bytes]:
-        """After `close`: makes a provisional sleep end early. Returns the fields to store for that."""
+        """After `close`: completes a sleep, and ends a provisional one early. Returns the fields for that."""
         if not isinstance(self.outcome, Sleeping):
             return {}
         wait = self._first_wait if self._is_provisional else None
-        self.outcome, fields = self.wakes.shortened(self.outcome, wait)
+        sleep, fields = self.wakes.shortened(self.outcome, wait)
+        notes = self.clean_up.sleep_note(sleep.name if sleep.wait is None else "", self._around)
+        # a wait in the clean-up of a task that was stopped in new work is no place to resume from
+        self.outcome = sleep if self._was_stopped else replace(sleep, notes=notes)
         return fields
 
     def _freeze(self, sleeps: list[Sleep]) -> BaseException:
@@ -220,8 +267,17 @@ class Suspension:
 
     def _begin_ending(self, ending: BaseException, outcome: Outcome | None) -> None:
         self._ending, self.outcome = ending, outcome
+        self._was_stopped = self.store is not None and bool(self.store.stopped_by)
         for work in list(self._working):
             work.is_cut_short |= work.parked > 0
+            self._around.update(one.name for one in work.lineage() if one is not work)
+
+
+def _calling_frames() -> Iterator[FrameType]:
+    """The frames of this thread or branch, up to the code that has called the handler."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
+    return takewhile(lambda frame: not str(frame.f_globals.get("__name__")).startswith(callers), frames)
 
 
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:

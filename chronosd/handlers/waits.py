@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.options import warn_of_unix_time
 from chronosd.broker.tasks.signal_fields import result_of
-from chronosd.broker.tasks.steps import Wait, sleep_until
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, Wait, sleep_until
 from chronosd.config.durations import is_like_unix_time, parse_duration
 from chronosd.errors import (
     BrokerError,
@@ -31,6 +31,8 @@ from chronosd.errors import (
     SubtaskFailed,
     TaskLost,
 )
+from chronosd.handlers.abandoned import Abandoned, Stop
+from chronosd.handlers.calls import Blocking, Calls, drive, drive_async
 from chronosd.handlers.ledger import MAX_NAMES, Ledger
 from chronosd.handlers.order import Turn
 from chronosd.handlers.parking import Work
@@ -44,17 +46,6 @@ T = TypeVar("T")
 _BROKER_RETRY_S = 5
 """If Redis is down or full, a wait is repeated after this time. As with a step, that uses up no retry."""
 
-
-class Blocking(NamedTuple):
-    """A call that does I/O, in its forms for sync and for async handlers."""
-
-    sync: Callable[..., Any]
-    coroutine: Callable[..., Awaitable[Any]]
-    args: tuple[Any, ...] = ()
-
-
-Calls = Generator[Blocking, Any, T]
-"""Code for both kinds of handler: yields its blocking calls, and is sent their results."""
 
 _Look = Callable[[Turn | None], Calls[None]]
 """Stores the result of a wait that has ended, together with its turn. Otherwise raises `Sleep`."""
@@ -73,6 +64,8 @@ class Waiting(NamedTuple):
     """Runs once the result is stored, in every attempt."""
     unbegun: Wait | None = None
     """If it may take the value of a signal: what is stored in its place if it has to give that value back."""
+    stop: Stop | None = None
+    """If it may have children: cancels them."""
 
 
 class Waits:
@@ -81,6 +74,7 @@ class Waits:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         ledger.suspension.store = ledger.store
+        self._abandoned = Abandoned()
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
         """By topic, what is to be done once the handler has returned."""
 
@@ -88,13 +82,13 @@ class Waits:
         """For a sync handler that has returned. Its success does not depend on them."""
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
-                _drive(check())
+                drive(check())
 
     async def run_last_checks_async(self) -> None:
         """`run_last_checks` for an async handler."""
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
-                await _drive_async(check())
+                await drive_async(check())
 
     def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
         """See `chronosd.Task.sleep`. It also sleeps if ``caller`` does not await it."""
@@ -118,21 +112,27 @@ class Waits:
         elif not discards_result(caller):
             ledger.unawaited.sleeps[name] = sleep, asyncio.current_task()
             return ledger.unawaited.add(name, self._wait_async(call, look, lambda: None))
-        elif sleep is not None:
-            ledger.suspension.suspend(sleep)
         else:
-            _drive(look(None))
+            if ledger.clean_up.is_unfinished(name, sleep is None):
+                ledger.stop_if_cancelled(call)
+            if sleep is not None:
+                ledger.suspension.suspend(sleep)
+            self._end_timer(name, None)
         ledger.note_success(call)
         return _Done()
 
     def _timer(self, name: str, delay_s: float, turn: Turn | None) -> Calls[None]:
-        ledger, field = self._ledger, Field.STEP + name
         if sleep := self._left_to_sleep(name, delay_s):
             raise sleep
+        if self._ledger.clean_up.is_unfinished(name, self._ledger.has_result(name)):
+            yield from self._end_replay()
+        self._end_timer(name, turn)
+
+    def _end_timer(self, name: str, turn: Turn | None) -> None:
+        ledger, field = self._ledger, Field.STEP + name
         if field not in ledger.fields:
             raw = ledger.fields[field] = sleep_until(ledger.waits[field].until)
             ledger.store_soon({field: raw, **ledger.turn_fields(turn)})
-        yield from ()
 
     def _left_to_sleep(self, name: str, delay_s: float) -> Sleep | None:
         """None once a timer has run out. A new one has not, however short it is."""
@@ -154,18 +154,65 @@ class Waits:
             return waiting.read(result_of(ledger.fields[Field.STEP + name]))
 
         if ledger.is_async():
-            return ledger.unawaited.add(name, self._wait_async(call, look, read, waiting.unbegun))
+            return ledger.unawaited.add(name, self._wait_async(call, look, read, waiting))
         ledger.note_progress()
-        self._wait_sync(call, look)
+        self._wait_sync(call, look, waiting.stop)
         ledger.note_success(call)
         return read()
 
-    def _wait_sync(self, call: Call, look: _Look) -> None:
+    def admit(self, call: Call, work: Work) -> None:
+        """Returns once a call may begin that is not awaited, or raises the task's cancellation."""
         ledger = self._ledger
-        with ledger.working(call) as work, self._ending_attempt(call.name):
+        if not ledger.reach(call, work):
+            return
+        ledger.stop_if_cancelled(call)
+        with self._ending_attempt(call.name):
+            if self._abandoned and (sleep := drive(self._abandoned.stop())):
+                ledger.suspension.suspend(sleep)
+        drive(self._begin_work(work))
+
+    async def admit_async(self, call: Call, work: Work) -> None:
+        """`admit` for an awaited call."""
+        ledger = self._ledger
+        if not ledger.reach(call, work):
+            return
+        await ledger.park_if_cancelled(call, work)
+        while await self._abandoned.has_any():
+            with self._ending_attempt(call.name):
+                sleep = await self._abandoned.stop_async()
+            if sleep:
+                self._keep_open(sleep)
+                await ledger.suspension.park(work, sleep)
+        await drive_async(self._begin_work(work))
+
+    def _begin_work(self, work: Work) -> Calls[None]:
+        self._ledger.store_soon(self._ledger.clean_up.begin_step())
+        if not work.is_wait:
+            yield from self._end_replay()
+
+    def _end_replay(self) -> Calls[None]:
+        """Tells Redis that new work follows. A cancellation that has arrived before this prevents it."""
+        if self._ledger.clean_up.is_replaying:
+            yield from self._storing(ASLEEP_NOTE, FORGOTTEN)
+            self._ledger.clean_up.is_replaying = False
+
+    def _wait_sync(self, call: Call, look: _Look, stop: Stop | None = None) -> None:
+        ledger = self._ledger
+        with ledger.working(call) as work:
+            work.is_wait = True
+            try:
+                self.admit(call, work)
+            except Interrupted:
+                self._abandoned.add(call.name, stop)
+                raise
+            self._look_until_ended(call, look, work)
+
+    def _look_until_ended(self, call: Call, look: _Look, work: Work) -> None:
+        ledger = self._ledger
+        with self._ending_attempt(call.name):
             while True:
                 try:
-                    return _drive(look(None))
+                    return drive(look(None))
                 except Sleep as wanted:
                     sleep = wanted
                 self._keep_open(sleep)
@@ -175,16 +222,20 @@ class Waits:
                 ledger.suspension.linger(work, sleep)
 
     async def _wait_async(
-        self, call: Call, look: _Look, read: Callable[[], T], unbegun: Wait | None = None
+        self, call: Call, look: _Look, read: Callable[[], T], waiting: Waiting | None = None
     ) -> T:
         ledger = self._ledger
+        unbegun, stop = (waiting.unbegun, waiting.stop) if waiting else (None, None)
         is_replay = ledger.has_result(call.name)
         ledger.unawaited.begin(call.name)
         with ledger.working(call) as work, ledger.turn(call) as turn, self._ending_attempt(call.name):
+            work.is_wait = True
             try:
-                await ledger.begin_async(call)
-                ledger.note_progress()
-                await self._end_in_turn(look, work, turn)
+                with self._abandoned.watching(call.name, None if is_replay else stop):
+                    await ledger.begin_async(call)
+                    await self.admit_async(call, work)
+                    ledger.note_progress()
+                    await self._end_in_turn(look, work, turn)
             except asyncio.CancelledError:
                 if unbegun is not None and ledger.is_live and not is_replay:
                     self._give_back(call.name, unbegun)
@@ -201,12 +252,12 @@ class Waits:
         ledger = self._ledger
         while True:
             try:
-                await _drive_async(look(turn))
+                await drive_async(look(turn))
             except Sleep as wanted:
                 sleep = wanted
             except SubtaskFailed:
                 for field, raw in ({} if turn.number else ledger.turn_fields(turn)).items():
-                    await _drive_async(self._storing(field, raw))
+                    await drive_async(self._storing(field, raw))
                 await ledger.order.wait(turn, has_failed=True)
                 raise
             else:
@@ -238,6 +289,7 @@ class Waits:
             retry.__cause__ = error
             self._ledger.suspension.postpone(name, retry)
         except (asyncio.CancelledError, Interrupted, TaskLost) as error:
+            self._ledger.suspension.interrupt_if_waiting()
             if self._ledger.stopped_by:
                 self._ledger.suspension.interrupt(error)
             raise
@@ -249,9 +301,10 @@ class Waits:
         if field not in ledger.fields:
             raw = yield from waiting.look(ledger.waits.get(field))
             ledger.count(name, raw)
-            ledger.store_soon(ledger.turn_fields(turn))
+            ends_replay = {ASLEEP_NOTE: FORGOTTEN} if ledger.clean_up.is_replaying else {}
+            ledger.store_soon(ledger.turn_fields(turn) | ends_replay)
             yield from self._storing(field, raw)
-            ledger.fields[field] = raw
+            ledger.fields[field], ledger.clean_up.is_replaying = raw, False
         elif waiting.verify is not None:
             yield from waiting.verify(ledger.fields[field])
         if waiting.clean_up is not None:
@@ -267,28 +320,9 @@ class Waits:
     def _storing(self, field: str, raw: bytes) -> Calls[None]:
         if (store := self._ledger.store) is not None:
             yield Blocking(store.store_from_thread, store.store, (field, raw))
-
-
-def _drive(calls: Calls[T]) -> T:
-    reply = None
-    try:
-        while True:
-            call = calls.send(reply)
-            reply = call.sync(*call.args)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-
-
-async def _drive_async(calls: Calls[T]) -> T:
-    reply = None
-    try:
-        while True:
-            call = calls.send(reply)
-            reply = await call.coroutine(*call.args)
-    except StopIteration as end:
-        result: T = end.value
-        return result
+            if store.stopped_by == "request":  # the reply may have brought the cancellation
+                self._ledger.suspension.interrupt_if_waiting()
+                self._ledger.suspension.check()
 
 
 class _Done:

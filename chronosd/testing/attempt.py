@@ -69,7 +69,10 @@ async def attempt_async(
         return await in_thread(attempt, handler, payload, task, options)
     try:
         with _running(handler, payload, task) as steps:
-            value = await handler.func(task)
+            try:
+                value = await handler.func(task)
+            finally:
+                await steps.ledger.suspension.wind_up()
             steps.check_finished()
             await steps.waits.run_last_checks_async()
         return _outcome_of_value(handler, payload, task, value, options)

@@ -180,6 +180,7 @@ async def _call_async(handler: Handler, task: Task[Any]) -> tuple[Any, BaseExcep
     except BaseException as error:  # SystemExit would end the loop
         return None, error
     finally:
+        await suspension.wind_up()
         suspension.close()
 
 

@@ -12,12 +12,13 @@ from chronosd.broker.commands import Procedure
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Field, arrival_field, signal_count_field, signal_field
 from chronosd.broker.tasks.signal_fields import NO_VALUE, SignalValue, label_of
-from chronosd.broker.tasks.steps import Wait, awaited_events, is_error_field
+from chronosd.broker.tasks.steps import CANCELLED_NOTE, FORGOTTEN, Wait, awaited_events, is_error_field
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
 from chronosd.client.waiting import Waits
 from chronosd.errors import TaskNotFound
+from chronosd.handlers.clean_up import has_clean_up
 from chronosd.handlers.outcome import Sleeping
 from chronosd.task import FINAL_SETS, Task
 from chronosd.testing.recorded import Recorded, state_of
@@ -74,6 +75,19 @@ class RecordedWaits(Waits):
                 self._wake(record, event)
             elif not event.startswith(Field.SIGNAL):
                 self._wake_parent(event)
+
+    def wake_for_clean_up(self, record: Recorded) -> bool:
+        """Cancels a sleeping task that has a clean-up, and wakes it. Returns False for any other task."""
+        if CANCELLED_NOTE in record._fields:
+            return True
+        if not (isinstance(record.outcome, Sleeping) and has_clean_up(record.outcome.notes)):
+            return False
+        record._fields |= {**record.outcome.notes, CANCELLED_NOTE: FORGOTTEN}
+        record._fields.pop(Field.AWAITS, None)
+        record._fields.pop(Field.AWAITS_ANY, None)
+        if not any(one is record for one in self._woken):
+            self._woken.append(record)
+        return True
 
     def note_end(self, task_id: str) -> None:
         """A task has ended, and perhaps with it the child of another task."""

@@ -5,6 +5,8 @@
 -- Returns  'marked' | 'waiting' (it does not run) | 'foreign' (it runs, but not on a worker of ours)
 --          | 'ended' | 'absent'
 -- Note     A mark names its run, so a later run of the same id is not cancelled.
+--          A task that is already cleaning up goes on, unless this call is forced.
+--#include clean_up
 --#include once
 --#include states
 local earlier = earlier_reply()
@@ -15,6 +17,10 @@ if task.err or redis.call('HEXISTS', key, 'msg') == 0 then return 'absent' end
 local state, sid = task[1], task[2]
 
 if has_ended(state) then return 'ended' end
+if is_cleaning_up(key) then
+  if force ~= '1' then return 'marked' end
+  redis.call('HDEL', key, ASLEEP_NOTE)
+end
 if state ~= ACTIVE then return 'waiting' end
 local owner = sid and sid ~= '' and redis.pcall('XPENDING', stream, group, sid, sid, 1)
 if not owner or owner.err or not owner[1] then return 'foreign' end

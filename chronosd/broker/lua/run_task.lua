@@ -4,11 +4,12 @@
 --          then per task: id, SHA-1 of the message that msg was made of ('' = it was too long to be read),
 --          msg ('' = it stays as it is)
 -- Returns  per task three: 'moved' | 'pending' | 'active' (where it is already) | 'absent' | 'changed' (it has
---          another message by now) | 'duplicate' (another task has its unique lock); and then, for the last, that
---          task's id and state
+--          another message by now) | 'cleaned' (a dead letter that has cleaned up can only run from its start)
+--          | 'duplicate' (another task has its unique lock); and then, for the last, that task's id and state
 -- Note     An archived or completed task starts afresh, without its crashes and its expiry. It takes its lock again,
 --          for the TTL with which it was enqueued, or an hour if the hash has none. One that waits only runs earlier.
 --          A dead letter keeps its steps, so that what was done is not done again. A completed task is to be repeated.
+--#include clean_up
 --#include once
 --#include states
 --#include unique
@@ -30,15 +31,23 @@ local function forget_signals(key)
   end
 end
 
+-- The children of a cancelled task were cancelled with it: see Children in client/children.py.
+local function undo_cancellation(key)
+  redis.call('HDEL', key, CANCELLED_NOTE)
+  for _, child in ipairs(open_children(key)) do redis.call('HSET', key, 'step:\31!orphan ' .. child, EMPTY_NOTE) end
+end
+
 local function move(id, sha, msg)
   local key = prefix .. id
   local old = message_of(key)
   if not old then return 'absent' end
-  local task = redis.call('HMGET', key, 'state', 'unique_ttl', 'key', 'priority', 'signals')
-  local state, ttl, task_key, priority, signals = unpack(task)
+  local task = redis.call('HMGET', key, 'state', 'unique_ttl', 'key', 'priority', 'signals', 'cancel', CANCELLED_NOTE)
+  local state, ttl, task_key, priority, signals, cancel, clean_up = unpack(task)
   if state == PENDING then return 'pending' end
   if state == ACTIVE then return 'active' end
   if sha ~= '' and redis.sha1hex(old) ~= sha then return 'changed' end
+  local is_resumed = state == ARCHIVED and not from_start
+  if is_resumed and clean_up and clean_up ~= EMPTY_NOTE then return 'cleaned' end
   local lock, ended = lock_of(old, prefix), has_ended(state)
   if lock and ended then
     local normal = normal_of(id, prefix)
@@ -60,6 +69,8 @@ local function move(id, sha, msg)
     return added
   end
   if from_start then orphan_children(key) end
+  if from_start and clean_up then redis.call('HDEL', key, 'cancel') end
+  if is_resumed and (cancel or clean_up) then undo_cancellation(key) end
   if state == RETRY then skip_timer(key) end
   if ended and is_in_child(id) then note_time(key, id, 'rerun') end
   redis.call('HSET', key, 'state', PENDING, 'entry', added)

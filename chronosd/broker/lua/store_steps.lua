@@ -4,11 +4,12 @@
 -- ARGV     1 group  2 task key prefix
 --          then per task: entry, id, n, and n times: hash field, value
 -- Returns  {entries whose tasks belong to other runs (lost), entries that are gone with their tasks (missing),
---          entries whose attempts are cancelled}; nothing was changed for the first two
+--          entries whose attempts are to be stopped}; nothing was changed for the first two
 -- Note     The result of a step proves that the task gets on, so its crashes are forgotten.
 --          A task with a result or a cursor no longer expires: its work must not stay half done.
 --          A missing task was ended by another worker, or the server has lost it: only the lease tells which.
 --          A task without a hash whose entry is still pending was deleted by hand: its run goes on to its end.
+--#include clean_up
 --#include states
 local argv, stream, group, prefix, lost, missing, cancelled = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}, {}
 
@@ -42,7 +43,7 @@ while i <= #argv do
     for first = i + 3, math.max(last, i + 3), 4000 do -- unpack has a limit
       redis.call('HSET', key, 'steps', '1', unpack(argv, first, math.min(first + 3999, last)))
     end
-    if task[3] == entry then cancelled[#cancelled + 1] = entry end
+    if task[3] == entry and not is_cleaning_up(key) then cancelled[#cancelled + 1] = entry end
   elseif redis.call('EXISTS', key) == 1 then
     lost[#lost + 1] = entry
   elseif not redis.pcall('XPENDING', stream, group, entry, entry, 1)[1] then

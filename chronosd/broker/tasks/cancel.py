@@ -7,7 +7,8 @@ second time, so that a supervisor finds them without reading every task.
 
 A task that ran has perhaps done half its work, so it is archived with the error ``cancelled`` (deleted if it
 asked for no dead letter), and an operator can run it again. The same holds for a waiting task that has stored
-steps, as every sleeping task has. A run that succeeds before it could be stopped has succeeded.
+steps, as every sleeping task has; if that task has a clean-up, it is first woken to run it (see
+:mod:`chronosd.handlers.clean_up`). A run that succeeds before it could be stopped has succeeded.
 
 chronos-go knows no marks: if one of its servers recovers a task of ours, the task runs again.
 
@@ -37,6 +38,9 @@ DECISIONS: Final[dict[Decision, str]] = {
 }
 """Each decision in words."""
 
+IN_WAIT = "0-0"
+"""The field ``cancel`` of a dead letter that was cancelled while it waited or replayed."""
+
 
 class Cancellation(Enum):
     """The result of a cancellation."""
@@ -45,7 +49,8 @@ class Cancellation(Enum):
     """It waited, will not run, and its lock is released. If it slept or had stored steps, it is archived with
     the error ``cancelled``. Otherwise it is deleted, and the group that it was a member of has ended."""
     MARKED = "marked"
-    """It runs; its worker is told within about a second, and it will not run again."""
+    """It runs; its worker is told within about a second, and it will not run again. Or it was in a wait,
+    and runs only to clean up."""
     FOREIGN = "foreign"
     """It runs on a chronos-go server, which knows no cancellation; nothing was changed."""
     ENDED = "ended"

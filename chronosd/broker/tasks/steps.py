@@ -28,6 +28,10 @@ _NOTE: Final = _ERROR + "!"
 """Begins the other fields that replays need. Version 0.5 takes them for the errors of calls that it never
 makes."""
 
+ASLEEP_NOTE: Final = _NOTE + "asleep"
+CANCELLED_NOTE: Final = _NOTE + "cancelled"
+"""See `chronosd.handlers.clean_up`."""
+
 _TURN = re.compile(re.escape(_NOTE) + r"(\d{1,15})/(\S+) (.+)", re.DOTALL)
 
 FORGOTTEN: Final = b"{}\n"
@@ -127,6 +131,10 @@ class Wait(NamedTuple):
     is_decided: bool = False
     """The race has its ``winner``, or has timed out. A winning signal is in ``signal`` and ``position``."""
     winner: str = ""
+    is_abandoned: bool = False
+    """The handler has cancelled this wait, and therefore its child. A retry starts that child anew."""
+    has_stopped: bool = False
+    """The child of a cancelled wait is known to run no more."""
 
     @property
     def has_event(self) -> bool:

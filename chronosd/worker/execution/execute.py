@@ -28,19 +28,22 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from chronosd import log, trace
-from chronosd.broker.tasks import cancel
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.config.durations import format_duration
 from chronosd.errors import Interrupted
+from chronosd.handlers.clean_up import has_clean_up
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import (
+    CANCELLED,
+    CLEANS_UP,
     MIN_DELAY_S,
     SUCCEEDED,
     Failed,
     Outcome,
     Postponed,
     Rejected,
+    Sleeping,
     Succeeded,
     describe,
     from_exception,
@@ -66,9 +69,6 @@ if TYPE_CHECKING:
 
 GAP_S = 1.0
 """After a longer pause of the event loop, or a later reply, leases are verified before anything starts."""
-
-CANCELLED = Rejected(cancel.CANCELLED)
-"""The outcome of a run whose task was cancelled, unless it has succeeded by then."""
 
 hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
 """Collects the tasks of an in-process worker, which has to end them itself."""
@@ -293,6 +293,8 @@ class Executor:
             self._exit_if_forked(error)
             self._pass_on_interrupt(run, error)
             await termination.expect_signal(error)
+            if isinstance(task.stored, Steps):
+                await stepped(task.stored.ledger.suspension.wind_up(), cells, mark)
             outcome = self._outcome_of(run, task, error)
             _report_if_final(run, outcome, cause_of(task, error))
             flask_context.note_error(error)
@@ -366,7 +368,7 @@ class Executor:
             return _uncharged_if_terminated(run, run.handler.outcome_of(task, error), error)
         outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
         if run.cancelled is Cancelled.REQUEST:
-            return CANCELLED
+            return _outcome_of_request(run, task, outcome)
         if outcome is None and not isinstance(error, asyncio.CancelledError | Interrupted):
             outcome = from_exception(error)
         if outcome is not None and not isinstance(outcome, Failed):
@@ -417,7 +419,8 @@ class Executor:
         if outcome is None and not run.started_ns:
             self._unstarted(run)
             return
-        if not isinstance(outcome, Succeeded) and run.cancelled is Cancelled.REQUEST:
+        is_settled = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
+        if not is_settled and run.cancelled is Cancelled.REQUEST:
             outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)
 
@@ -465,6 +468,20 @@ class Executor:
             self._main_thread.interrupt(run, why)
 
 
+def outcome_before_steps(run: Run) -> Outcome:
+    """The outcome of a run whose task is cancelled before its handler has reached a step."""
+    return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
+
+
+def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
+    """For a handler that has raised after its task was cancelled. lua/retry.lua cancels a sleep."""
+    if not isinstance(task.stored, Steps):
+        return outcome_before_steps(run)
+    if isinstance(frozen, Sleeping) and frozen.notes:
+        return frozen
+    return CLEANS_UP if task.stored.ledger.clean_up.is_owed else CANCELLED
+
+
 def _uncharged_if_terminated(run: Run, outcome: Outcome, error: BaseException) -> Outcome:
     may_retry = isinstance(outcome, Failed) and run.message.max_retry > 0
     # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
@@ -484,7 +501,7 @@ def _report_if_final(run: Run, outcome: Outcome | None, error: BaseException | N
     """
     if not isinstance(outcome, Failed | Rejected | Postponed):
         return
-    if run.dropped or run.is_reported or run.cancelled is Cancelled.REQUEST:
+    if run.dropped or run.is_reported or run.cancelled is Cancelled.REQUEST or outcome is CANCELLED:
         return
     if is_final(outcome, run.message.max_retry - run.message.retried, run.handler.retries_errors):
         report_failure(facts_of(run), outcome.error, error)

@@ -16,10 +16,9 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.decide import decide as decide_entry
 from chronosd.broker.tasks.finish import RequeueReply, Retried, Transition
 from chronosd.broker.tasks.steps import Stored, store_steps
-from chronosd.handlers.outcome import Failed, Postponed, Rejected, Sleeping
+from chronosd.handlers.outcome import CANCELLED, Failed, Postponed, Rejected, Sleeping
 from chronosd.task import State
 from chronosd.worker.decide import decide, postpone_unknown
-from chronosd.worker.execution.execute import CANCELLED
 from tests.support.bench import Bench
 
 HOUR_S = 3600

@@ -8,14 +8,14 @@ import time
 
 import pytest
 
-from chronosd import AsyncClient, Chain, Group, State, TaskFailed
+from chronosd import AsyncClient, Chain, DuplicateTask, Group, State, TaskFailed, TaskIdConflict
 from chronosd.broker.admin.on_dead_letter import publish
 from chronosd.broker.keys import Field
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.cancel import CANCELLED, Cancellation
 from chronosd.broker.tasks.dead_letter import DeadLetters
-from chronosd.broker.tasks.steps import Wait, sleep_until
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, Wait, sleep_until
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.inspector.operations import cancellation_in_words
 from tests.broker.workflows.test_several_waits import Gatherer, fields_of
@@ -121,7 +121,8 @@ def test_a_resumed_parent_gets_the_finished_child_and_no_second_cancelled_child(
     inspector.run_task(parent.id)
     flow.take(parent.id)
     assert parent.attempt(lambda task: task.run("child 0", CHAIN)) == 7
-    assert parent.attempt(lambda task: task.run("child 1", CHAIN)).error.endswith("failed: cancelled")
+    assert parent.attempt(lambda task: task.run("child 1", CHAIN)).name == "child 1"  # it is refused
+    assert parent.field(Field.CANCEL) == b"0-0"
     assert flow.fetch("children") == []
 
 
@@ -181,3 +182,55 @@ def test_on_dead_letter_reports_the_cancellation_once(flow, method):
 def test_the_message_says_that_the_task_can_be_resumed():
     words = cancellation_in_words(Cancellation.REMOVED, 2, is_archived=True)
     assert words == "cancelled, and archived with their steps; run them again to resume"
+
+
+CLEANS_UP = STEP | {ASLEEP_NOTE: b'{"cleans_up":true,"at":[],"around":[],"results":1}\n'}
+
+
+def test_until_its_clean_up_ends_a_task_keeps_its_id_and_lock_and_can_be_deleted(flow, inspector):
+    task_id = sleeper(flow, CLEANS_UP, task_id="id", unique="1h")
+    assert [flow.client.cancel(task_id) for _ in range(2)] == [Cancellation.MARKED] * 2
+    assert flow.redis.xlen(flow.queue("default").stream) == 1
+    with pytest.raises(TaskIdConflict):
+        flow.client.enqueue("other", task_id="id")
+    with pytest.raises(DuplicateTask):
+        flow.client.enqueue("parent", unique="1h")
+    inspector.delete_task(task_id)
+    assert flow.state(task_id) is None
+
+
+def test_a_forced_cancellation_ends_a_clean_up(flow):
+    task_id = sleeper(flow, CLEANS_UP)
+    flow.client.cancel(task_id)
+    assert flow.client.cancel(task_id, force=True) is Cancellation.REMOVED
+    assert flow.state(task_id) is State.ARCHIVED
+
+
+@pytest.mark.parametrize("is_replaying", [False, True])
+def test_a_clean_up_outlives_a_requeue_and_version_0_5_sees_a_cancelled_attempt(
+    flow, inspector, is_replaying
+):
+    task_id, queue = sleeper(flow, CLEANS_UP), flow.queue("default")
+    if is_replaying:
+        inspector.run_task(task_id)
+        run = flow.take(task_id)
+    flow.client.cancel(task_id)
+    if not is_replaying:
+        run = flow.take(task_id)
+    for _ in range(2):
+        assert flow.redis.hget(queue.task(task_id), Field.CANCEL) == run.entry
+        assert flow.run(finish.requeue(queue, [finish.Requeued(run.entry, task_id)])).cancelled == ()
+        run = flow.take(task_id)
+    flow.run(finish.archive(queue, [finish.Archived(run.entry, task_id, None)]))
+    assert flow.redis.hget(queue.task(task_id), Field.CANCEL) == b"0-0"
+
+
+@pytest.mark.parametrize("has_clean_up", [False, True])
+def test_a_cancellation_just_before_the_sleep_is_that_of_a_sleeper(flow, has_clean_up):
+    parent = Gatherer(flow)
+    flow.client.cancel(parent.id)
+    fields = CLEANS_UP if has_clean_up else STEP | {ASLEEP_NOTE: b'{"cleans_up":false}\n'}
+    retried = finish.Retried(parent.run.entry, parent.id, parent.message, 3600, fields)
+    flow.run(finish.retry(parent.queue, [retried]))
+    assert flow.state(parent.id) is (State.PENDING if has_clean_up else State.ARCHIVED)
+    assert (parent.field(Field.CANCEL) == b"0-0") is not has_clean_up

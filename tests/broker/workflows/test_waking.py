@@ -40,6 +40,10 @@ class Parent:
     def store_from_thread(self, field, value):
         self.flow.run(redis_command("HSET", self.queue.task(self.id), field, value))
 
+    def store_soon(self, fields, within_s):
+        for field, value in fields.items():
+            self.store_from_thread(field, value)
+
     store = None
 
     def attempt(self, handler):

@@ -78,7 +78,7 @@ def test_cancelling_a_parent_stops_all_gathered_children(running, client, inspec
     wait_until(lambda: [client.status(child).error for child in children] == ["cancelled"] * 3)
 
     inspector.run_task(parent.id)
-    with pytest.raises(TaskFailed, match=r"step '[abc]': workflow .* failed: cancelled"):
+    with pytest.raises(TaskFailed, match=r"step '[abc]': the task cannot be resumed.* --from-start"):
         client.result(parent, timeout=LONG_S)
 
 

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from chronosd import current_task
-from chronosd.broker.tasks.steps import FORGOTTEN, is_note_field
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
 from chronosd.handlers import order
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
 from chronosd.handlers.suspension import Suspension
@@ -296,6 +296,7 @@ def test_only_concurrent_calls_store_turns_and_version_0_5_takes_them_for_forgot
     attempts = Attempts(handler)
     assert isinstance(attempts.one(), Sleeping)
     notes = {name: raw for name, raw in attempts.fields.items() if is_note_field(name)}
+    del notes[ASLEEP_NOTE]
     assert notes == {"step:\x1f!1/1 a": FORGOTTEN, "step:\x1f!2/1 b": FORGOTTEN}
 
 
@@ -390,7 +391,7 @@ def test_a_worker_that_stops_a_waiting_result_lets_the_handler_clean_up(patient)
             if task.attempt == 1:
                 await shop.step("a")
             else:
-                attempts.stopped_by = "request"
+                attempts.stopped_by = "drain"
                 root.cancel()
 
         root, other = asyncio.current_task(), asyncio.create_task(stop())

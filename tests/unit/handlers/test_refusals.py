@@ -127,3 +127,11 @@ def test_a_progress_report_keeps_what_it_can_and_warns_once(args, data, expected
     report = Progress.of(attempts.fields["progress"])
     assert (report.done, report.total, report.data, bool(report.at)) == (*expected, True)
     assert [warning in text for text in caplog.messages] == ([True] if warning else [])
+
+
+def test_a_refusal_within_a_time_limit_is_not_reported_as_a_sleep(caplog):
+    async def scans(task):
+        await asyncio.wait_for(asyncio.create_task(task.step("scan", not_json)), 3600)
+
+    assert isinstance(Attempts(scans).one(), Rejected)
+    assert "sleeps inside" not in caplog.text

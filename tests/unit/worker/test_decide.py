@@ -22,6 +22,7 @@ from chronosd.broker.tasks.finish import (
     Undecodable,
 )
 from chronosd.handlers.outcome import (
+    CANCELLED,
     SUCCEEDED,
     Failed,
     Outcome,
@@ -32,7 +33,6 @@ from chronosd.handlers.outcome import (
 )
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.worker.decide import UNKNOWN_DELAY_S, UNKNOWN_LIMIT_S, decide, postpone_unknown
-from chronosd.worker.execution.execute import CANCELLED
 from tests.support.waiting import PROMPT_S
 
 ENTRY = b"1-1"

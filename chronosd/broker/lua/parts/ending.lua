@@ -1,5 +1,6 @@
 -- Part of other scripts. Ends a task that was about to get another attempt: it was cancelled, or expires first.
 --#include archiving
+--#include clean_up
 --#include clock
 --#include follow
 --#include unique
@@ -50,9 +51,21 @@ local function end_task(prefix, id, archived, reason)
   return true
 end
 
--- For a run that has failed, is requeued or has lost its worker.
+-- For a cancelled task that has a clean-up. The caller makes it pending.
+local function begin_clean_up(key)
+  redis.call('HDEL', key, 'awaits', 'awaits_any', 'expires_at') -- first: a full server then accepts any write
+  orphan_children(key)
+  redis.call('HSET', key, CANCELLED_NOTE, EMPTY_NOTE)
+  redis.call('HSET', key, 'cancel', IN_WAIT)
+end
+
+-- For a run that has failed, is requeued or has lost its worker. A task with a clean-up does not end yet.
 local function end_if_cancelled(prefix, id, entry, archived)
-  return redis.pcall('HGET', prefix .. id, 'cancel') == entry and end_task(prefix, id, archived, 'cancelled')
+  local key = prefix .. id
+  if redis.pcall('HGET', key, 'cancel') ~= entry then return false end
+  if not has_clean_up(key) then return end_task(prefix, id, archived, 'cancelled') end
+  if not is_cleaning_up(key) then begin_clean_up(key) end
+  return false
 end
 
 -- For a task whose next attempt would be due in `delay_ms`.

@@ -1,11 +1,16 @@
 -- Part of other scripts. Makes a task pending again after a delivery. If the stream takes no entry, because one has
 -- the highest possible id, the task goes into the retry set: it must be somewhere.
+--#include clean_up
 --#include clock
 --#include states
 local function ready(stream, id, prefix)
   redis.call('HSET', prefix .. id, 'state', PENDING, 'sid', '')
   local entry = redis.pcall('XADD', stream, '*', 'task_id', id)
-  if type(entry) == 'string' then return redis.call('HSET', prefix .. id, 'entry', entry) end
+  if type(entry) == 'string' then
+    -- To version 0.5, which knows no clean-up, this is an attempt that was cancelled.
+    if is_cleaning_up(prefix .. id) then redis.call('HSET', prefix .. id, 'cancel', entry) end
+    return redis.call('HSET', prefix .. id, 'entry', entry)
+  end
   redis.pcall('HSET', prefix .. id, 'state', RETRY)
   redis.pcall('ZADD', string.sub(prefix, 1, -3) .. 'retry', string.format('%.6f', now + 1), id)
 end

@@ -1,5 +1,9 @@
--- Part of other scripts. Archives a waiting task as cancelled, so that a rerun continues after its steps.
+-- Part of other scripts. Cancels a waiting task that has steps: wakes it to clean up, or archives it so that a rerun
+-- continues after its steps.
+--#include clean_up
 --#include ending
+--#include ready
+--#include states
 --#include unique
 local CLOCKS = 5 -- seconds by which the clocks of a worker and the server may differ
 
@@ -24,11 +28,29 @@ local function reopen_sleep(key, wakes_at)
   if name then redis.call('HSET', key, name, '{"until":' .. end_at .. ',"is_timer":true}\n') end
 end
 
+-- `due_at` is when the task would have woken, if it sleeps or waits for a retry.
+local function end_sleep(key, msg, due_at)
+  local has_event = redis.call('HDEL', key, 'awaits', 'awaits_any') > 0
+  if due_at and not has_event and not text_of(msg, 'last_err') then reopen_sleep(key, due_at) end
+end
+
 -- The caller has taken the task out of the stream and the sets. `due_at` was its score in `retry`, if any.
 local function archive_resumable(prefix, id, msg, archived, due_at)
   local key = prefix .. id
-  local has_event = redis.call('HDEL', key, 'awaits', 'awaits_any') > 0
-  if due_at and not has_event and not text_of(msg, 'last_err') then reopen_sleep(key, due_at) end
-  redis.call('HSET', key, 'cancel', '0-0') -- no attempt has this entry
+  end_sleep(key, msg, due_at)
+  redis.call('HSET', key, 'cancel', IN_WAIT)
   end_task(prefix, id, archived, 'cancelled')
+end
+
+-- For a task that is pending or in `retry`. It keeps its unique lock, and its place if it is pending.
+local function wake_for_clean_up(stream, retry, prefix, id, msg)
+  local key = prefix .. id
+  if is_cleaning_up(key) then return end
+  local due_at = tonumber(redis.pcall('ZSCORE', retry, id))
+  redis.pcall('ZREM', retry, id)
+  end_sleep(key, msg, due_at)
+  begin_clean_up(key)
+  local state, entry = unpack(redis.call('HMGET', key, 'state', 'entry'))
+  if state ~= PENDING then return ready(stream, id, prefix) end
+  if entry then redis.call('HSET', key, 'cancel', entry) end -- as in ready.lua
 end

@@ -1,0 +1,19 @@
+-- Part of other scripts. Reads the notes of a task that is cancelled in a wait: see handlers/clean_up.py.
+local ASLEEP_NOTE, CANCELLED_NOTE, EMPTY_NOTE = 'step:\31!asleep', 'step:\31!cancelled', '{}\n'
+local IN_WAIT = '0-0' -- the field `cancel` of a task that was cancelled in a wait; no attempt has this entry
+
+-- Whether the task has begun no new work since its last sleep.
+local function is_in_wait(key)
+  return (redis.call('HGET', key, ASLEEP_NOTE) or EMPTY_NOTE) ~= EMPTY_NOTE
+end
+
+-- Whether a cancellation has to run the task's handler. This stays true until the task has ended.
+local function has_clean_up(key)
+  local note = redis.pcall('HGET', key, ASLEEP_NOTE)
+  return type(note) == 'string' and string.find(note, '^{"cleans_up":true') ~= nil
+end
+
+-- Whether the task was cancelled, and runs only to clean up.
+local function is_cleaning_up(key)
+  return has_clean_up(key) and redis.call('HEXISTS', key, CANCELLED_NOTE) == 1
+end

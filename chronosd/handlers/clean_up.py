@@ -1,0 +1,160 @@
+"""Lets a task that is cancelled in a wait run the steps of its ``finally`` blocks.
+
+A sleep unwinds the handler, so such a step is attempted and refused. A note with the sleep records that, and
+holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
+that have no outcome, is cancelled there like a running task, and may then take several attempts to clean up.
+Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
+
+A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
+note. So the clean-up always begins at the right place, and survives the death of its worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Collection, Iterable, Mapping
+from types import FrameType
+from typing import Any, Final
+
+import orjson
+
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
+from chronosd.errors import Interrupted
+from chronosd.handlers.branches import Branch
+
+_CANCELLATIONS: Final = frozenset({"CancelledError", "Interrupted", "get_cancelled_exc_class"})
+_MAX_LINKS: Final = 1000
+
+
+class CleanUp:
+    """Where one attempt stands with respect to the task's last sleep and its cancellation.
+
+    Args:
+        stored: all that earlier attempts have stored.
+        results: the results of steps, by field. Later results appear in it.
+    """
+
+    def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
+        asleep, cancelled = _read(stored, ASLEEP_NOTE), _read(stored, CANCELLED_NOTE)
+        self._results = results
+        self.is_cancelled = CANCELLED_NOTE in stored
+        """The task runs only to clean up."""
+        self.is_due = self.is_cancelled
+        """The handler has yet to get its cancellation."""
+        self.is_replaying = bool(asleep) and not self.is_cancelled
+        """It has begun no new work since the sleep."""
+        self.is_needed = False
+        """Since this attempt was frozen, the handler has shown that it has a clean-up."""
+        self._was_needed = bool(asleep.get("cleans_up"))
+        self._around = set(asleep.get("around", ()))
+        """The steps whose functions contain the waits. A replay has to call them."""
+        # Version 0.5 may have continued the task, and leaves the note as it is.
+        is_stale = "results" in asleep and asleep["results"] < self._count_results()
+        self._stored_places = set(cancelled.get("at", ()))
+        self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_places
+        """The calls that count as unfinished even if they have a result, such as the timer of the sleep."""
+        self._places: set[str] = set()
+        """The calls at which this attempt has got the cancellation."""
+        self._interrupted: dict[str, Any] | None = None
+        self.branches: Collection[Branch] = ()
+        """The branches of an async handler that have got the cancellation."""
+
+    def _count_results(self) -> int:
+        return sum(map(is_result_field, list(self._results)))
+
+    def is_unfinished(self, name: str, has_ended: bool) -> bool:
+        """Whether a call is the wait of the last sleep, or lies beyond it."""
+        if name in self._open and name not in self._places:
+            return True
+        return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
+
+    def stops(self, name: str, *, must_be_handling: bool) -> bool:
+        """Whether an unfinished call of a cancelled task gets the cancellation, instead of cleaning up.
+
+        Args:
+            must_be_handling: a handler that has swallowed the cancellation does not go on to new work.
+        """
+        is_place = name in self._open and name not in self._places
+        if self.is_due or is_place or (must_be_handling and not is_handling_cancellation()):
+            self._places.add(name)
+            return True
+        return False
+
+    def has_stopped(self, name: str) -> bool:
+        """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""
+        return self.is_cancelled and (name in self._places or name in self._around)
+
+    def begin_step(self) -> dict[str, bytes]:
+        """The fields to store before a call of the clean-up. They also forbid resuming the task."""
+        if self._places <= self._stored_places:
+            return {}
+        self._stored_places |= self._places
+        return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
+
+    def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
+        """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""
+        if self.is_cancelled:
+            return {}
+        at = [timer] if timer else []
+        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
+        return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
+
+    def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
+        """The attempt is cancelled in these unfinished calls, or in its replay."""
+        if self.is_replaying:
+            at, around = self._open.union(at), self._around.union(around)
+        if self._interrupted is None and not self.is_cancelled:
+            self._interrupted = {"at": sorted(at), "around": sorted(around)}
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether a cancelled attempt has to be followed by another one, which cleans up."""
+        return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
+
+    def interruption_note(self) -> dict[str, bytes]:
+        """The fields to store once an attempt has ended, if it was cancelled in a wait or in its replay."""
+        if self._interrupted is None:
+            return {}
+        return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted})}
+
+
+def has_clean_up(stored: Mapping[str, bytes]) -> bool:
+    """Whether cancelling a task with these fields has to run its handler."""
+    return bool(_read(stored, ASLEEP_NOTE).get("cleans_up"))
+
+
+def names_cancellation(frames: Iterable[FrameType]) -> bool:
+    """Whether the code around a wait may catch its cancellation. A sleep does not enter such a block."""
+    return any(
+        not _CANCELLATIONS.isdisjoint(frame.f_code.co_names)
+        for frame in frames
+        if not str(frame.f_globals.get("__name__")).startswith(("chronosd.", "asyncio.", "anyio."))
+    )
+
+
+def is_cancellation(error: BaseException | None) -> bool:
+    """Whether an exception is one with which a handler is cancelled."""
+    return isinstance(error, asyncio.CancelledError | Interrupted)
+
+
+def is_handling_cancellation() -> bool:
+    """Whether this code runs in an ``except`` or ``finally`` block that a cancellation has led to."""
+    errors = [sys.exception()]
+    for count, error in enumerate(errors):  # it grows meanwhile
+        if is_cancellation(error):
+            return True
+        if error is not None and count < _MAX_LINKS:
+            errors += [
+                error.__context__,
+                *(error.exceptions if isinstance(error, BaseExceptionGroup) else ()),
+            ]
+    return False
+
+
+def _read(stored: Mapping[str, bytes], field: str) -> dict[str, Any]:
+    return dict(orjson.loads(stored.get(field, FORGOTTEN)))
+
+
+def _encoded(note: Mapping[str, Any]) -> bytes:
+    return orjson.dumps(note) + b"\n"
