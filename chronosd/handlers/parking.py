@@ -273,7 +273,7 @@ class Parking:
         self.has_cut_off = bool(snapshot.cut_off())
         self._ending = self._freeze(self.sleeps)
         clean_up.is_needed |= names_cancellation(snapshot.frames())
-        if self._attempt.refusal is None:
+        if self._attempt.refusal is None and not clean_up.is_cancelled:
             self._warn_of_time_limits(snapshot)
         if self._root is None:
             self._fail(*self._parked)
@@ -304,6 +304,17 @@ class Parking:
         self._is_cancelling = False
         self._cancel_owned("request")
         self._check_soon()
+
+    async def finish_clean_up(self) -> None:
+        """Waits for the cancelled branches. One that has swallowed its cancellation may wait forever."""
+        self._progressed_at = time.monotonic()
+        while self.unwinding:
+            left_s = GRACE_S if self._working else self._progressed_at + GRACE_S - time.monotonic()
+            if left_s <= 0:
+                break
+            await asyncio.wait(self.unwinding, timeout=left_s)
+        for branch in self.unwinding:
+            branch.cancel("request")
 
     def _fail(self, *branches: Branch) -> None:
         for branch in branches:

@@ -166,7 +166,7 @@ class Suspension:
             return
         with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep
             if self.is_live:
-                await asyncio.wait(parking.unwinding)
+                await parking.finish_clean_up()
         with suppress(asyncio.CancelledError):
             if parking.unwinding and isinstance(self.outcome, Sleeping):
                 await asyncio.wait(parking.unwinding, timeout=_UNWIND_S)

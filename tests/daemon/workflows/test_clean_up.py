@@ -12,6 +12,7 @@ import pytest
 from chronosd import Chain, State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.errors import Interrupted, TaskNotResumable
+from chronosd.handlers import parking
 from tests.support.waiting import LONG_S, wait_until
 
 effects: list[str] = []
@@ -83,8 +84,8 @@ def archived(client, inspector):
 
     def archived(task):
         wait_until(lambda: client.status(task).done)
-        found = inspector.find_task(task.id)
-        assert (found.state, found.error, found.fields["cancel"]) == (State.ARCHIVED, "cancelled", "0-0")
+        status, fields = client.status(task), inspector.find_task(task.id).fields
+        assert (status.state, status.error, fields["cancel"]) == (State.ARCHIVED, "cancelled", "0-0")
 
     return archived
 
@@ -219,6 +220,24 @@ def test_a_cancelled_sleeper_cleans_up_once(asleep, archived, client, inspector)
         assert client.cancel(task) is Cancellation.MARKED, function
         archived(task)
         assert sorted(effects) == ["release a", "release long"][: 1 + (function in TWO)], function
+
+
+@program
+async def stubborn(task):
+    async def swallow():
+        with suppress(asyncio.CancelledError):
+            await nap("b")
+        await asyncio.Event().wait()
+
+    await asyncio.gather(held("a", nap), swallow())
+
+
+def test_a_branch_that_swallows_its_cancellation_is_given_up(asleep, archived, client, monkeypatch):
+    task = asleep(stubborn)
+    monkeypatch.setattr(parking, "GRACE_S", 0.1)
+    client.cancel(task)
+    archived(task)
+    assert effects == ["release a"]
 
 
 @program

@@ -15,6 +15,7 @@ import pytest
 from chronosd import Client, Worker
 from chronosd.testing import RecordingClient
 from tests.support.differential import jobs
+from tests.support.differential.cancelling import Cancellations, holding
 from tests.support.differential.comparison import Comparison, report
 from tests.support.differential.programs import generate
 from tests.support.waiting import LONG_S, wait_until
@@ -61,6 +62,17 @@ def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
 
     comparison = Comparison(client, tmp_path, max_retry=1000, killed=killed, after_program=kill)
     check(comparison, first=1000, count=80)
+
+
+def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspector, redis, tmp_path):
+    daemon(config=CONFIG).start()
+    first = request.config.getoption("--program-seed") or 5000
+    programs = map(generate, range(first, first + (request.config.getoption("--programs") or 40)))
+    cancellations = Cancellations(client, inspector, redis, tmp_path)
+    cancellations.run(holding(program) if program.seed % 2 else program for program in programs)
+    if found := cancellations.disagreements():
+        pytest.fail(report(found), pytrace=False)
+    assert cancellations.waiting_count
 
 
 def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace, tmp_path):

@@ -5,6 +5,7 @@
 ``blocking``    runs a program with a stand-in for ``task`` whose waits block
 ``jobs``        the handlers that run a program in chronosd
 ``comparison``  runs programs both ways, and describes the differences
+``cancelling``  cancels programs at random moments, and checks what follows
 
 The first three do not import chronosd.
 """

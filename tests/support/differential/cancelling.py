@@ -1,0 +1,168 @@
+"""Cancels programs at random moments, and checks what may follow that."""
+
+from __future__ import annotations
+
+import ast
+import random
+import re
+import time
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from chronosd import Client, Inspector, State, TaskNotFound
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN
+from tests.support.differential import jobs
+from tests.support.differential.comparison import NEVER_ENDS, Disagreement
+from tests.support.differential.programs import Program
+from tests.support.differential.world import answers
+from tests.support.ledger import Entry, Ledger
+from tests.support.waiting import LONG_S
+
+_RELEASE = "release#1"
+_HOLDING = """
+{async_}def program():
+    try:
+        {await_}inner()
+        {await_}task.step("last", act, "last")
+    except Outage:
+        raise
+    except BaseException:
+        {await_}task.step("release", act, "release")
+        raise
+"""
+
+
+def holding(program: Program) -> Program:
+    """The same program within a block whose clean-up is the step ``release``."""
+    words = {"async_": "async ", "await_": "await "} if program.is_async else {"async_": "", "await_": ""}
+    source = program.source.replace("def program()", "def inner()", 1) + _HOLDING.format(**words)
+    return replace(program, source=source)
+
+
+@dataclass(slots=True)
+class _Run:
+    program: Program
+    ledger: Path
+    task: Any
+    cancel_after: int
+    """How many entries its ledger must have."""
+    is_cancelled: bool = False
+    was_waiting: bool = False
+    """The cancellation has found it asleep or replaying."""
+    sent: set[str] = field(default_factory=set)
+
+    def entries(self) -> list[Entry]:
+        return Ledger(self.ledger).entries()
+
+    def note(self, what: str) -> None:
+        with closing(Ledger(self.ledger)) as ledger:
+            ledger.write(what, self.task.id)
+
+
+class Cancellations:
+    """Runs programs together in the queue ``default``, and cancels each once."""
+
+    def __init__(self, client: Client, inspector: Inspector, redis: Any, directory: Path) -> None:
+        self._client, self._inspector, self._redis, self._directory = client, inspector, redis, directory
+        self._runs: list[_Run] = []
+        self._failed: set[str] = set()
+
+    @property
+    def waiting_count(self) -> int:
+        """How many programs were cancelled in a wait or a replay."""
+        return sum(run.was_waiting for run in self._runs)
+
+    def run(self, programs: Iterable[Program]) -> None:
+        """Returns when all have ended, or none has for a long time."""
+        self._runs = [*map(self._start, programs)]
+        running, progressed_at = self._runs, time.monotonic()
+        while running and time.monotonic() - progressed_at < LONG_S:
+            before, running = running, [run for run in running if self._advance(run)]
+            progressed_at = time.monotonic() if len(running) < len(before) else progressed_at
+            time.sleep(0.01)
+
+    def _start(self, program: Program) -> _Run:
+        ledger = self._directory / f"{program.seed}.ledger"
+        handler = jobs.run_async if program.is_async else jobs.run_sync
+        task = self._client.enqueue(handler.bind(str(ledger), program.source, "default"), max_retry=0)
+        return _Run(program, ledger, task, random.randint(1, 12))
+
+    def _advance(self, run: _Run) -> bool:
+        """Returns False once the task has ended."""
+        state, entries = self._client.status(run.task).state, run.entries()
+        if state in (None, State.COMPLETED, State.ARCHIVED):
+            return False
+        is_time = len(entries) >= run.cancel_after and (state is not State.ACTIVE or random.random() < 0.3)
+        if is_time and not run.is_cancelled:
+            self._cancel(run)
+        asked = {one.note[:-3] for one in entries if one.what == "received" and one.note.endswith("?#1")}
+        for name in asked - run.sent:
+            run.sent.add(name)
+            with suppress(TaskNotFound):
+                for value in answers(name):
+                    self._client.signal(run.task, name, value, append="queued" in name)
+        return True
+
+    def _cancel(self, run: _Run) -> None:
+        self._client.cancel(run.task)
+        run.is_cancelled = True
+        note, mark = self._redis.hmget(self._key(run), ASLEEP_NOTE, "cancel")
+        run.was_waiting = mark is not None and note not in (None, FORGOTTEN)
+        run.note("cancelled")
+
+    def _key(self, run: _Run) -> str:
+        return self._client.core.namespace.queue("default").task(run.task.id)
+
+    def note_rerun(self) -> None:
+        """All dead letters are about to be run again. Children that have failed may then be called again."""
+        dead = self._inspector.list_tasks("default", State.ARCHIVED, limit=1000).tasks
+        self._failed = {task.id for task in dead if (task.error or task.last_err) != "cancelled"}
+        for run in self._runs:
+            run.note("rerun")
+
+    def disagreements(self) -> list[Disagreement]:
+        found = [(run.program, self._faults(run)) for run in self._runs]
+        return [Disagreement(program, faults) for program, faults in found if faults]
+
+    def _faults(self, run: _Run) -> list[str]:
+        if self._client.status(run.task).state not in (None, State.COMPLETED, State.ARCHIVED):
+            return [NEVER_ENDS]
+        if not run.was_waiting:
+            return []
+        entries, in_clean_up = run.entries(), _clean_up_calls(run.program)
+        rerun = [one for one in _effects_after(entries, "rerun") if one.id not in self._failed]
+        effects = [
+            one for one in entries if one.what == "effect" and one not in _effects_after(entries, "rerun")
+        ]
+        own = [one for one in _effects_after(entries, "cancelled") if one.id == run.task.id]
+        notes = [one.note for one in effects]
+        late = effects[notes.index(_RELEASE) + 1 :] if _RELEASE in notes else []
+        faults = [f"{one.note} has run in the bulk rerun" for one in rerun]
+        faults += [f"{one.note} is no clean-up" for one in own + late if _call(one.note) not in in_clean_up]
+        faults += [f"{note} is repeated" for note, n in Counter(one.note for one in own).items() if n > 1]
+        if '"release"' in run.program.source and notes.count(_RELEASE) != 1:
+            faults.append(f"released {notes.count(_RELEASE)} times")
+        if (mark := self._redis.hget(self._key(run), "cancel")) != b"0-0":
+            faults.append(f"its field `cancel` is {mark}")
+        return faults and [*faults, str([(one.what, one.note) for one in entries if one.what != "received"])]
+
+
+def _effects_after(entries: list[Entry], what: str) -> list[Entry]:
+    start = next((place for place, one in enumerate(entries) if one.what == what), len(entries))
+    return [one for one in entries[start:] if one.what == "effect"]
+
+
+def _call(name: str) -> str:
+    """What identifies a call in the source, without its branch, indexes and turn."""
+    return re.split(r"[:#?]", name.rpartition("/")[2])[0]
+
+
+def _clean_up_calls(program: Program) -> set[str]:
+    """The calls within ``except`` and ``finally`` blocks."""
+    blocks = [node for node in ast.walk(ast.parse(program.source)) if isinstance(node, ast.Try)]
+    sources = [ast.unparse(node) for block in blocks for node in (*block.handlers, *block.finalbody)]
+    return {_call(name) for source in sources for name in re.findall(r"'([^']*)'", source)}
