@@ -57,8 +57,8 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
     task requires confirmation. The command fails if another task holds the task's unique lock.
 
     An archived task resumes after its completed steps. If it was cancelled in a sleep, it sleeps for the
-    remaining time; a child that was cancelled with it counts as failed. --from-start repeats all steps and
-    children, and always requires confirmation.
+    remaining time. --from-start repeats all steps and children, and always requires confirmation. A cancelled
+    task needs it once it has run clean-up steps, or if a child was cancelled with it.
 
     \b
     Examples:
@@ -281,7 +281,8 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     """Cancels a task. Without QUEUE, all queues are searched for ID.
 
     A task that is active, sleeps or has stored steps is archived with the error "cancelled", and `task run`
-    resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too.
+    resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too. A
+    sleeping task first runs the steps of its `finally` blocks; cancel it again with --force to stop those.
 
     An async handler is interrupted at its next `await`. A sync handler is interrupted only in a named pool
     with `concurrency: 1`; if the handler succeeds, so does the task. --force kills the worker. The worker's

@@ -24,7 +24,7 @@ from chronosd.broker.commands import (
 )
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.attempts import read_attempts
-from chronosd.broker.tasks.cancel import CANCELLED, Decision
+from chronosd.broker.tasks.cancel import CANCELLED, IN_WAIT, Decision
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.steps import LEFT_PATH, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
@@ -32,9 +32,6 @@ from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.record import Record
 from chronosd.errors import BrokerError
 from chronosd.task import State
-
-_WHILE_WAITING: Final = b"0-0"
-"""The value of `Field.CANCEL` if the cancellation has interrupted no new work."""
 
 _DIVERGED: Final = re.compile(rf"""step (['"])(?:\\.|(?!\1)[^\\])*\1 {re.escape(LEFT_PATH)}""")
 """Matches only the task's own error, and not that of a parent, which quotes it."""
@@ -82,7 +79,7 @@ def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, 
         is_cancelled = bool(stored[Field.CANCEL]) and (
             text(stored[Field.ERROR]) == CANCELLED or last is None or last.outcome == CANCELLED
         )
-        if stored[Field.CANCEL] == _WHILE_WAITING:
+        if text(stored[Field.CANCEL]) == IN_WAIT:
             found[task_id] = "cancelled"
         elif not is_cancelled and last is not None and _DIVERGED.match(last.error):
             found[task_id] = "diverged"
@@ -122,6 +119,8 @@ def _is_wanted(namespace: Namespace, record: Record, depth: int) -> Operation[bo
     state, wait = _state(parent), Wait.of(parent[step] or b"")
     # A parent that lets the failure pass reopens its wait, which removes `failed_id`.
     if wait is None or wait.child != record.id or wait.failed_id or state is State.COMPLETED:
+        return False
+    if wait.has_stopped:  # the handler has cancelled this wait, and gone on
         return False
     if state is not State.ARCHIVED:
         has_failed = state is State.RETRY and not parent[Field.AWAITS]

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from chronosd import Chain, State, TaskFailed, Worker, current_task, handler
+from chronosd import Chain, SkipRetry, State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.errors import Interrupted, TaskNotResumable
 from chronosd.handlers import parking
@@ -447,6 +447,33 @@ def test_a_compensation_waits_until_the_child_has_stopped(asleep, client, inspec
     gate.set()
     wait_until(lambda: client.status(task).done)
     assert effects == ["began", "book hotel", undo]
+
+
+@program
+async def full_hotel(task):
+    raise SkipRetry("no room")
+
+
+@program
+async def trip_with_two_failures(task):
+    try:
+        async with asyncio.TaskGroup() as group:
+            hotel = group.create_task(run("full_hotel"))
+            await task.step("flight", flight, gate.is_set)
+    except* ValueError:
+        await step(f"cancel hotel: {hotel.cancelled()}")
+    await nap()
+
+
+def test_a_failed_child_of_a_cancelled_wait_is_left_out_of_bulk_reruns(
+    worker, client, inspector, monkeypatch
+):
+    monkeypatch.setattr(parking, "LOOK_S", LONG_S)  # so that the parent does not learn of the failure
+    task = client.enqueue(call("trip_with_two_failures"))
+    wait_until(lambda: inspector.list_tasks("default", "archived").tasks)
+    gate.set()
+    wait_until(lambda: inspector.find_task(task.id).is_sleeping)
+    assert (effects, inspector.run_all("default").left_out) == (["cancel hotel: True"], 1)
 
 
 @program

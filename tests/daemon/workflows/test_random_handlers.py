@@ -70,6 +70,7 @@ def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspect
     programs = map(generate, range(first, first + (request.config.getoption("--programs") or 40)))
     cancellations = Cancellations(client, inspector, redis, tmp_path)
     cancellations.run(holding(program) if program.seed % 2 else program for program in programs)
+    cancellations.rerun_all()
     if found := cancellations.disagreements():
         pytest.fail(report(found), pytrace=False)
     assert cancellations.waiting_count

@@ -20,7 +20,7 @@ from tests.support.differential.comparison import NEVER_ENDS, Disagreement
 from tests.support.differential.programs import Program
 from tests.support.differential.world import answers
 from tests.support.ledger import Entry, Ledger
-from tests.support.waiting import LONG_S
+from tests.support.waiting import LONG_S, wait_until
 
 _RELEASE = "release#1"
 _HOLDING = """
@@ -79,7 +79,10 @@ class Cancellations:
     def run(self, programs: Iterable[Program]) -> None:
         """Returns when all have ended, or none has for a long time."""
         self._runs = [*map(self._start, programs)]
-        running, progressed_at = self._runs, time.monotonic()
+        self._finish(self._runs)
+
+    def _finish(self, running: list[_Run]) -> None:
+        progressed_at = time.monotonic()
         while running and time.monotonic() - progressed_at < LONG_S:
             before, running = running, [run for run in running if self._advance(run)]
             progressed_at = time.monotonic() if len(running) < len(before) else progressed_at
@@ -117,12 +120,21 @@ class Cancellations:
     def _key(self, run: _Run) -> str:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
-    def note_rerun(self) -> None:
-        """All dead letters are about to be run again. Children that have failed may then be called again."""
+    def rerun_all(self) -> None:
+        """Reruns the dead letters in bulk, and waits for them. Children that have failed may be called again."""
+        wait_until(self._is_idle, what="the end of all children")
         dead = self._inspector.list_tasks("default", State.ARCHIVED, limit=1000).tasks
         self._failed = {task.id for task in dead if (task.error or task.last_err) != "cancelled"}
         for run in self._runs:
             run.note("rerun")
+            run.is_cancelled = True  # from now on it runs to its end
+        self._inspector.run_all("default")
+        self._finish(self._runs)
+        wait_until(self._is_idle, what="the end of all children")
+
+    def _is_idle(self) -> bool:
+        (stats,) = self._inspector.stats_of(["default"])
+        return not (stats.pending or stats.active)
 
     def disagreements(self) -> list[Disagreement]:
         found = [(run.program, self._faults(run)) for run in self._runs]
@@ -134,10 +146,9 @@ class Cancellations:
         if not run.was_waiting:
             return []
         entries, in_clean_up = run.entries(), _clean_up_calls(run.program)
-        rerun = [one for one in _effects_after(entries, "rerun") if one.id not in self._failed]
-        effects = [
-            one for one in entries if one.what == "effect" and one not in _effects_after(entries, "rerun")
-        ]
+        repeated = _effects_after(entries, "rerun")
+        rerun = [one for one in repeated if one.id not in self._failed or one.id == run.task.id]
+        effects = [one for one in entries if one.what == "effect" and one not in repeated]
         own = [one for one in _effects_after(entries, "cancelled") if one.id == run.task.id]
         notes = [one.note for one in effects]
         late = effects[notes.index(_RELEASE) + 1 :] if _RELEASE in notes else []
