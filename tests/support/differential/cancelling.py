@@ -121,7 +121,7 @@ class Cancellations:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
     def rerun_all(self) -> None:
-        """Reruns the dead letters in bulk, and waits for them. Children that have failed may be called again."""
+        """Reruns the dead letters in bulk, and waits for them. Failed children may be called again."""
         wait_until(self._is_idle, what="the end of all children")
         dead = self._inspector.list_tasks("default", State.ARCHIVED, limit=1000).tasks
         self._failed = {task.id for task in dead if (task.error or task.last_err) != "cancelled"}
