@@ -26,7 +26,7 @@ from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.attempts import read_attempts
 from chronosd.broker.tasks.cancel import CANCELLED, IN_WAIT, Decision
 from chronosd.broker.tasks.enqueue import STATES
-from chronosd.broker.tasks.steps import LEFT_PATH, Wait
+from chronosd.broker.tasks.steps import CANCELLED_NOTE, LEFT_PATH, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.record import Record
@@ -39,7 +39,7 @@ _DIVERGED: Final = re.compile(rf"""step (['"])(?:\\.|(?!\1)[^\\])*\1 {re.escape(
 _MAX_DEPTH: Final = 1000
 """Ends the search in damaged records whose parents form a cycle."""
 
-_FIELDS: Final = (Field.STATE, Field.CANCEL, Field.ERROR, Field.ATTEMPTS)
+_FIELDS: Final = (Field.STATE, Field.CANCEL, Field.ERROR, Field.ATTEMPTS, CANCELLED_NOTE)
 
 
 class _Child(NamedTuple):
@@ -79,7 +79,7 @@ def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, 
         is_cancelled = bool(stored[Field.CANCEL]) and (
             text(stored[Field.ERROR]) == CANCELLED or last is None or last.outcome == CANCELLED
         )
-        if text(stored[Field.CANCEL]) == IN_WAIT:
+        if text(stored[Field.CANCEL]) == IN_WAIT or stored[CANCELLED_NOTE]:  # version 0.5 leaves only that
             found[task_id] = "cancelled"
         elif not is_cancelled and last is not None and _DIVERGED.match(last.error):
             found[task_id] = "diverged"

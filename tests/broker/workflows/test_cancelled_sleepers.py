@@ -234,3 +234,12 @@ def test_a_cancellation_just_before_the_sleep_is_that_of_a_sleeper(flow, has_cle
     flow.run(finish.retry(parent.queue, [retried]))
     assert flow.state(parent.id) is (State.PENDING if has_clean_up else State.ARCHIVED)
     assert (parent.field(Field.CANCEL) == b"0-0") is not has_clean_up
+
+
+def test_a_task_that_version_0_5_has_archived_without_its_clean_up_is_a_decision(flow, inspector):
+    task_id, queue = sleeper(flow, CLEANS_UP), flow.queue("default")
+    flow.client.cancel(task_id)
+    run = flow.take(task_id)
+    flow.run(finish.archive(queue, [finish.Archived(run.entry, task_id, None)]))
+    flow.redis.hset(queue.task(task_id), Field.CANCEL, run.entry)
+    assert inspector.run_all("default").left_out == 1
