@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 
 import pytest
 
-from chronosd import Chain, SkipRetry, State, TaskFailed, Worker, current_task, handler
+from chronosd import Chain, Signal, SkipRetry, State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.cancel import Cancellation
+from chronosd.client.core import Core
 from chronosd.errors import Interrupted, TaskNotResumable
 from chronosd.handlers import parking
 from tests.support.waiting import LONG_S, wait_until
@@ -207,8 +208,28 @@ def with_a_sync_child(task):
         step("release long")
 
 
+@program
+async def in_new_branches(task):
+    async def release(name):
+        await asyncio.sleep(0.01)
+        await step(f"release {name}")
+
+    try:
+        await nap()
+    finally:
+        await asyncio.shield(asyncio.gather(release("a"), release("long")))
+
+
+@program
+async def in_exit_stack(task):
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(step, "release a")
+        stack.push_async_callback(asyncio.to_thread, step, "release long")
+        await task.first("race", {"go": Signal("go")})
+
+
 ONE = [in_finally, in_with, in_except, in_sync_except, swallowing, within_a_step]
-TWO = [in_gather, in_groups, in_wait, with_a_child, with_a_sync_child]
+TWO = [in_gather, in_groups, in_wait, with_a_child, with_a_sync_child, in_new_branches, in_exit_stack]
 
 
 def test_a_cancelled_sleeper_cleans_up_once(asleep, archived, client, inspector):
@@ -447,6 +468,31 @@ def test_a_compensation_waits_until_the_child_has_stopped(asleep, client, inspec
     gate.set()
     wait_until(lambda: client.status(task).done)
     assert effects == ["began", "book hotel", undo]
+
+
+@program
+async def hasty_trip(task):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run("hotel"))
+            group.create_task(task.step("flight", flight, gate.is_set))
+    except* ValueError:
+        await step("cancel hotel")
+    await nap()
+
+
+def test_a_child_that_is_being_enqueued_is_stopped_too(asleep, client, inspector, monkeypatch):
+    async def slowly(core, draft):
+        gate.set()
+        await asyncio.sleep(0.2)
+        await send(core, draft)
+
+    send = Core.asend
+    monkeypatch.setattr(Core, "asend", slowly)
+    task = asleep(hasty_trip)
+    (child,) = inspector.find_task(task.id).subtasks.values()
+    wait_until(lambda: effects)
+    assert (client.workflow(child).state, effects) == ("cancelled", ["cancel hotel"])
 
 
 @program
