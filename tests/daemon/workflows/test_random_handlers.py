@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import random
 import signal
+from itertools import filterfalse
 
 import pytest
 
 from chronosd import Client, Worker
 from chronosd.testing import RecordingClient
 from tests.support.differential import jobs
-from tests.support.differential.cancelling import Cancellations, holding
+from tests.support.differential.cancelling import Cancellations, holding, may_hang
 from tests.support.differential.comparison import Comparison, report
 from tests.support.differential.programs import generate
 from tests.support.waiting import LONG_S, wait_until
@@ -67,7 +68,8 @@ def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
 def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspector, redis, tmp_path):
     daemon(config=CONFIG).start()
     first = request.config.getoption("--program-seed") or 5000
-    programs = map(generate, range(first, first + (request.config.getoption("--programs") or 40)))
+    seeds = range(first, first + (request.config.getoption("--programs") or 40))
+    programs = filterfalse(may_hang, map(generate, seeds))
     cancellations = Cancellations(client, inspector, redis, tmp_path)
     cancellations.run(holding(program) if program.seed % 2 else program for program in programs)
     cancellations.rerun_all()

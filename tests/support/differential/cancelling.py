@@ -36,6 +36,11 @@ _HOLDING = """
 """
 
 
+def may_hang(program: Program) -> bool:
+    """Whether a branch might swallow the cancellation, and then wait for the event of a cancelled sibling."""
+    return "ready" in program.source and any(word in program.source for word in ("finally", "BaseException"))
+
+
 def holding(program: Program) -> Program:
     """The same program within a block whose clean-up is the step ``release``."""
     words = {"async_": "async ", "await_": "await "} if program.is_async else {"async_": "", "await_": ""}
