@@ -166,6 +166,25 @@ def is_held_elsewhere(locks: Collection[int], own: Collection[Branch]) -> bool:
     return any(not _held_by([one]).isdisjoint(locks) for one in others)
 
 
+def awaiting(branch: Branch, among: Collection[Branch]) -> list[Branch]:
+    """Those ``among`` these that wait for the end of a branch, directly or through other branches."""
+
+    def leads_to_branch(start: Branch) -> bool:
+        found = [start]
+        for waiting in found:  # it grows meanwhile
+            ends = (end for end in _joined(waiting) if isinstance(end, asyncio.Task))
+            found += [end for end in ends if end not in among and end not in found]
+        return branch in found
+
+    return [one for one in among if not one.done() and leads_to_branch(one)]
+
+
+def errors_in(branch: Branch) -> list[BaseException]:
+    """The exceptions that a suspended branch is handling, or has in its variables."""
+    held = (one for pair in _frames_with_owners(branch) for one in gc.get_referents(*pair))
+    return [one for one in held if isinstance(one, BaseException)]
+
+
 def gather_of(branch: Branch) -> object | None:
     """Identifies the ``gather`` that alone gets the result of a branch, if that is nothing but one call."""
     callbacks = getattr(branch, "_callbacks", None) or []

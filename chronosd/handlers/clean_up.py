@@ -21,7 +21,7 @@ import orjson
 
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
 from chronosd.errors import Interrupted
-from chronosd.handlers.branches import Branch
+from chronosd.handlers.branches import Branch, awaiting, errors_in
 
 _CANCELLATIONS: Final = frozenset({"CancelledError", "Interrupted", "get_cancelled_exc_class"})
 _MAX_LINKS: Final = 1000
@@ -69,17 +69,30 @@ class CleanUp:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
-    def stops(self, name: str, *, must_be_handling: bool) -> bool:
+    def stops(self, name: str, branch: Branch | None) -> bool:
         """Whether an unfinished call of a cancelled task gets the cancellation, instead of cleaning up.
 
         Args:
-            must_be_handling: a handler that has swallowed the cancellation does not go on to new work.
+            branch: the branch that makes the call; None in a thread.
         """
         is_place = name in self._open and name not in self._places
-        if self.is_due or is_place or (must_be_handling and not is_handling_cancellation()):
+        if self.is_due or is_place or self._has_swallowed(branch):
             self._places.add(name)
             return True
         return False
+
+    def _has_swallowed(self, branch: Branch | None) -> bool:
+        """Whether the handler has left the blocks that its cancellation led to. It must begin no new work."""
+        if is_handling_cancellation():
+            return False
+        if branch is None:  # a thread of an async handler cannot tell
+            return all(one.done() for one in self.branches)
+        if branch in self.branches:
+            return True
+        # A cancellation that was raised without parking has noted no branches.
+        cancelled = self.branches or asyncio.all_tasks() - {branch}
+        starters = awaiting(branch, cancelled) or self.branches
+        return not _follow_cancellation([error for one in starters for error in errors_in(one)])
 
     def has_stopped(self, name: str) -> bool:
         """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""
@@ -140,7 +153,10 @@ def is_cancellation(error: BaseException | None) -> bool:
 
 def is_handling_cancellation() -> bool:
     """Whether this code runs in an ``except`` or ``finally`` block that a cancellation has led to."""
-    errors = [sys.exception()]
+    return _follow_cancellation([sys.exception()])
+
+
+def _follow_cancellation(errors: list[BaseException | None]) -> bool:
     for count, error in enumerate(errors):  # it grows meanwhile
         if is_cancellation(error):
             return True

@@ -177,18 +177,15 @@ class Ledger:
 
     def stop_if_cancelled(self, call: Call) -> None:
         """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
-        clean_up, is_sync_handler = self.clean_up, self.suspension.root is None
-        must_be_handling = is_sync_handler or self.is_async()
-        if clean_up.is_cancelled and clean_up.stops(call.name, must_be_handling=must_be_handling):
+        clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
+        if clean_up.is_cancelled and clean_up.stops(call.name, branch):
             clean_up.is_due = False
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
         """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
         clean_up = self.clean_up
-        if clean_up.is_cancelled and clean_up.stops(
-            call.name, must_be_handling=work.branch in clean_up.branches
-        ):
+        if clean_up.is_cancelled and clean_up.stops(call.name, work.branch):
             while clean_up.is_due:
                 await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
             raise asyncio.CancelledError("request")

@@ -141,7 +141,7 @@ async def swallowing(task):
     try:
         with suppress(BaseException):
             await nap()
-        await step("work")
+        await asyncio.gather(step("work"), step("more work"))
     finally:
         await step("release a")
 
