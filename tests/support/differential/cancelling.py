@@ -75,6 +75,7 @@ class Cancellations:
         self._client, self._inspector, self._redis, self._directory = client, inspector, redis, directory
         self._runs: list[_Run] = []
         self._failed: set[str] = set()
+        self._endless: set[str] = set()
 
     @property
     def waiting_count(self) -> int:
@@ -84,14 +85,12 @@ class Cancellations:
     def run(self, programs: Iterable[Program]) -> None:
         """Returns when all have ended, or none has for a long time."""
         self._runs = [*map(self._start, programs)]
-        self._finish(self._runs)
-
-    def _finish(self, running: list[_Run]) -> None:
-        progressed_at = time.monotonic()
+        running, progressed_at = self._runs, time.monotonic()
         while running and time.monotonic() - progressed_at < LONG_S:
             before, running = running, [run for run in running if self._advance(run)]
             progressed_at = time.monotonic() if len(running) < len(before) else progressed_at
             time.sleep(0.01)
+        self._endless = {run.task.id for run in running}
 
     def _start(self, program: Program) -> _Run:
         ledger = self._directory / f"{program.seed}.ledger"
@@ -126,16 +125,14 @@ class Cancellations:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
     def rerun_all(self) -> None:
-        """Reruns the dead letters in bulk, and waits for them. Failed children may be called again."""
+        """Reruns the dead letters in bulk, and waits until none runs. Failed children may run."""
         wait_until(self._is_idle, what="the end of all children")
         dead = self._inspector.list_tasks("default", State.ARCHIVED, limit=1000).tasks
         self._failed = {task.id for task in dead if (task.error or task.last_err) != "cancelled"}
         for run in self._runs:
             run.note("rerun")
-            run.is_cancelled = True  # from now on it runs to its end
         self._inspector.run_all("default")
-        self._finish(self._runs)
-        wait_until(self._is_idle, what="the end of all children")
+        wait_until(self._is_idle, what="the reruns")
 
     def _is_idle(self) -> bool:
         (stats,) = self._inspector.stats_of(["default"])
@@ -146,7 +143,7 @@ class Cancellations:
         return [Disagreement(program, faults) for program, faults in found if faults]
 
     def _faults(self, run: _Run) -> list[str]:
-        if self._client.status(run.task).state not in (None, State.COMPLETED, State.ARCHIVED):
+        if run.task.id in self._endless:
             return [NEVER_ENDS]
         if not run.was_waiting:
             return []
