@@ -31,12 +31,6 @@ local function forget_signals(key)
   end
 end
 
--- The children of a cancelled task were cancelled with it: see Children in client/children.py.
-local function undo_cancellation(key)
-  redis.call('HDEL', key, CANCELLED_NOTE)
-  for _, child in ipairs(open_children(key)) do redis.call('HSET', key, 'step:\31!orphan ' .. child, EMPTY_NOTE) end
-end
-
 local function move(id, sha, msg)
   local key = prefix .. id
   local old = message_of(key)

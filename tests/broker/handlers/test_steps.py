@@ -10,7 +10,15 @@ from chronosd.broker.admin import actions
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Retried
-from chronosd.broker.tasks.steps import Found, Stored, error_field, found_in, read_attempt, store_steps
+from chronosd.broker.tasks.steps import (
+    Found,
+    Stored,
+    error_field,
+    found_in,
+    note_field,
+    read_attempt,
+    store_steps,
+)
 from tests.support.bench import Bench
 from tests.support.go import Go
 
@@ -173,6 +181,22 @@ def test_a_dead_letter_that_chronos_go_reruns_no_longer_counts_as_cancelled(benc
     Go(bench).run_task("a")
     bench.fetch()
     assert not bench.hash().keys() & {"cancel", "error"}
+
+
+def test_chronos_go_reruns_a_task_that_has_cleaned_up_from_its_start(bench: Bench) -> None:
+    end_after_a_step(bench, "archived")
+    bench.redis.hset(bench.queue.task("a"), note_field("cancelled"), b'{"step":"release"}\n')
+    Go(bench).run_task("a")
+    bench.fetch()
+    assert bench.run(read_attempt(bench.queue, "a")).fields == {}
+
+
+def test_chronos_go_reruns_a_cancelled_parent_as_chronosd_does(bench: Bench) -> None:
+    end_after_a_step(bench, "archived")
+    bench.redis.hset(bench.queue.task("a"), mapping={"cancel": "0-0", "step:pay": b'{"child":"c0ffee"}\n'})
+    Go(bench).run_task("a")
+    bench.fetch()
+    assert note_field("orphan c0ffee") in bench.hash()
 
 
 def test_what_an_earlier_task_of_the_same_id_has_left_is_deleted(bench: Bench) -> None:

@@ -28,3 +28,9 @@ local function orphan_children(key)
     check_at(key, child, 0)
   end
 end
+
+-- The children of a cancelled task were cancelled with it: see Children in client/children.py.
+local function undo_cancellation(key)
+  redis.call('HDEL', key, CANCELLED_NOTE)
+  for _, child in ipairs(open_children(key)) do redis.call('HSET', key, 'step:\31!orphan ' .. child, EMPTY_NOTE) end
+end

@@ -54,10 +54,17 @@ end
 -- again. RunTask leaves the message as it was archived, whereas Enqueue writes a new message and leaves all other
 -- fields. Only a dead letter keeps its steps, as in run_task.lua.
 local function keeps_steps_after_go(key, msg, entry)
-  if redis.call('HGET', key, 'cancel') ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
-  if string.find(msg, '"state":' .. ARCHIVED, 1, true) then return true end
-  forget_steps(key)
-  return false
+  -- only here, so that other fetches do not pay for defining its functions
+--#include orphans
+  local cancel, clean_up = unpack(redis.call('HMGET', key, 'cancel', CANCELLED_NOTE))
+  if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
+  local has_cleaned_up = clean_up and clean_up ~= EMPTY_NOTE -- it has undone its steps
+  if has_cleaned_up or not string.find(msg, '"state":' .. ARCHIVED, 1, true) then
+    forget_steps(key)
+    return false
+  end
+  if cancel or clean_up then undo_cancellation(key) end
+  return true
 end
 
 -- Adds a row for the task that an entry names, unless the task is gone. Returns true if it is going to start.
