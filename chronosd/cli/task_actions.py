@@ -24,6 +24,7 @@ from chronosd.cli.failure import OK, RUNTIME, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.output import Progress, instant, note, print_json, print_table, shown
 from chronosd.cli.signal_value import signal_value
+from chronosd.config.command_line import command
 from chronosd.config.durations import is_bare_number
 from chronosd.config.rates import Rate, rate_warning
 from chronosd.errors import InvalidTask
@@ -159,6 +160,9 @@ def run_all(
             listed.extend(page.moved[: _MAX_LISTED - len(listed)])
         for task, holder in page.refused:
             note(f"task {shown(task.id)} not run: task {shown(holder.task_id)} holds its unique lock")
+        for task in page.cleaned:
+            again = command("task run", task.queue, task.id, from_start=True)
+            note(f"task {shown(task.id)} not run: it has cleaned up; to repeat all its steps: {again}")
 
     with server.inspector() as inspector:
         queues, since_at = _queues(server, inspector, queue), parse_since(inspector, since)
@@ -189,7 +193,7 @@ def run_all(
             "queue": queue,
             "run": 0 if dry_run else done.moved,
             "refused": done.refused,
-            "left_out": done.left_out,
+            "left_out": done.left_out + done.cleaned,
         }
         if dry_run:
             result |= {"would_run": done.moved, "tasks": [_brief(task) for task in listed]}
@@ -197,7 +201,8 @@ def run_all(
         return OK
     _print_dry_run(listed, done.moved, with_queues=all_queues)
     action = "would be run" if dry_run else "now pending"
-    refused = f", {done.refused} skipped" if done.refused else ""
+    skipped = done.refused + done.cleaned
+    refused = f", {skipped} skipped" if skipped else ""
     click.echo(f"{_place(queue, len(by_queue))}: {counted(done.moved, 'task')} {action}{refused}")
     if done.left_out:
         note(f"left out {_decisions(done.left_out)}, which a rerun would undo: see --include-decisions")

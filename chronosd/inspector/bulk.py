@@ -58,6 +58,8 @@ class Page:
     """Where the next page begins; empty at the end."""
     left_out: list[ListedTask] = field(default_factory=list)
     """Matching dead letters that were not run, because each has a ``decision``."""
+    cleaned: list[ListedTask] = field(default_factory=list)
+    """Included decisions that were not run: they have cleaned up, and can only run from their start."""
 
 
 @dataclass(slots=True)
@@ -74,12 +76,15 @@ class Moves:
     """By state: how many were deleted."""
     left_out: int = 0
     """How many matching dead letters were not run, because they are decisions."""
+    cleaned: int = 0
+    """How many included decisions were not run: see `Page.cleaned`."""
 
     def add(self, page: Page) -> None:
         self.seen += page.seen
         self.moved += len(page.moved)
         self.refused += len(page.refused)
         self.left_out += len(page.left_out)
+        self.cleaned += len(page.cleaned)
         for task in page.moved if self.states else ():
             self.states[task.state.label] += 1
 
@@ -441,6 +446,8 @@ def _run_page(
                 page.refused.append((row.task, word))
             elif word == "moved":
                 page.moved.append(row.task)
+            elif word == "cleaned":
+                page.cleaned.append(row.task)
             if word in ("moved", "pending", "active"):
                 gone.append(row)
     page.next = "" if is_last else _next(after, rows[: page.seen], gone)

@@ -114,7 +114,7 @@ class Jobs:
         def note(page: Page) -> None:
             job.moved += len(page.moved)
             job.refused += len(page.refused)
-            job.left_out += len(page.left_out)
+            job.left_out += len(page.left_out) + len(page.cleaned)
             if job.is_stopped:
                 raise _Stopped
 

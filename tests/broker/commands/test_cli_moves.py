@@ -15,6 +15,7 @@ from chronosd import Inspector
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.broker.tasks.finish import Archived, Retained, Retried
+from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.cli.main import main
 from chronosd.task import State
 from tests.support.bench import Bench
@@ -308,3 +309,20 @@ def test_a_completed_task_is_repeated_after_a_question_on_a_terminal_and_at_once
     assert (call("task", "run", "a").code, bench.look().waiting) == (1, [])
     monkeypatch.setattr("sys.stdin", io.StringIO())
     assert (call("task", "run", "a").code, bench.look().waiting) == (0, ["a"])
+
+
+def test_a_bulk_rerun_names_the_decisions_that_can_only_run_from_their_start(
+    bench: Bench, call: Call
+) -> None:
+    dead(bench, "cleaned", "asleep", "failed")
+    bench.redis.hset(bench.queue.task("asleep"), "cancel", "0-0")
+    bench.redis.hset(bench.queue.task("cleaned"), mapping={"cancel": "0-0", CANCELLED_NOTE: '{"at":["a"]}\n'})
+    for task_id in ("cleaned", "asleep"):
+        bench.redis.hset(bench.queue.task(task_id), "error", "cancelled")
+    said = call("task", "run-all", "q")
+    assert (said.out, "left out 2 decisions" in said.err) == ("queue q: 1 task now pending\n", True)
+    said = call("task", "run-all", "q", "--include-decisions")
+    assert said.out == "queue q: 1 task now pending, 1 skipped\n"
+    assert "task run q cleaned --from-start" in said.err
+    assert call("task", "run", "q", "cleaned", "--from-start", "--yes").code == 0
+    assert sorted(bench.look().waiting) == ["asleep", "cleaned", "failed"]

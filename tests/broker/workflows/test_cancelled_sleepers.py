@@ -190,6 +190,7 @@ CLEANS_UP = STEP | {ASLEEP_NOTE: b'{"cleans_up":true,"at":[],"around":[],"result
 def test_until_its_clean_up_ends_a_task_keeps_its_id_and_lock_and_can_be_deleted(flow, inspector):
     task_id = sleeper(flow, CLEANS_UP, task_id="id", unique="1h")
     assert [flow.client.cancel(task_id) for _ in range(2)] == [Cancellation.MARKED] * 2
+    assert flow.client.status(task_id).cancel_requested
     assert flow.redis.xlen(flow.queue("default").stream) == 1
     with pytest.raises(TaskIdConflict):
         flow.client.enqueue("other", task_id="id")
