@@ -4,8 +4,8 @@ A line is stored only as a log has shown it, so it is taken where it is written,
 formatters and processors. There are three such places: chronosd's own log, ``logging.StreamHandler.emit``
 (also for files), and the loggers with which structlog prints. What goes anywhere else is not collected.
 
-A line belongs to the task in whose context it is written. The hooks are never removed, because another
-library may have wrapped them since. Outside a task they do nothing.
+A line belongs to the task in whose context it is logged and written. The hooks are never removed, because
+another library may have wrapped them since. Outside a task they collect nothing.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache, wraps
+from logging.handlers import BufferingHandler
+from types import FunctionType
 from typing import Any
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 from chronosd import log
 from chronosd.broker.tasks.task_log import MAX_LINE, MAX_LINES, LogLine, encode_log
@@ -39,8 +42,16 @@ _NOT_FIELDS = {"event", "level", "logger", "timestamp", "exc_info", "exception",
 
 _FILES = (io.TextIOWrapper, io.BufferedWriter, io.FileIO)
 _COLOR = re.compile(r"\x1b\[[\d;]*m")
-_FRAMES = re.compile(r"\n[╭─ ]*Traceback \(most recent call last\).*(?:\n[ │╰].*)*")
-"""A traceback of Python or rich, without the exception below it."""
+_TRACEBACK = r"Traceback \(most recent call last\)"
+_FRAMES = re.compile(
+    rf"\n?{_TRACEBACK}:(?:\n\n(?:[ >].*\n)*[ >].*)+"  # loguru's, with an empty line before each frame
+    rf"|\n[╭─ ]*{_TRACEBACK}.*(?:\n[ │╰].*)*"  # Python's or rich's
+    rf'|{_TRACEBACK}:(?:\\n (?:[^"\\]|\\[^n])*+)++\\n'  # Python's in a JSON string
+)
+"""A traceback without the exception below it."""
+
+_buffered: WeakKeyDictionary[logging.LogRecord, tuple[str, int] | None] = WeakKeyDictionary()
+"""The attempt that has logged each record in a ``MemoryHandler``. Another task may flush the record."""
 
 
 def stored_log(run: Run) -> bytes:
@@ -86,8 +97,10 @@ def _is_from(line: HeldLine, record: logging.LogRecord) -> bool:
 
 
 def _is_log(stream: Any) -> bool:
-    """Whether a stream shows all that it is given. One of another class may redact or discard it."""
-    return type(stream) in _FILES and getattr(stream, "name", None) != os.devnull
+    """Whether a stream shows all that it is given. One with its own ``write`` may redact or discard it."""
+    return (
+        type(stream) in _FILES and "write" not in vars(stream) and getattr(stream, "name", None) != os.devnull
+    )
 
 
 # -- chronosd's own log -------------------------------------------------------------------------------
@@ -113,7 +126,8 @@ def _add_event(level: str, event: Mapping[str, Any], record: logging.LogRecord |
 
 def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
     """The objects in a record's ``extra`` are left out, since a second ``repr`` could run a second query."""
-    text = str(event.get("event", ""))
+    message = event.get("event", "")
+    text = str(message) if isinstance(message, str) else log.safe_repr(message)  # as the log shows it
     for name, value in event.items():
         if name in _NOT_FIELDS:
             continue
@@ -132,38 +146,73 @@ def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
 @cache
 def watch_logging() -> None:
     """Collects what chronosd's log and the application's stream and file handlers write."""
-    emit: Callable[[Any, logging.LogRecord], None] = logging.StreamHandler.emit
-
-    @wraps(emit)
-    def collecting(self: Any, record: logging.LogRecord) -> None:
-        task = running_task.get()
-        if task is not None and task._log_owner is not None and _is_log(getattr(self, "stream", None)):
-            self = _Tap(self, task._log_owner)
-        emit(self, record)
-
-    logging.StreamHandler.emit = collecting  # type: ignore[method-assign]
+    _before_emit(logging.StreamHandler, _tapped)
+    _before_emit(BufferingHandler, _note_buffered)
     log.line_hooks.append(_add_event)
     log.structlog_hooks.append(watch_structlog)
 
 
-class _Tap:
-    """Stands in for a handler during ``StreamHandler.emit``, to see the text that it is about to write."""
+def _before_emit(handler_class: Any, prepare: Callable[[Any, logging.LogRecord], Any]) -> None:
+    """Makes the class's ``emit`` run on the handler that ``prepare`` returns."""
+    emit = handler_class.emit
 
-    def __init__(self, handler: Any, run: Run) -> None:
-        self._handler, self._run = handler, run
-        self.stream, self.terminator, self.flush = handler.stream, handler.terminator, handler.flush
+    def prepared(self: Any, record: logging.LogRecord) -> None:
+        emit(prepare(self, record), record)
+
+    # Formatters find a record's caller by skipping the frames of `logging`; structlog by the module's name.
+    code = prepared.__code__.replace(co_filename=logging.Handler.emit.__code__.co_filename)
+    handler_class.emit = wraps(emit)(FunctionType(code, vars(logging), closure=prepared.__closure__))
+
+
+def _attempt() -> tuple[str, int] | None:
+    task = running_task.get()
+    return None if task is None else (task.id, task.attempt)
+
+
+def _note_buffered(handler: Any, record: logging.LogRecord) -> Any:
+    with suppress(TypeError):  # a record of the application's own class may have no hash
+        _buffered.setdefault(record, _attempt())
+    return handler
+
+
+def _tapped(handler: Any, record: logging.LogRecord) -> Any:
+    task = running_task.get()
+    if task is None or task._log_owner is None or not _is_log(getattr(handler, "stream", None)):
+        return handler
+    return _TappedHandler(handler, _TappedStream(handler, task._log_owner, record))
+
+
+class _TappedHandler:
+    """Stands in for a handler during ``StreamHandler.emit``, with another stream."""
+
+    def __init__(self, handler: Any, stream: _TappedStream) -> None:
+        self._handler, self.stream = handler, stream
+        self.format, self.terminator, self.flush = handler.format, handler.terminator, handler.flush
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._handler, name)
 
-    def format(self, record: logging.LogRecord) -> str:
-        text: str = self._handler.format(record)
+
+class _TappedStream:
+    """Collects the text of one record, once the handler's stream has accepted it."""
+
+    def __init__(self, handler: Any, run: Run, record: logging.LogRecord) -> None:
+        self._stream, self._terminator = handler.stream, handler.terminator
+        self._run, self._record = run, record
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> None:
+        self._stream.write(text)
+        record = self._record
         try:
-            if isinstance(text, str) and not record.name.startswith("chronosd."):
+            is_foreign = _buffered and record in _buffered and _buffered[record] != _attempt()
+            if isinstance(text, str) and not is_foreign and not record.name.startswith("chronosd."):
+                text = text.removesuffix(self._terminator)
                 _add(self._run, str(record.levelname), record.name, text, record)
         except Exception:  # no task should fail for a wrong log call
             pass
-        return text
 
 
 # -- structlog ----------------------------------------------------------------------------------------
