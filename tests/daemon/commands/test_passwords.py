@@ -16,6 +16,7 @@ from chronosd.broker.connection.target import no_answer, parse
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.options import find_server
 from chronosd.client.settings import settings
+from chronosd.config.load import load
 from chronosd.config.passwords import mask
 from chronosd.config.schema import RedisConfig
 from chronosd.errors import ConfigError
@@ -68,6 +69,13 @@ def test_a_value_that_was_meant_to_be_a_url_is_masked_whatever_it_holds() -> Non
     assert mask("redis://u:hun ter'2@h", is_url=True) == "redis://u:***@h"
     assert mask("unix:///x?password=hun ter2", is_url=True) == "unix:///x?password=***"
     assert mask("reddis://hunter2@h", is_url=True) == "reddis://***@h"
+
+
+@pytest.mark.parametrize("redis", ["hunter2@h:6379", "{url: 'reddis://hunter/2@h:6379'}"])
+def test_a_malformed_url_in_the_file_is_masked(tmp_path: Path, redis: str) -> None:
+    (tmp_path / "chronos.yaml").write_text(f"redis: {redis}\nqueues: [default]\nhandlers: [shop]\n")
+    with pytest.raises(ConfigError, match=r'must begin with .* \(got "\*\*\*@h:6379"\)'):
+        load(tmp_path / "chronos.yaml")
 
 
 def test_the_user_of_another_kind_of_url_stays_in_a_text() -> None:
