@@ -33,8 +33,8 @@ _CODES: dict[str, ErrorClass] = {
 _STREAM_DELETED = "UNBLOCKED the stream key no longer exists"
 """What a blocked read gets instead of NOGROUP."""
 DATA_LOST = (
-    "the server has lost its data, with this queue's tasks; look for FLUSHDB, such as cache.clear() on the"
-    " same database, for eviction, or for a restart or failover without persistence"
+    "the server has lost its data, or a queue's stream or consumer group was deleted; look for FLUSHDB, such"
+    " as cache.clear() on the same database, for eviction, or for a restart or failover without persistence"
 )
 """Explains `ErrorClass.RECREATE` for a queue that a daemon has been serving."""
 _FULL = "max number of clients"
