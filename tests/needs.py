@@ -41,7 +41,7 @@ NEEDS: dict[str, Callable[[], object]] = {
     ),
     "django6": lambda: _has("django.tasks"),
     "django_sources": lambda: _has("django.tasks") and "DJANGO_SOURCES" in os.environ,
-    "frameworks": lambda: _has("fastapi", "flask"),
+    "frameworks": lambda: _has("boto3", "fastapi", "flask"),
     "git": lambda: shutil.which("git"),
     "jq": lambda: shutil.which("jq"),
     "promtool": lambda: shutil.which("promtool"),

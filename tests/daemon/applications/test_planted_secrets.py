@@ -16,6 +16,8 @@ from tests.conftest import connect
 from tests.support.django_project import write_project
 from tests.support.waiting import LONG_S, wait_until
 
+pytestmark = pytest.mark.frameworks
+
 APPLICATION = (Path(__file__).parent / "apps" / "planted_secrets.py").read_text()
 SETTINGS = """
 del TASKS
