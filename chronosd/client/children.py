@@ -8,6 +8,8 @@ its record changes nothing.
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from copy import copy
@@ -21,6 +23,7 @@ from chronosd.broker.keys import Field
 from chronosd.broker.tasks.cancel import IN_WAIT
 from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
+from chronosd.broker.workflows.decisions import NOT_RESUMABLE
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import CHILD_RETENTION_S, Parent
 from chronosd.broker.workflows.status import SUCCEEDED
@@ -38,8 +41,13 @@ from chronosd.handlers.signature import result_type
 from chronosd.handlers.steps import Steps
 from chronosd.task import Task
 
+_log = logging.getLogger("chronosd.worker")
+
 _SLEEP_S: Final = 24 * 3600.0
 """A parent looks at its child after this time, in case no daemon could wake it."""
+
+_MAX_POLL_S: Final = 10
+"""The end of a grandchild wakes only its own parent, so a task looks for it, after 1, 2, 3 s and so on."""
 
 _MIN_RETENTION_S: Final = 3600
 
@@ -93,24 +101,48 @@ class Children:
             yield from request(self._core, procedure())
 
     def stop(self, name: str) -> Calls[list[Sleep]]:
-        """Cancels the child of a cancelled wait. Returns the sleep until its end, if it still runs."""
+        """Cancels the child of a cancelled wait. Returns a sleep while it, or a child of it, still runs."""
+        # The end of an attempt cancels its waits too, as at a drain. The next attempt needs their children.
+        self._ledger.suspension.check()
+        if self._ledger.suspension.is_over:
+            raise asyncio.CancelledError
         wait = self._ledger.waits.get(Field.STEP + name)
-        if not (wait and wait.child) or wait.failed_id or wait.has_stopped or self._ledger.has_result(name):
+        if not (wait and wait.child) or wait.failed_id or self._ledger.has_result(name):
             return []
-        if (yield from self._is_running(wait)):
+        self._errors.note_abandoned(wait.race or name)
+        if wait.has_stopped:
+            return []
+        if _is_running(reading := (yield from self._read(wait))):
             if not wait.is_abandoned:  # first: a retry must not take the cancellation for the child's failure
                 wait = wait._replace(is_abandoned=True, is_enqueued=True)
                 yield from self._steps.store_wait(name, wait)
             yield from self.cancel(wait)
-            if (yield from self._is_running(wait)):
+            if _is_running(reading := (yield from self._read(wait))):
                 return [Sleep(name, _SLEEP_S, wait)]
+        if reading and reading.facts.is_stopped and not (yield from self._stop_descendants(reading)):
+            delay_s = min(self._task.attempt, _MAX_POLL_S)
+            return [Sleep(f"{name} (stopping)", delay_s, Wait(until=time.time() + delay_s, is_timer=True))]
         yield from self._steps.store_wait(name, wait._replace(has_stopped=True))
         return []
 
-    def _is_running(self, wait: Wait) -> Calls[bool]:
+    def _stop_descendants(self, child: Reading) -> Calls[bool]:
+        """Whether all have stopped. A sleeping parent is archived at once, before its children stop."""
+        ended, have_stopped = [] if self._core.is_recording else [child], True
+        while ended:
+            for root in (yield from request(self._core, self._waits.read_left_children(ended.pop()))):
+                wait = Wait(child=root)
+                if _is_running(reading := (yield from self._read(wait))):
+                    yield from self.cancel(wait)
+                    reading = yield from self._read(wait)
+                if _is_running(reading):
+                    have_stopped = False
+                elif reading:
+                    ended.append(reading)
+        return have_stopped
+
+    def _read(self, wait: Wait) -> Calls[Reading | None]:
         record = yield from request(self._core, self._waits.find_record(wait.child, [self._task.queue]))
-        reading = (yield from request(self._core, self._waits.read_child(record))) if record else None
-        return reading is not None and reading.is_running and not reading.facts.has_finished
+        return (yield from request(self._core, self._waits.read_child(record))) if record else None
 
     def _is_single(self, child: Chain | Group) -> bool:
         return (
@@ -129,12 +161,13 @@ class Children:
             record = yield from request(self._core, self._waits.find_record(wait.child, near))
         wait = wait._replace(is_enqueued=True, has_stopped=False)
         reading = (yield from request(self._core, self._waits.read_child(record))) if record else None
-        if reading and reading.is_running and not reading.facts.has_finished:
+        if _is_running(reading):
             raise Sleep(name, _SLEEP_S, wait)
         if reading and reading.facts.is_stopped and not _has_succeeded(reading):
             if self._ledger.is_orphan(wait.child):
                 self._refuse_to_resume(name)
             if wait.is_abandoned:
+                _warn_of_new_start(name, reading)
                 return (yield from self._ended(name, child, Wait(race=wait.race, until=wait.until)))
         return wait, reading
 
@@ -142,8 +175,8 @@ class Children:
         """The child has not failed, and a new one would repeat the work that it has done."""
         self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
         refusal = SkipRetry(
-            f"step {name!r}: the task cannot be resumed, because this child was cancelled with it; run it"
-            " with --from-start (from_start=True), which repeats all its steps and children"
+            f"step {name!r}: {NOT_RESUMABLE}; run it with --from-start (from_start=True), which repeats all"
+            " its steps and children"
         )
         self._ledger.refuse(name, refusal)
 
@@ -198,9 +231,23 @@ class Children:
         return held
 
 
+def _is_running(child: Reading | None) -> bool:
+    return child is not None and child.is_running and not child.facts.has_finished
+
+
 def _has_succeeded(child: Reading) -> bool:
     """Whether all tasks of a child that runs no more have succeeded, even if it was cancelled meanwhile."""
     return child.facts.has_finished or SUCCEEDED.issuperset(child.labels.values())
+
+
+def _warn_of_new_start(name: str, child: Reading) -> None:
+    if any(label != "cancelled" for label in child.labels.values()):  # a deleted task has finished nothing
+        _log.warning(
+            "step %r: its child starts anew and repeats its finished tasks and steps, because an earlier"
+            " attempt has cancelled it and gone on to another step; to keep the child for a retry, use"
+            " asyncio.gather or asyncio.shield",
+            name,
+        )
 
 
 def as_workflow(name: str, child: Any) -> Chain | Group:

@@ -20,6 +20,7 @@ from chronosd.broker.workflows.waiting import (
     MAX_SIGNAL_BYTES,
     drop_signal,
     read_end,
+    read_left_children,
     read_next_signal,
     read_signal,
     read_single_result,
@@ -113,6 +114,10 @@ class Waits:
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return self._patiently(read_record(self._namespace, record, is_brief=True))
+
+    def read_left_children(self, child: Reading) -> Procedure[list[str]]:
+        """See `chronosd.broker.workflows.waiting.read_left_children`."""
+        return self._patiently(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:
         return self._patiently(read_result(self._namespace, child, MAX_RESULTS))

@@ -108,6 +108,7 @@ class StepErrors:
         self._repeated: set[str] = set()
         self._reached: set[str] = set()
         """The calls with stored errors that this attempt has made."""
+        self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
         """`SubtaskFailed.reopened`, shared by all failed children: ``gather`` raises only one error."""
 
@@ -239,6 +240,10 @@ class StepErrors:
             return None
         return self._admitted(call, _encoded({"error": "cancelled", "cancelled_after": round(after_s, 3)}))
 
+    def note_abandoned(self, name: str) -> None:
+        """The handler has gone on without the child of this cancelled wait."""
+        self._abandoned.add(name)
+
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
         """Notes the failure of a child, which its wait stores. A rerun waits again unless it is handled."""
         self.reopened[field] = reopened
@@ -350,7 +355,8 @@ class StepErrors:
         for raised in all_raised:
             is_kept = raised.is_handled and keeps_handled and raised not in fatal
             if raised.sort == "cancellation":  # it recurs only if its reason does
-                is_kept = not has_forgotten and (is_kept or has_kept)
+                is_abandoned = raised.field.partition(" ")[2] in self._abandoned
+                is_kept = not has_forgotten and (is_kept or has_kept or is_abandoned)
             else:
                 is_kept = raised.is_handled if raised.sort == "child" else is_kept
                 has_kept, has_forgotten = has_kept or is_kept, has_forgotten or not is_kept

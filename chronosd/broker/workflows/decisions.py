@@ -33,6 +33,9 @@ from chronosd.broker.workflows.record import Record
 from chronosd.errors import BrokerError
 from chronosd.task import State
 
+NOT_RESUMABLE: Final = "the task cannot be resumed, because this child was cancelled with it"
+"""Identifies the error of a cancelled parent that was rerun. It remains a cancelled task."""
+
 _DIVERGED: Final = re.compile(rf"""step (['"])(?:\\.|(?!\1)[^\\])*\1 {re.escape(LEFT_PATH)}""")
 """Matches only the task's own error, and not that of a parent, which quotes it."""
 
@@ -59,7 +62,8 @@ def with_decisions(queue: QueueKeys, tasks: Sequence[ListedTask]) -> Operation[l
 
 
 def _may_be_decision(task: ListedTask) -> bool:
-    return task.error == CANCELLED or is_in_child(task.id) or LEFT_PATH in task.last_err
+    is_marked = LEFT_PATH in task.last_err or NOT_RESUMABLE in task.last_err
+    return task.error == CANCELLED or is_in_child(task.id) or is_marked
 
 
 def is_in_child(task_id: str) -> bool:

@@ -11,12 +11,13 @@ from binascii import a2b_base64
 from enum import Enum, auto
 from typing import Any, Final
 
-from chronosd.broker.commands import Command, Operation, call, redis_command, send_all, text
+from chronosd.broker.commands import BATCH, Command, Operation, call, in_parts, redis_command, send_all, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys, signal_field
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
 from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Parent, Record
 from chronosd.task import State
 
@@ -53,6 +54,17 @@ def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None
     """Makes the parent pending if it sleeps until this child has ended. Idempotent."""
     queue = namespace.queue(parent.queue)
     return call("wake_parent", (queue.stream, queue.retry), [queue.task_prefix, parent.task_id, root])
+
+
+def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[list[str]]:
+    """The ids of the children that the archived tasks of a workflow were waiting for."""
+    archived = [task for task in workflow.record.tasks if workflow.labels[task.id] == "archived"]
+    found: list[str] = []
+    for tasks in in_parts(archived, BATCH):
+        keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
+        replies = yield from send_all([call("left_children", (key,), []) for key in keys])
+        found += [text(child) for children in replies for child in children]
+    return found
 
 
 def send_signal(

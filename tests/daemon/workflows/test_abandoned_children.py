@@ -1,0 +1,179 @@
+"""Which children a handler gives up when their waits are cancelled, and what it then waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+
+import pytest
+
+from chronosd import Chain, Group, TaskFailed, Worker, current_task, handler
+from tests.support.waiting import LONG_S, wait_until
+
+effects: list[str] = []
+calls: Counter[str] = Counter()
+gate = threading.Event()
+FUNCTIONS = []
+
+
+def registered(function):
+    FUNCTIONS.append(handler(f"abandoned:{function.__name__}", retention="1h", max_retry=1)(function))
+    return FUNCTIONS[-1]
+
+
+@pytest.fixture(autouse=True)
+def worker(redis_url, namespace):
+    effects.clear()
+    calls.clear()
+    gate.clear()
+    options = {"forward_interval": "20ms", "retry": {"base": "10ms", "cap": "10ms"}, "concurrency": 8}
+    with Worker(FUNCTIONS, redis=redis_url, namespace=namespace, **options):
+        yield
+        gate.set()
+
+
+def step(name):
+    return current_task().step(name, effects.append, name)
+
+
+async def until(condition):
+    await asyncio.to_thread(wait_until, condition)
+
+
+async def fail_once(after):
+    await until(after)
+    calls["fail"] += 1
+    if calls["fail"] == 1:
+        raise ValueError("no seat")
+
+
+@registered
+def hotel():
+    effects.append("began")
+    gate.wait()
+    effects.append("booked")
+
+
+@registered
+async def agency():
+    await current_task().run("hotel", hotel.bind())
+
+
+@registered
+async def order():
+    await step("charge")
+    if calls["fail"] < 2:
+        await current_task().wait_for("packed", timeout=None)
+
+
+@registered
+async def nothing():
+    pass
+
+
+@registered
+async def trip(members: int):
+    task, child = current_task(), Group().add(agency.bind())
+    for _ in range(members):
+        child.add(nothing.bind())
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(task.run("agency", child))
+            group.create_task(task.step("flight", fail_once, lambda: effects))
+    except* ValueError:
+        await step("undo")
+
+
+@pytest.mark.parametrize("members", [0, 21])  # the members of a large group are read in another way
+def test_a_compensation_waits_for_the_children_of_the_child(client, inspector, members):
+    task = client.enqueue(trip.bind(members))
+    wait_until(lambda: "undo" in effects or "agency (stopping)" in inspector.find_task(task.id).steps)
+    gate.set()
+    client.result(task, timeout=LONG_S)
+    assert effects == ["began", "booked", "undo"]
+
+
+@registered
+async def timing_out():
+    task = current_task()
+
+    async def work():
+        try:
+            await task.step("work", asyncio.sleep, 3600 if task.attempt == 1 else 0)
+        finally:
+            await step("unlock")
+
+    await asyncio.gather(work(), task.run("order", order.bind()), return_exceptions=True)
+
+
+def test_the_timeout_of_an_attempt_cancels_no_child(client, inspector):
+    task = client.enqueue(timing_out.bind(), timeout="1s")
+    wait_until(lambda: "unlock" in effects and inspector.find_task(task.id).is_sleeping)
+    (child,) = inspector.find_task(task.id).subtasks.values()
+    client.signal(f"{child}:0", "packed")
+    client.result(task, timeout=LONG_S)
+    assert sorted(effects) == ["charge", "unlock"]
+    assert not inspector.list_tasks("default", "archived").tasks
+
+
+@registered
+async def fastest():
+    task = current_task()
+    children = {"slow": order.bind(), "fast": hotel.bind()}
+    branches = [asyncio.ensure_future(task.run(name, child)) for name, child in children.items()]
+    _, losers = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.sleep(0.2)
+    for loser in losers:
+        loser.cancel()
+    await task.step("mail", fail_once, lambda: True)
+
+
+def test_a_later_failure_does_not_start_a_cancelled_loser_again(client, inspector):
+    task = client.enqueue(fastest.bind())
+    wait_until(lambda: "charge" in effects)
+    gate.set()
+    client.result(task, timeout=LONG_S)
+    assert effects.count("charge") == 1
+
+
+@registered
+async def audited(is_begun: bool):
+    task = current_task()
+    queue = "default" if is_begun or task.attempt > 1 else "unserved"
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(task.run("order", Chain().then(order.bind(), queue=queue)))
+            group.create_task(task.step("flight", fail_once, gate.is_set))
+    finally:
+        await step("audit")
+
+
+@pytest.mark.parametrize("is_begun", [False, True])
+def test_a_retry_warns_if_its_new_child_repeats_work(client, inspector, redis, ns, caplog, is_begun):
+    task = client.enqueue(audited.bind(is_begun))
+    if is_begun:
+        wait_until(lambda: any(one.is_sleeping for one in inspector.list_tasks("default", "retry").tasks))
+    else:
+        wait_until(lambda: redis.xlen(ns.queue("unserved").stream))
+    gate.set()
+    wait_until(lambda: calls["fail"] == 2 and effects.count("charge") == 1 + is_begun)
+    client.cancel(task)
+    assert ("step 'order': its child starts anew and repeats" in caplog.text) == is_begun
+
+
+@registered
+async def shop():
+    await current_task().run("order", order.bind())
+
+
+def test_a_parent_that_cannot_be_resumed_is_left_out_of_bulk_reruns(client, inspector):
+    task = client.enqueue(shop.bind())
+    wait_until(lambda: [one.is_sleeping for one in inspector.list_tasks("default", "retry").tasks] == [1, 1])
+    client.cancel(task)
+    wait_until(lambda: len(inspector.list_tasks("default", "archived").tasks) == 2)
+    inspector.run_task(task.id)
+    with pytest.raises(TaskFailed, match="--from-start"):
+        client.result(task, timeout=LONG_S)
+    moves = inspector.run_all("default")
+    assert (moves.moved, moves.left_out) == (0, 2)
