@@ -355,7 +355,7 @@ class StepErrors:
         for raised in all_raised:
             is_kept = raised.is_handled and keeps_handled and raised not in fatal
             if raised.sort == "cancellation":  # it recurs only if its reason does
-                is_abandoned = raised.field.partition(" ")[2] in self._abandoned
+                is_abandoned = keeps_handled and raised.field.partition(" ")[2] in self._abandoned
                 is_kept = not has_forgotten and (is_kept or has_kept or is_abandoned)
             else:
                 is_kept = raised.is_handled if raised.sort == "child" else is_kept

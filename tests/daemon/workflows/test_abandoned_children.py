@@ -138,6 +138,33 @@ def test_a_later_failure_does_not_start_a_cancelled_loser_again(client, inspecto
 
 
 @registered
+async def impatient():
+    task = current_task()
+
+    async def with_a_limit():
+        try:
+            async with asyncio.timeout(None) as limit:
+                limits.append(limit)
+                await task.run("order", order.bind())
+        finally:
+            await step("audit")
+
+    async def run_out():
+        await until(lambda: "charge" in effects)
+        limits.pop().reschedule(0)
+
+    limits = []
+    await asyncio.gather(with_a_limit(), task.step("run out", run_out))
+
+
+def test_a_retry_after_a_time_limit_starts_the_child_at_once(client, caplog):
+    task = client.enqueue(impatient.bind())
+    wait_until(lambda: effects.count("charge") == 2)
+    client.cancel(task)
+    assert "an earlier attempt cancelled it" not in caplog.text
+
+
+@registered
 async def audited(is_begun: bool):
     task = current_task()
     queue = "default" if is_begun or task.attempt > 1 else "unserved"
