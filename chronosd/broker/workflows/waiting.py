@@ -62,7 +62,7 @@ def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[lis
     found: list[str] = []
     for tasks in in_parts(archived, BATCH):
         keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
-        replies = yield from send_all([call("left_children", (key,), []) for key in keys])
+        replies: list[list[bytes]] = yield from send_all([call("left_children", (key,), []) for key in keys])
         found += [text(child) for children in replies for child in children]
     return found
 
