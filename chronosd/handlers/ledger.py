@@ -123,10 +123,17 @@ class Ledger:
         stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
         of_results = [*filter(None, map(read_turn, self._notes))]
         last = max((turn[0] for turn in (*stored, *of_results)), default=0)
+        failures = {turn.number for turn in stored}
+        failures |= {number for number, name, _ in of_results if Field.STEP + name in self._failed_waits}
         for number, name, field in of_results:
             if self._has_ended(name):  # else its signal was given back, or its child is awaited again
                 stored.append(StoredTurn(number, Call(name, field), is_error=False))
-        return Order(stored, last, self._notes, self.suspension, partial(_store_soon, self.store))
+        children = {
+            wait.race or field.removeprefix(Field.STEP): wait.is_abandoned or last in failures
+            for field, wait in list(self.waits.items())
+            if wait.child and not (wait.failed_id or wait.has_stopped)
+        }
+        return Order(stored, last, children, self._notes, self.suspension, partial(_store_soon, self.store))
 
     def _has_ended(self, name: str) -> bool:
         return self.has_result(name) or Field.STEP + name in self._failed_waits

@@ -8,6 +8,9 @@ A replay may not reach a turn, because the code has changed or a retry takes ano
 go on, or after a grace period, a new outcome goes ahead, since the missing call may follow it. If there is
 none, the turn is passed over. A warning says so if it is reached later.
 
+A wait whose child was running has a place among the turns too. Otherwise a failure could cancel its branch
+before the replay has reached that wait, and nothing would stop the child.
+
 The handler's time limits keep running while an outcome waits for a missing turn. If one cancels the call, the
 handler must not take that for the outcome: the attempt ends, and later ones wait for no missing turn.
 """
@@ -83,6 +86,7 @@ class Order:
 
     Args:
         last: the highest number that the task has used, also for an outcome that it has dropped.
+        children: the waits whose children may still run, and whether the last outcome may cancel each.
         notes: the names of the task's fields that are notes.
         store: stores fields soon.
     """
@@ -91,6 +95,7 @@ class Order:
         self,
         stored: Iterable[StoredTurn],
         last: int,
+        children: Mapping[str, bool],
         notes: Collection[str],
         suspension: Suspension,
         store: Callable[[Mapping[str, bytes]], None],
@@ -101,8 +106,15 @@ class Order:
         self._by_scope: dict[str, list[StoredTurn]] = {}
         for turn in self._stored.values():
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
-        self._pending: dict[int, Turn | None] = {turn.number: None for turn in self._stored.values()}
+        self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
         """By number, the outcomes that the handler has yet to get; None until the call has its outcome."""
+        self._places = {
+            name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
+            for count, (name, is_early) in enumerate(children.items(), 1)
+        }
+        """The waits for children that have yet to begin again. They precede all new outcomes, and also a
+        stored one that may cancel them."""
+        self._pending |= dict.fromkeys(self._places.values())
         self._numbers = sorted(self._pending)
         """A heap of those numbers, and of some that are no longer pending."""
         self._waiting: set[Turn] = set()
@@ -130,6 +142,9 @@ class Order:
             return Turn(self, call, past, None, 0)
         turn = self._unfinished[call.name] = Turn(self, call, past, asyncio.current_task(), self._ended)
         self._begun += turn.branch is not self._suspension.root
+        if call.name in self._places:
+            del self._pending[self._places.pop(call.name)]
+            self._advance()
         if self._stored:
             stored = self._stored.get(_key(call, True)) or self._stored.get(_key(call, False))
             if past in ("ended", "cancelled"):  # the steps within it are not called
@@ -224,7 +239,7 @@ class Order:
             del self._pending[turn.number]
             self._advance()
 
-    def _first(self) -> int:
+    def _first(self) -> float:
         while self._numbers and self._numbers[0] not in self._pending:
             heapq.heappop(self._numbers)
         return self._numbers[0] if self._numbers else 0
@@ -307,13 +322,19 @@ class Order:
 
     def _pass_over(self, *, is_overdue: bool) -> None:
         """Lets a new outcome go ahead, and does the same in later attempts. Otherwise drops missing turns."""
+        if self._first() in self._places.values():
+            before = math.ceil(self._first())
+            for name in [name for name, place in self._places.items() if place < before]:
+                del self._pending[self._places.pop(name)]
+            self._advance()
+            return
         ahead = [
             turn
             for turn in self._waiting
             if turn.number > self._last_stored or _ahead_field(turn.call) in self._notes
         ]
         if not ahead:
-            while (first := self._first()) and self._pending[first] is None:
+            while (first := self._first()) and self._pending[first] is None and first == int(first):
                 del self._pending[first]
             self._advance()
             return

@@ -8,7 +8,8 @@ from collections import Counter
 
 import pytest
 
-from chronosd import Chain, Group, TaskFailed, Worker, current_task, handler
+from chronosd import Chain, Group, RetryIn, SkipRetry, TaskFailed, Worker, current_task, handler
+from chronosd.errors import TaskNotResumable
 from tests.support.waiting import LONG_S, wait_until
 
 effects: list[str] = []
@@ -204,3 +205,57 @@ def test_a_parent_that_cannot_be_resumed_is_left_out_of_bulk_reruns(client, insp
         client.result(task, timeout=LONG_S)
     moves = inspector.run_all("default")
     assert (moves.moved, moves.left_out) == (0, 2)
+
+
+@registered
+async def full_flight():
+    await current_task().wait_for("answer", timeout=None)
+    raise SkipRetry("no seat")
+
+
+@registered
+async def late(is_interrupted: bool):
+    task = current_task()
+
+    async def book():
+        await asyncio.sleep(0.1)  # I/O outside a step, which each replay repeats
+        await task.run("hotel", hotel.bind())
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(book())
+            group.create_task(task.run("flight", full_flight.bind()))
+    except* TaskFailed:
+        calls["failure"] += 1
+    if is_interrupted and calls["failure"] == 1:  # as if its worker had died here
+        raise RetryIn(0, charge=False)
+    await step("undo")
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_child_is_stopped_although_its_branch_is_late_in_the_replay(client, inspector, is_interrupted):
+    task = client.enqueue(late.bind(is_interrupted))
+    wait_until(lambda: effects and inspector.find_task(task.id).is_sleeping)
+    client.signal(f"{inspector.find_task(task.id).subtasks['flight']}:0", "answer")
+    wait_until(lambda: calls["failure"] > is_interrupted)
+    wait_until(lambda: "undo" in effects or inspector.find_task(task.id).is_sleeping)
+    gate.set()
+    client.result(task, timeout=LONG_S)
+    assert effects == ["began", "booked", "undo"]
+
+
+@registered
+async def holding():
+    try:
+        await current_task().wait_for("payment", timeout=None)
+    finally:
+        await step("release")
+
+
+def test_a_workflow_that_a_cleaned_task_blocks_names_the_remedy(client, inspector):
+    chain = client.enqueue_chain(Chain().then(holding.bind()).then(nothing.bind()))
+    wait_until(lambda: inspector.find_task(f"{chain.id}:0").is_sleeping)
+    client.cancel(f"{chain.id}:0")
+    wait_until(lambda: client.workflow(chain.id).blocked_by)
+    with pytest.raises(TaskNotResumable, match=f"task run default {chain.id}:0 --from-start"):
+        inspector.run_workflow(chain.id)
