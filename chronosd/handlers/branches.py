@@ -108,6 +108,13 @@ class Snapshot:
         """The frames of the handler and of the code around the waits."""
         return (frame for branch in {*self._leading, *self._roots} for frame in _frames(branch))
 
+    def exit_methods(self) -> Iterator[FunctionType]:
+        """The ``__aexit__`` functions of the open ``async with`` blocks in those frames."""
+        frames = (pair for branch in {*self._leading, *self._roots} for pair in _frames_with_owners(branch))
+        managers = (manager for pair in frames for manager in _entered(*pair))
+        methods = (getattr(type(manager), "__aexit__", None) for manager in managers)
+        return (method for method in methods if isinstance(method, FunctionType))
+
     @cached_property
     def _variables(self) -> list[object]:
         return [value for frame in self.frames() for value in frame.f_locals.values()]

@@ -3,6 +3,7 @@
 A sleep unwinds the handler, so such a step is attempted and refused. A note with the sleep records that, and
 holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
 that have no outcome, is cancelled there like a running task, and may then take several attempts to clean up.
+The note names the refused calls, so that a replay which takes another path still makes them, or warns.
 Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
 
 A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
@@ -14,13 +15,14 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Collection, Iterable, Mapping
-from types import FrameType
+from traceback import walk_tb
+from types import FrameType, FunctionType
 from typing import Any, Final
 
 import orjson
 
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
-from chronosd.errors import Interrupted
+from chronosd.errors import Interrupted, Sleep
 from chronosd.handlers.branches import Branch, awaiting, errors_in
 
 _CANCELLATIONS: Final = frozenset({"CancelledError", "Interrupted", "get_cancelled_exc_class"})
@@ -47,6 +49,15 @@ class CleanUp:
         self.is_needed = False
         """Since this attempt was frozen, the handler has shown that it has a clean-up."""
         self._was_needed = bool(asleep.get("cleans_up"))
+        self._refused: dict[str, bool] = {}
+        """The calls that showed this, and whether each began in a block that the end of the attempt led to."""
+        self._expected: dict[str, bool] = asleep.get("refused", {})
+        """The same for the last sleep."""
+        self._called: set[str] = set()
+        self._has_skipped_wait = False
+        """The replay has reached the clean-up without the cancellation, as when a polling loop has ended."""
+        self._has_begun = "at" in cancelled
+        """Whether some attempt has begun a call of the clean-up."""
         self._around = set(asleep.get("around", ()))
         """The steps whose functions contain the waits. A replay has to call them."""
         # Version 0.5 may have continued the task, and leaves the note as it is.
@@ -63,6 +74,14 @@ class CleanUp:
     def _count_results(self) -> int:
         return sum(map(is_result_field, list(self._results)))
 
+    def note_call(self, name: str, *, is_frozen: bool) -> None:
+        """The handler calls a step or wait. A frozen attempt refuses it."""
+        if is_frozen:
+            self.is_needed = True
+            self._refused.setdefault(name, _follow_cancellation([sys.exception()], or_sleep=True))
+        elif self.is_cancelled:
+            self._called.add(name)
+
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a call is the wait of the last sleep, or lies beyond it."""
         if name in self._open and name not in self._places:
@@ -76,6 +95,9 @@ class CleanUp:
             branch: the branch that makes the call; None in a thread.
         """
         is_place = name in self._open and name not in self._places
+        if self._expected.get(name) and not is_place:
+            self._has_skipped_wait |= self.is_due
+            return False
         if self.is_due or is_place or self._has_swallowed(branch):
             self._places.add(name)
             return True
@@ -100,17 +122,25 @@ class CleanUp:
 
     def begin_step(self) -> dict[str, bytes]:
         """The fields to store before a call of the clean-up. They also forbid resuming the task."""
-        if self._places <= self._stored_places:
+        if not self.is_cancelled or (self._has_begun and self._places <= self._stored_places):
             return {}
+        self._has_begun = True
         self._stored_places |= self._places
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
+
+    def missed_calls(self) -> list[str]:
+        """Once the handler has ended: the calls that seem to belong to the clean-up, and were not made."""
+        made = self._called - self._places
+        names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
+        stopped = self._places - self._open if self._has_skipped_wait else ()
+        return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
         """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""
         if self.is_cancelled:
             return {}
         at = [timer] if timer else []
-        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
+        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around), "refused": self._refused}
         return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
 
     def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
@@ -129,7 +159,22 @@ class CleanUp:
         """The fields to store once an attempt has ended, if it was cancelled in a wait or in its replay."""
         if self._interrupted is None:
             return {}
-        return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted})}
+        refused = self._expected if self.is_replaying else self._refused
+        return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
+
+
+class WatchedSleep(Sleep):
+    """A sleep that notices the ``contextmanager`` functions through which it passes.
+
+    Their frames are on no stack, and contextlib removes them from the traceback by assigning to it.
+    """
+
+    clean_up: CleanUp | None = None
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name == "__traceback__" and self.clean_up is not None:
+            self.clean_up.is_needed |= names_cancellation(frame for frame, _ in walk_tb(self.__traceback__))
+        super().__setattr__(name, value)
 
 
 def has_clean_up(stored: Mapping[str, bytes]) -> bool:
@@ -137,12 +182,16 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
     return bool(_read(stored, ASLEEP_NOTE).get("cleans_up"))
 
 
-def names_cancellation(frames: Iterable[FrameType]) -> bool:
+def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
     """Whether the code around a wait may catch its cancellation. A sleep does not enter such a block."""
+    sources = (
+        (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
+        for part in code
+    )
     return any(
-        not _CANCELLATIONS.isdisjoint(frame.f_code.co_names)
-        for frame in frames
-        if not str(frame.f_globals.get("__name__")).startswith(("chronosd.", "asyncio.", "anyio."))
+        not _CANCELLATIONS.isdisjoint(compiled.co_names)
+        for compiled, module in sources
+        if not str(module.get("__name__")).startswith(("chronosd.", "asyncio.", "anyio."))
     )
 
 
@@ -156,9 +205,9 @@ def is_handling_cancellation() -> bool:
     return _follow_cancellation([sys.exception()])
 
 
-def _follow_cancellation(errors: list[BaseException | None]) -> bool:
+def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool = False) -> bool:
     for count, error in enumerate(errors):  # it grows meanwhile
-        if is_cancellation(error):
+        if is_cancellation(error) or (or_sleep and isinstance(error, Sleep)):
             return True
         if error is not None and count < _MAX_LINKS:
             errors += [

@@ -185,17 +185,24 @@ class Ledger:
     def stop_if_cancelled(self, call: Call) -> None:
         """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
         clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
-        if clean_up.is_cancelled and clean_up.stops(call.name, branch):
-            clean_up.is_due = False
+        if not clean_up.is_cancelled:
+            return
+        is_stopped = clean_up.stops(call.name, branch)
+        self.suspension.begin_clean_up()
+        if is_stopped:
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
         """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
         clean_up = self.clean_up
-        if clean_up.is_cancelled and clean_up.stops(call.name, work.branch):
+        if not clean_up.is_cancelled:
+            return
+        if clean_up.stops(call.name, work.branch):
             while clean_up.is_due:
                 await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
+            self.suspension.expect_clean_up(work.branch)
             raise asyncio.CancelledError("request")
+        self.suspension.begin_clean_up()
 
     def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
         """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
@@ -204,7 +211,7 @@ class Ledger:
             place: see `chronosd.handlers.step_errors.place_of`; None for a wait.
         """
         self.suspension.interrupt_if_waiting()
-        self.clean_up.is_needed |= self.suspension.is_frozen
+        self.clean_up.note_call(name if isinstance(name, str) else "", is_frozen=self.suspension.is_frozen)
         if not self.is_async():  # else when it is awaited
             self.check_running()
         check_step_name("step", name)

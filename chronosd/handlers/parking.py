@@ -272,7 +272,7 @@ class Parking:
             return
         self.has_cut_off = bool(snapshot.cut_off())
         self._ending = self._freeze(self.sleeps)
-        clean_up.is_needed |= names_cancellation(snapshot.frames())
+        clean_up.is_needed |= names_cancellation([*snapshot.frames(), *snapshot.exit_methods()])
         if self._attempt.refusal is None and not clean_up.is_cancelled:
             self._warn_of_time_limits(snapshot)
         if self._root is None:
@@ -304,6 +304,11 @@ class Parking:
         self._is_cancelling = False
         self._cancel_owned("request")
         self._check_soon()
+
+    def expect_clean_up(self, branch: Branch) -> None:
+        """Has `finish_clean_up` wait for a branch that gets the cancellation on its own."""
+        if self._root is not None and branch is not self._root:
+            self._stopped.add(branch)
 
     async def finish_clean_up(self) -> None:
         """Waits for the cancelled branches. One that has swallowed its cancellation may wait forever."""

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import replace
 from itertools import takewhile
 from traceback import walk_stack
@@ -20,7 +21,7 @@ from typing import Any, Final, NoReturn, Protocol
 from chronosd.broker.tasks.steps import Wait
 from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep
 from chronosd.handlers.branches import Branch, Snapshot
-from chronosd.handlers.clean_up import CleanUp, names_cancellation
+from chronosd.handlers.clean_up import CleanUp, WatchedSleep, names_cancellation
 from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
 from chronosd.handlers.parking import LOOK_S, POLL_S, Parking, Work, enclosing_work, retrieve_exception
 from chronosd.handlers.provisional import EarlyWakes
@@ -76,9 +77,10 @@ class Suspension:
 
     def suspend(self, sleep: Sleep) -> NoReturn:
         """Ends the attempt at once, for code that cannot be parked."""
-        if not self.is_frozen:
-            self.clean_up.is_needed |= names_cancellation(_calling_frames())
-        raise self._freeze([sleep, *(self._parking.sleeps if self._parking else ())])
+        parked = self._parking.sleeps if self._parking else []
+        if not self.is_frozen:  # parked branches may unwind after the attempt has ended
+            self.clean_up.is_needed |= bool(parked) or names_cancellation(_calling_frames())
+        raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
         """Holds the wait of a thread while other threads may go on, and returns when it is to look again.
@@ -155,6 +157,17 @@ class Suspension:
         # other branches may unwind after the attempt has ended
         has_branches = self.root is not None and any(one.branch is not self.root for one in unfinished)
         clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
+
+    def begin_clean_up(self) -> None:
+        """The clean-up begins although not all branches are parked. Those that are get the cancellation."""
+        was_due, self.clean_up.is_due = self.clean_up.is_due, False
+        if was_due and (parking := self._parking) is not None and not parking.loop.is_closed():
+            parking.loop.call_soon_threadsafe(parking.look_again, context=Context())
+
+    def expect_clean_up(self, branch: Branch | None) -> None:
+        """See `Parking.expect_clean_up`."""
+        if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
+            self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
     async def wind_up(self) -> None:
         """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
@@ -252,7 +265,9 @@ class Suspension:
         ending = self._ending
         assert ending is not None
         if isinstance(ending, Sleep):
-            return Sleep(ending.name, ending.delay_s, ending.wait, ending.others)
+            watched = WatchedSleep(ending.name, ending.delay_s, ending.wait, ending.others)
+            watched.clean_up = self.clean_up
+            return watched
         return type(ending)(*ending.args)
 
     def _is_in_own_thread(self) -> bool:

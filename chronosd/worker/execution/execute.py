@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from chronosd import log, trace
+from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.config.durations import format_duration
 from chronosd.errors import Interrupted
@@ -259,6 +260,8 @@ class Executor:
         if run.expires_at and has_expired(run, self._board):
             return False  # back to the buffer, where it is ended
         run.started_ns = now_ns
+        if run.stored and CANCELLED_NOTE in run.stored:
+            task.stored = run.open()  # or a handler that returns before its first step would succeed
         self._board.start(run.slot, now_ns, now_ns + int(run.handler.timeout * 1e9))
         if self._is_verbose:
             _log.debug("task started", entry=run.entry.decode(), crashes=run.crashes or None)

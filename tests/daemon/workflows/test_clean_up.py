@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections import Counter
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 
 import pytest
 
@@ -40,7 +41,7 @@ def run(name):
 
 
 def call(name):
-    is_async = asyncio.iscoroutinefunction(PROGRAMS[name])
+    is_async = inspect.iscoroutinefunction(PROGRAMS[name])
     return (run_async if is_async else run_sync).bind(name)
 
 
@@ -137,6 +138,58 @@ def in_sync_except(task):
 
 
 @program
+async def in_except_of_a_manager(task):
+    async with reservation():
+        await nap()
+
+
+@asynccontextmanager
+async def reservation():
+    try:
+        yield
+    except asyncio.CancelledError:
+        await step("release a")
+        raise
+
+
+@program
+def in_except_of_a_sync_manager(task):
+    @contextmanager
+    def lock():
+        try:
+            yield
+        except Interrupted:
+            step("release a")
+            raise
+
+    with lock():
+        nap()
+
+
+@program
+async def in_exit_method(task):
+    class Lock:
+        async def __aenter__(self):
+            pass
+
+        async def __aexit__(self, kind, *_):
+            if kind is asyncio.CancelledError:
+                await step("release a")
+
+    async with Lock():
+        await nap()
+
+
+@program
+async def beside_a_thread(task):
+    async def wait():
+        await asyncio.sleep(0.05)  # the other branch is parked first
+        await asyncio.to_thread(task.wait_for, "go", timeout=None)
+
+    await asyncio.gather(held("a", nap), wait())
+
+
+@program
 async def swallowing(task):
     try:
         with suppress(BaseException):
@@ -229,10 +282,11 @@ async def in_exit_stack(task):
 
 
 ONE = [in_finally, in_with, in_except, in_sync_except, swallowing, within_a_step]
+ONE += [in_except_of_a_manager, in_except_of_a_sync_manager, in_exit_method, beside_a_thread]
 TWO = [in_gather, in_groups, in_wait, with_a_child, with_a_sync_child, in_new_branches, in_exit_stack]
 
 
-def test_a_cancelled_sleeper_cleans_up_once(asleep, archived, client, inspector):
+def test_a_cancelled_sleeper_cleans_up_once(asleep, archived, client, inspector, caplog):
     for function in (*ONE, after_an_earlier_block, *TWO):
         effects.clear()
         task = asleep(function)
@@ -241,6 +295,7 @@ def test_a_cancelled_sleeper_cleans_up_once(asleep, archived, client, inspector)
         assert client.cancel(task) is Cancellation.MARKED, function
         archived(task)
         assert sorted(effects) == ["release a", "release long"][: 1 + (function in TWO)], function
+    assert "has not run step" not in caplog.text
 
 
 @program
@@ -378,6 +433,107 @@ def test_a_clean_up_that_fails_is_logged_and_not_retried(asleep, archived, clien
     archived(task)
     assert attempts["failing_clean_up"] == 2
     assert "the clean-up of the cancelled task has failed: ValueError" in caplog.text
+
+
+@program
+async def looks_up(task):
+    try:
+        if gate.is_set():
+            raise LookupError("the order is deleted")
+        await nap()
+    finally:
+        await step("release a")
+
+
+@program
+def polls(task):
+    try:
+        while not gate.is_set():
+            nap()
+    finally:
+        step("release a")
+        step("release long")
+
+
+@program
+async def returns_early(task):
+    if not gate.is_set():
+        await held("a", nap)
+
+
+@pytest.mark.parametrize(
+    ("function", "released", "logged"),
+    [
+        (looks_up, ["release a"], "has failed: LookupError"),
+        (polls, ["release a"], "has not run step 'release long'"),
+        (returns_early, [], "has not run step 'release a'"),
+    ],
+)
+def test_a_replay_that_skips_its_wait_cleans_up_or_warns(
+    asleep, archived, client, inspector, caplog, function, released, logged
+):
+    task = asleep(function)
+    gate.set()
+    client.cancel(task)
+    archived(task)
+    assert effects == released
+    assert logged in caplog.text
+    assert inspector.run_tasks("default", [task.id]) == {task.id: "cleaned" if released else "moved"}
+
+
+@program
+async def stuck_clean_up(task):
+    async def release():
+        effects.append("began")
+        await asyncio.Event().wait()
+
+    try:
+        await nap()
+    finally:
+        await task.step("release", release)
+        await step("release long")
+
+
+def test_a_forced_cancellation_ends_a_running_clean_up(asleep, archived, client):
+    task = asleep(stuck_clean_up)
+    client.cancel(task)
+    wait_until(lambda: effects)
+    client.cancel(task, force=True)
+    archived(task)
+    assert effects == ["began"]
+
+
+DYING = """
+    import os
+    from pathlib import Path
+    from chronosd import current_task, handler
+
+    def effect(name):
+        path = Path(__file__).with_name("effects")
+        with path.open("a") as file:
+            print(name, file=file)
+        if path.read_text().split() == ["unlock", "release"]:
+            os.kill(os.getpid(), 9)
+
+    @handler("hold")
+    def hold():
+        task = current_task()
+        try:
+            task.sleep("nap", "1h")
+            task.step("work", effect, "work")
+        finally:
+            for name in ("unlock", "release", "notify"):
+                task.step(name, effect, name)
+"""
+
+
+def test_a_clean_up_continues_after_its_worker_is_killed(daemon, archived, client, inspector):
+    running = daemon(handlers=DYING, config={"handlers": ["handlers"]}).start()
+    task = client.enqueue("hold")
+    wait_until(lambda: inspector.find_task(task.id).is_sleeping)
+    client.cancel(task)
+    archived(task)
+    assert (running.directory / "effects").read_text().split() == ["unlock", "release", "release", "notify"]
 
 
 @program
