@@ -50,8 +50,8 @@ class CleanUp:
         """Since this attempt was frozen, the handler has shown that it has a clean-up."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The calls that showed this, and whether each began in a block that the end of the attempt led to."""
-        self._expected: dict[str, bool] = asleep.get("refused", {})
+        """The calls that showed this, and whether each began in a block that the freeze has led to."""
+        self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
         """The same for the last sleep."""
         self._called: set[str] = set()
         self._has_skipped_wait = False
@@ -140,7 +140,8 @@ class CleanUp:
         if self.is_cancelled:
             return {}
         at = [timer] if timer else []
-        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around), "refused": self._refused}
+        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
+        note["refused"] = [*self._refused.items()]  # orjson takes no enum as a key
         return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
 
     def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
@@ -159,7 +160,7 @@ class CleanUp:
         """The fields to store once an attempt has ended, if it was cancelled in a wait or in its replay."""
         if self._interrupted is None:
             return {}
-        refused = self._expected if self.is_replaying else self._refused
+        refused = [*(self._expected if self.is_replaying else self._refused).items()]
         return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
 
 

@@ -211,7 +211,8 @@ class Ledger:
             place: see `chronosd.handlers.step_errors.place_of`; None for a wait.
         """
         self.suspension.interrupt_if_waiting()
-        self.clean_up.note_call(name if isinstance(name, str) else "", is_frozen=self.suspension.is_frozen)
+        if isinstance(name, str) and name.isprintable():  # it is not checked yet
+            self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)
         if not self.is_async():  # else when it is awaited
             self.check_running()
         check_step_name("step", name)

@@ -7,6 +7,7 @@ import inspect
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from enum import StrEnum
 
 import pytest
 
@@ -190,6 +191,14 @@ async def beside_a_thread(task):
 
 
 @program
+def named_by_an_enum(task):
+    try:
+        nap()
+    finally:
+        step(StrEnum("Name", {"RELEASE": "release a"}).RELEASE)
+
+
+@program
 async def swallowing(task):
     try:
         with suppress(BaseException):
@@ -282,7 +291,13 @@ async def in_exit_stack(task):
 
 
 ONE = [in_finally, in_with, in_except, in_sync_except, swallowing, within_a_step]
-ONE += [in_except_of_a_manager, in_except_of_a_sync_manager, in_exit_method, beside_a_thread]
+ONE += [
+    in_except_of_a_manager,
+    in_except_of_a_sync_manager,
+    in_exit_method,
+    beside_a_thread,
+    named_by_an_enum,
+]
 TWO = [in_gather, in_groups, in_wait, with_a_child, with_a_sync_child, in_new_branches, in_exit_stack]
 
 
