@@ -35,6 +35,9 @@ _LOOKS_PER_S: Final = 100
 _TURNS: Final = 5
 """Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
 
+_LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
+"""The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
+
 _CANCEL_TURNS: Final = 20
 """Turns in which a cancellation passes down nested task groups. A second one would interrupt a clean-up."""
 
@@ -326,6 +329,9 @@ class Parking:
             self._parked[branch][0].set_exception(self._freeze([]))
 
     def _cancel_others(self) -> None:
+        if _LOG_SHIELDED is not None:  # a sleep is no error
+            for branch in self._owned:
+                branch.remove_done_callback(_LOG_SHIELDED)
         self._cancel_owned("sleep")
         for future, _ in self._parked.values():
             future.cancel()
