@@ -1,6 +1,6 @@
 """Stops the children of cancelled waits before the handler goes on.
 
-When a ``TaskGroup`` cancels a branch in ``task.run``, nobody waits for that child any more, and a
+When a ``TaskGroup`` cancels a branch in ``task.run``, the child keeps running, but a
 compensation must not overtake it. The child is cancelled at the handler's next step or wait, which begins
 once the child has stopped. A handler that fails without another call keeps its children for the retry.
 """
