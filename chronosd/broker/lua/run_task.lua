@@ -41,7 +41,7 @@ local function move(id, sha, msg)
   if state == ACTIVE then return 'active' end
   if sha ~= '' and redis.sha1hex(old) ~= sha then return 'changed' end
   local is_resumed = state == ARCHIVED and not from_start
-  if is_resumed and clean_up and clean_up ~= EMPTY_NOTE then return 'cleaned' end
+  if is_resumed and has_cleaned_up(clean_up) then return 'cleaned' end
   local lock, ended = lock_of(old, prefix), has_ended(state)
   if lock and ended then
     local normal = normal_of(id, prefix)

@@ -13,6 +13,11 @@ local function has_clean_up(key)
   return type(note) == 'string' and string.find(note, '^{"cleans_up":true') ~= nil
 end
 
+-- Whether a clean-up has begun a step, which may have undone earlier ones. `note` is the value of CANCELLED_NOTE.
+local function has_cleaned_up(note)
+  return note and note ~= EMPTY_NOTE
+end
+
 -- Whether the task was cancelled, and runs only to clean up.
 local function is_cleaning_up(key)
   return has_clean_up(key) and redis.call('HEXISTS', key, CANCELLED_NOTE) == 1

@@ -58,8 +58,7 @@ local function keeps_steps_after_go(key, msg, entry)
 --#include orphans
   local cancel, clean_up = unpack(redis.call('HMGET', key, 'cancel', CANCELLED_NOTE))
   if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
-  local has_cleaned_up = clean_up and clean_up ~= EMPTY_NOTE -- it has undone its steps
-  if has_cleaned_up or not string.find(msg, '"state":' .. ARCHIVED, 1, true) then
+  if has_cleaned_up(clean_up) or not string.find(msg, '"state":' .. ARCHIVED, 1, true) then
     forget_steps(key)
     return false
   end
