@@ -99,7 +99,7 @@ def _cause_facts(cause: Cause) -> dict[str, Any]:
         "error": cause.error,
         "reason": cause.name,
         "count": cause.count,
-        "decisions": sum(one.decisions for one in cause.reasons),
+        "decisions": cause.decisions,
         "queues": sorted({one.queue for one in cause.reasons}),
         "kinds": sorted({one.kind for one in cause.reasons}),
     }
@@ -116,7 +116,7 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
         f" {recent} in the last 24h, newest {relative(newest.times[-1], now)}"
     )
     click.echo(f"  {shown(cause.error)}")
-    if decisions := sum(one.decisions for one in cause.reasons):
+    if decisions := cause.decisions:
         click.echo(f"  {counted(decisions, 'task', 'is')} cancelled or handled, and left out of bulk reruns")
     click.echo(f"  show one:  {command('task show', newest.queue, newest.sample)}")
     if failures := [sample for one in cause.reasons for sample in one.samples if sample.decision is None]:

@@ -243,13 +243,13 @@ class Reason:
     """The HTTP statuses in the error, each after the position of its word."""
     varying: set[int] = field(default_factory=set, repr=False)
     """The positions at which its errors differ in more than identifiers."""
-    decided: dict[Decision | None, list[float]] = field(default_factory=dict, repr=False)
-    """``times`` by `ListedTask.decision`, which is None for ordinary failures."""
+    failure_times: list[float] = field(default_factory=list, repr=False)
+    """``times`` without those of the dead letters that have a `ListedTask.decision`."""
 
     @property
     def decisions(self) -> int:
         """How many of them bulk reruns leave out."""
-        return self.count - len(self.decided.get(None, ()))
+        return self.count - len(self.failure_times)
 
     @property
     def pattern(self) -> ErrorPattern:
@@ -283,7 +283,8 @@ class Reason:
             counts[word if word in counts or len(counts) < _MAX_DIFFERENT else ""] += 1
         at = task.at or 0.0
         insort(self.times, at)
-        insort(self.decided.setdefault(task.decision, []), at)
+        if task.decision is None:
+            insort(self.failure_times, at)
         if at == self.times[-1]:
             args = shortened(task.args_text, _MAX_ARGS)
             self.samples.append(Sample(task.id, args, at, task.queue, task.decision))
@@ -322,6 +323,11 @@ class Cause:
     def count(self) -> int:
         """The number of dead letters."""
         return sum(one.count for one in self.reasons)
+
+    @property
+    def decisions(self) -> int:
+        """How many of them bulk reruns leave out."""
+        return sum(one.decisions for one in self.reasons)
 
 
 def causes_of(reasons: Iterable[Reason]) -> list[Cause]:

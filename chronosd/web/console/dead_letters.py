@@ -130,7 +130,7 @@ def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> Dead
         tuple(reversed(reason.samples)),
         tuple(_most(counts.most_common()) for _, counts in sorted(reason.differences.items())),
         unread_until=unread_until,
-        failure_times=tuple(reason.decided.get(None, ())),
+        failure_times=tuple(reason.failure_times),
     )
 
 
@@ -151,7 +151,7 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
         tuple(sorted(samples, key=lambda sample: -sample.at)[:SAMPLES]),
         by_kind=tuple(kinds.most_common()),
         by_queue=tuple(queues.most_common()),
-        failure_times=tuple(sorted(at for reason in cause.reasons for at in reason.decided.get(None, ()))),
+        failure_times=tuple(sorted(at for reason in cause.reasons for at in reason.failure_times)),
     )
 
 
