@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
@@ -23,7 +23,6 @@ from chronosd.supervisor.selector import align_to_tick
 
 log = get_logger("chronosd.supervisor")
 
-K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 
 
