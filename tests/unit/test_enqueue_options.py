@@ -23,7 +23,7 @@ from chronosd.broker.tasks.options import (
     labelled_options,
 )
 from chronosd.cli.enqueue import enqueue
-from chronosd.client.draft import Drafter
+from chronosd.client.draft import _COMMON_OPTIONS
 from chronosd.config.schema import ScheduleConfig
 from chronosd.handlers.schedules import NamedScheduleOptions, ScheduleOptions
 from chronosd.task import MAX_PRIORITY
@@ -75,11 +75,9 @@ def test_the_command_has_a_flag_for_each_option_but_the_trace():
     assert {flag.name for flag in enqueue.params} - of_the_command == OPTIONS.keys() - {"trace"}
 
 
-def test_the_drafter_has_a_parameter_for_each_option_outside_flow_control():
-    parameters = inspect.signature(Drafter._draft).parameters
-    by_name = {name for name, parameter in parameters.items() if parameter.kind is parameter.KEYWORD_ONLY}
-    rare = {"reuse_id"}  # a parameter would slow down every call
-    assert {name for name in by_name if not name.startswith("_")} == names("call", "kind") - rare
+def test_the_drafter_reads_each_option_outside_flow_control():
+    rare = {"reuse_id"}  # reading it would slow down every call
+    assert {name for name in _COMMON_OPTIONS if not name.startswith("_")} == names("call", "kind") - rare
 
 
 def test_schedules_have_the_stored_options():
