@@ -4,6 +4,7 @@
 
     run             an attempt, from its fetch to its outcome
     execute         calls the handler in the event loop or in one of the ``threads``
+    error_outcomes  decides what an exception or a cancellation means for the task
     main_thread     runs and interrupts sync handlers in a named pool with ``concurrency: 1``
     cancellation    stops a handler
     termination     recognises failures that a SIGTERM to every process has caused
@@ -14,9 +15,11 @@
 
 These modules give the application an ordinary Python process::
 
+    integrations    calls ``flask_context``, ``sentry`` and ``forks`` for the executor
     isolation       a separate context for each attempt
     error_reports   reports failures to ``logging`` and Sentry
     flask_context   a separate Flask application context for each attempt
+    sentry          a separate Sentry scope for each attempt
     default_pool    the threads of ``asyncio.to_thread``
     forks           resets the processes that the application forks
 """

@@ -14,9 +14,9 @@ from typing import Any
 
 from chronosd import log
 from chronosd.config.schema import Config
-from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected
-from chronosd.worker.execution.isolation import sentry
-from chronosd.worker.execution.run import Run, facts_of
+from chronosd.handlers.outcome import CANCELLED, Failed, Outcome, Postponed, Rejected
+from chronosd.worker.execution import sentry
+from chronosd.worker.execution.run import Cancelled, Run, facts_of
 
 is_logged: ContextVar[bool] = ContextVar("chronosd_failure_is_logged", default=False)
 """Set by a framework that logs the failure of the current task itself, as Django does."""
@@ -34,6 +34,19 @@ def is_final(outcome: Outcome, retries_left: int, retries_errors: bool) -> bool:
 def report_failure(facts: Mapping[str, Any], reason: str, error: BaseException | None = None) -> None:
     """Reports a task that is archived or discarded. ``facts`` become attributes of the record."""
     report(error, "Task %s of kind %s failed: %s", facts["task_id"], facts["kind"], reason, **facts)
+
+
+def report_if_final(run: Run, outcome: Outcome | None, error: BaseException | None = None) -> None:
+    """Tells the application of a failure after which the task is not retried.
+
+    `finish` would be too late: the report needs the context of the attempt, and may block its thread.
+    """
+    if not isinstance(outcome, Failed | Rejected | Postponed):
+        return
+    if run.dropped or run.is_reported or run.cancelled is Cancelled.REQUEST or outcome is CANCELLED:
+        return
+    if is_final(outcome, run.message.max_retry - run.message.retried, run.handler.retries_errors):
+        report_failure(facts_of(run), outcome.error, error)
 
 
 def report_overruns(runs: Iterable[Run], config: Config) -> None:
@@ -63,10 +76,4 @@ def report(error: BaseException | None, template: str, /, *args: object, **extra
         if not is_logged.get():
             # not looked up at import: dictConfig disables the loggers that exist by then
             logging.getLogger(log.REPORTS).error(template, *args, exc_info=error, extra=extra)
-        sdk = sentry()
-        if sdk is None or sdk.VERSION.startswith("2."):
-            return  # version 2 turns records into events; later versions do not by default
-        if error is None:
-            sdk.capture_message(template % args, "error")
-        else:
-            sdk.capture_exception(error)
+        sentry.capture(error, template, args)

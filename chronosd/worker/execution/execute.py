@@ -1,5 +1,13 @@
 """Calls the handlers, and turns their return values and exceptions into outcomes.
 
+`Executor.start` begins a run, which takes one of two paths::
+
+    async handler   _run_async, in an asyncio task                      _async_ended
+    sync handler    _validate_for_thread, then _run_sync in a thread    _sync_ended, on the event loop
+
+Both paths call ``_enter`` just before the handler. They call the `Integrations` at fixed points, and these
+deal with the application's libraries and forks.
+
 Any exception of a handler, even a BaseException, ends only its own task. The worker records the reason before
 it cancels a run, so a CancelledError that the handler raised itself is not mistaken for a timeout, a drain or
 a lost lease.
@@ -17,8 +25,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
-import sys
 import time
 from collections.abc import Callable
 from contextvars import Context, ContextVar
@@ -30,17 +36,12 @@ from weakref import WeakSet
 from chronosd import log, trace
 from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.broker.tasks.workflow import is_followed
-from chronosd.config.durations import format_duration
-from chronosd.errors import Interrupted
-from chronosd.handlers.clean_up import has_clean_up
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import (
     CANCELLED,
     CLEANS_UP,
-    MIN_DELAY_S,
     SUCCEEDED,
-    Failed,
     Outcome,
     Postponed,
     Rejected,
@@ -50,18 +51,18 @@ from chronosd.handlers.outcome import (
     from_exception,
     from_result,
     result_limit,
-    safe_str,
-    stack_of,
 )
 from chronosd.handlers.steps import Steps, cause_of
 from chronosd.ipc.board import MAX_THREADS, Board, Cell
 from chronosd.task import Task, running_task
-from chronosd.worker.execution import attempt_log, cancellation, flask_context, forks, termination
+from chronosd.worker.execution import attempt_log, cancellation, termination
 from chronosd.worker.execution.default_pool import DefaultPool
-from chronosd.worker.execution.error_reports import is_final, report_failure
+from chronosd.worker.execution.error_outcomes import outcome_of_error
+from chronosd.worker.execution.error_reports import report_if_final
 from chronosd.worker.execution.expiry import ExpiryLog, has_expired
-from chronosd.worker.execution.isolation import context_factory, sentry_scope
-from chronosd.worker.execution.run import Cancelled, Run, facts_of
+from chronosd.worker.execution.integrations import Integrations
+from chronosd.worker.execution.isolation import context_factory
+from chronosd.worker.execution.run import Cancelled, Run
 from chronosd.worker.execution.stepping import stepped
 from chronosd.worker.execution.threads import Threads
 
@@ -76,9 +77,11 @@ hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chrono
 
 _log = log.get_logger("chronosd.worker")
 _GAP_NS = int(GAP_S * 1e9)
-_CURRENT = int(Cell.CURRENT)  # plain ints: indexing by an enum member costs four times as much
-_LOOP_BEAT = int(Cell.LOOP_BEAT)
-_THREADS_AT = int(Cell.THREADS_AT)
+
+# Cells of the board, as plain ints: indexing by an enum member costs four times as much.
+_CURRENT = int(Cell.CURRENT)  # the run whose code holds the event loop: its slot + 1, or 0 for none
+_LOOP_BEAT = int(Cell.LOOP_BEAT)  # when the event loop last responded
+_THREADS_AT = int(Cell.THREADS_AT)  # from here on, each thread's run, numbered as in _CURRENT
 
 
 def hide(task: asyncio.Task[Any]) -> None:
@@ -125,7 +128,7 @@ class Executor:
             main_thread.collect = self._sync_ended
         self.threads = main_thread or Threads(limit, self._sync_ended, is_in_process=is_in_process)
         self.is_in_process = is_in_process
-        self._host_pid = os.getpid() if is_in_process else 0
+        self._integrations = Integrations(is_in_process=is_in_process)
         self.default_pool = DefaultPool(limit)
         if not is_in_process:
             self._loop.set_default_executor(self.default_pool)
@@ -141,8 +144,8 @@ class Executor:
         self._is_verbose = log.enabled("debug")
         self.running: set[Run] = set()
         self.expiry_log = ExpiryLog()
-        self._returning: set[str] = set()
-        """Kinds whose unused results were checked once."""
+        self._checked_kinds: set[str] = set()
+        """Kinds of which an unused result has been checked."""
         self.unverified_ns = 0
         """A lease last verified before this time may be lost, and is verified again before its run starts."""
 
@@ -173,12 +176,12 @@ class Executor:
     def start(self, run: Run) -> None:
         """Validates the run's arguments and enters its handler."""
         message, handler = run.message, run.handler
-        task: Task[Any] = Task(
+        task: Task[Any] = Task(  # positional, because keywords would slow down every task
             message.id,
             message.kind,
             message.queue,
-            None,
-            message.retried + 1 + run.free_starts,
+            None,  # args, until they are validated
+            message.retried + 1 + run.free_starts,  # attempt
             message.retried,
             message.max_retry,
             time.time() + handler.timeout,
@@ -186,7 +189,7 @@ class Executor:
             self.async_client if handler.is_async else self.sync_client,
             Earlier(message.workflow) if message.workflow else None,
             run.trace,
-            run,
+            run,  # stored: the first use of a step replaces it with `run.open()`
             run.headers,
             run.task_key,
         )
@@ -195,9 +198,9 @@ class Executor:
         self.running.add(run)
         # Not a copy of the current context: a run that ends starts the next one.
         context = self.new_context()
-        has_sentry = "sentry_sdk" in sys.modules
+        needs_scope = self._integrations.needs_scope()
         if handler.is_async:
-            attempt = (self._run_async_in_scope if has_sentry else self._run_async)(run, task, context)
+            attempt = (self._run_async_in_scope if needs_scope else self._run_async)(run, task, context)
             loop = self._loop
             if loop.get_task_factory() is None:  # create_task would first format a name of its own
                 run.aio = asyncio.Task(attempt, loop=loop, name=message.id, context=context)
@@ -207,10 +210,10 @@ class Executor:
         if not context.run(self._validate_for_thread, run, task):
             return
         in_context: Callable[..., Any] = context.run
-        run_sync = self._run_sync_in_scope if has_sentry else self._run_sync
+        run_sync = self._run_sync_in_scope if needs_scope else self._run_sync
         try:
             self.threads.submit(partial(in_context, run_sync, run, task))
-        except RuntimeError as error:
+        except RuntimeError as error:  # no thread could be started
             self.running.discard(run)
             self._finished(run, Postponed(1.0, False, describe(error)))
 
@@ -226,18 +229,17 @@ class Executor:
         board.cells[_CURRENT] = run.slot + 1
         is_valid, outcome = True, None
         try:
-            if "flask" in sys.modules:
-                flask_context.push()
-            payload, marks = run.message.payload, run.defaults
-            task.args = handler.validate_marked(payload, marks) if marks else handler.validate(payload)
+            self._integrations.before_attempt()
+            payload, defaults = run.message.payload, run.defaults
+            task.args = handler.validate_marked(payload, defaults) if defaults else handler.validate(payload)
         except BaseException as error:
+            self._integrations.on_error(error)
             self._pass_on_interrupt(run, error)
             is_valid = False
             outcome = None if run.cancelled is Cancelled.DRAIN else from_exception(error)
-            with sentry_scope(task):
-                _report_if_final(run, outcome, error)
-                flask_context.note_error(error)
-                flask_context.pop()
+            with self._integrations.scope(task):
+                report_if_final(run, outcome, error)
+                self._integrations.after_attempt()
         board.cells[_CURRENT] = 0
         if is_valid:
             board.unstart(run.slot)  # until its thread enters the handler
@@ -253,7 +255,7 @@ class Executor:
         if run.trace:
             trace.bind(run.trace)
         now_ns = time.monotonic_ns()
-        if 0 < self._board.cells[_LOOP_BEAT] < now_ns - _GAP_NS:
+        if 0 < self._board.cells[_LOOP_BEAT] < now_ns - _GAP_NS:  # the event loop is or was blocked
             self.unverified_ns = now_ns
         if run.verified_ns < self.unverified_ns or run.cancelled is not None:
             return False
@@ -261,14 +263,16 @@ class Executor:
             return False  # back to the buffer, where it is ended
         run.started_ns = now_ns
         if run.stored and CANCELLED_NOTE in run.stored:
-            task.stored = run.open()  # or a handler that returns before its first step would succeed
+            # The task was cancelled in a wait, and runs only to clean up. Its steps enforce that, so they are
+            # opened now: otherwise a handler that returns before its first step would succeed.
+            task.stored = run.open()
         self._board.start(run.slot, now_ns, now_ns + int(run.handler.timeout * 1e9))
         if self._is_verbose:
             _log.debug("task started", entry=run.entry.decode(), crashes=run.crashes or None)
         return True
 
     async def _run_async_in_scope(self, run: Run, task: Task[Any], context: Context) -> None:
-        with sentry_scope(task):
+        with self._integrations.scope(task):
             await self._run_async(run, task, context)
 
     async def _run_async(self, run: Run, task: Task[Any], context: Context) -> None:
@@ -277,50 +281,42 @@ class Executor:
             run.aio = None
             self._unstarted(run)
             return
-        cells, mark, handler = self._board.cells, run.slot + 1, run.handler
+        cells, slot_number, handler = self._board.cells, run.slot + 1, run.handler
         outcome: Outcome | None
-        cells[_CURRENT] = mark
-        has_flask = "flask" in sys.modules
+        cells[_CURRENT] = slot_number
         try:
-            if has_flask:
-                flask_context.push()
-            payload, marks = run.message.payload, run.defaults
-            task.args = handler.validate_marked(payload, marks) if marks else handler.validate(payload)
-            value = await stepped(handler.func(task), cells, mark)
-            if task.stored is not run and isinstance(task.stored, Steps):
+            self._integrations.before_attempt()
+            payload, defaults = run.message.payload, run.defaults
+            task.args = handler.validate_marked(payload, defaults) if defaults else handler.validate(payload)
+            # `stepped` sets _CURRENT whenever the coroutine resumes, and clears it whenever it awaits
+            value = await stepped(handler.func(task), cells, slot_number)
+            if task.stored is not run and isinstance(task.stored, Steps):  # it has used steps or waits
                 task.stored.check_finished()
                 if task.stored.waits.last_checks:
-                    await stepped(task.stored.waits.run_last_checks_async(), cells, mark)
+                    await stepped(task.stored.waits.run_last_checks_async(), cells, slot_number)
             outcome = SUCCEEDED if value is None else self._of_value(run, value)
         except BaseException as error:
-            self._exit_if_forked(error)
+            self._integrations.on_error(error)
             self._pass_on_interrupt(run, error)
-            await termination.expect_signal(error)
-            if isinstance(task.stored, Steps):
-                await stepped(task.stored.ledger.suspension.wind_up(), cells, mark)
-            outcome = self._outcome_of(run, task, error)
-            _report_if_final(run, outcome, cause_of(task, error))
-            flask_context.note_error(error)
-        self._exit_if_forked(None)
+            await termination.expect_signal(error)  # a stop of the whole service may have caused the error
+            if isinstance(task.stored, Steps):  # lets its other asyncio tasks finish their clean-up
+                await stepped(task.stored.ledger.suspension.wind_up(), cells, slot_number)
+            outcome = outcome_of_error(run, task, error)
+            report_if_final(run, outcome, cause_of(task, error))
+        self._integrations.after_handler()
         run.aio = None
         pool = self.default_pool
-        if pool.calls and task in pool.calls:
-            ends_with_process = run.cancelled is Cancelled.DRAIN and not self._host_pid
+        if pool.calls and task in pool.calls:  # its calls of asyncio.to_thread are still running
+            ends_with_process = run.cancelled is Cancelled.DRAIN and not self.is_in_process
             if run.cancelled is not None and not ends_with_process and not isinstance(outcome, Succeeded):
                 # Like a sync handler: no retry beside the thread, and past the deadline the worker is killed.
                 cells[_CURRENT] = 0
                 pool.when_returned(task, partial(self._calls_returned, run, outcome, context))
                 return
             pool.abandon(task, run.started_ns / 1e9 + handler.timeout)
-        if has_flask:
-            flask_context.pop()
+        self._integrations.after_attempt()
         cells[_CURRENT] = 0
         self._async_ended(run, outcome)
-
-    def _exit_if_forked(self, error: BaseException | None) -> None:
-        """Ends a child that a handler has forked. An in-process worker has no fork hook to detect it."""
-        if forks.is_child or (self._host_pid and self._host_pid != os.getpid()):
-            forks.exit_child(error)
 
     def _pass_on_interrupt(self, run: Run, error: BaseException) -> None:
         """Passes a signal's exception on to the application, whichever task it hit. The task is requeued."""
@@ -331,7 +327,7 @@ class Executor:
     def _calls_returned(self, run: Run, outcome: Outcome | None, context: Context) -> None:
         """Ends a cancelled run whose calls in threads were still using its context."""
         self._board.cells[_CURRENT] = run.slot + 1
-        context.run(flask_context.pop)
+        context.run(self._integrations.after_attempt)
         self._board.cells[_CURRENT] = 0
         self._async_ended(run, outcome)
 
@@ -345,12 +341,13 @@ class Executor:
         """The outcome of a returned value. A value that is neither kept nor passed on need not be JSON; only
         the first such value of each kind is encoded, to warn if it is not."""
         message = run.message
+        # an awaitable means a missing await, for which `_of_result` rejects the task
         if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
             outcome = self._of_result(run, value)
-            _report_if_final(run, outcome)
+            report_if_final(run, outcome)
             return outcome
-        if message.kind not in self._returning:
-            self._returning.add(message.kind)
+        if message.kind not in self._checked_kinds:
+            self._checked_kinds.add(message.kind)
             outcome = self._of_result(run, value)
             if isinstance(outcome, Rejected):
                 _log.warning("unused result ignored", error=outcome.error)
@@ -360,39 +357,19 @@ class Executor:
         max_bytes = result_limit(self.max_payload, run.message.payload, run.message.workflow)
         return from_result(value, run.handler.result_type, max_bytes)
 
-    def _outcome_of(self, run: Run, task: Task[Any], error: BaseException) -> Outcome | None:
-        """The outcome of an exception.
-
-        If the worker has cancelled the run, the reason for that decides, even if the handler or a library has
-        turned the CancelledError into another exception. An explicit retry or rejection by the handler
-        stands.
-        """
-        if run.cancelled is None:
-            return _uncharged_if_terminated(run, run.handler.outcome_of(task, error), error)
-        outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
-        if run.cancelled is Cancelled.REQUEST:
-            return _outcome_of_request(run, task, outcome)
-        if outcome is None and not isinstance(error, asyncio.CancelledError | Interrupted):
-            outcome = from_exception(error)
-        if outcome is not None and not isinstance(outcome, Failed):
-            return outcome
-        if run.cancelled is not Cancelled.TIMEOUT:
-            return None
-        text = f"TimeoutError: timed out after {format_duration(run.handler.timeout)}"
-        text = text if outcome is None else safe_str(f"{text}; then {outcome.error}")
-        return (Failed if run.handler.retries_timeouts else Rejected)(text, stack_of(error))
-
     def _run_sync_in_scope(self, run: Run, task: Task[Any], thread: int) -> tuple[Run, Outcome | None]:
-        with sentry_scope(task):
+        with self._integrations.scope(task):
             return self._run_sync(run, task, thread)
 
     def _run_sync(self, run: Run, task: Task[Any], thread: int) -> tuple[Run, Outcome | None]:
+        """Runs in the thread with this number. The arguments of `_sync_ended` are its result."""
         outcome: Outcome | None
         try:
             if not self._enter(run, task):
-                # Slow validation blocks the loop, which may be the reason: the next start must not repeat it.
+                # The run returns to the buffer. Its validation may be what has blocked the event loop, so the
+                # next start reuses the result.
                 run.handler = replace(run.handler, validate=lambda _: task.args)
-                flask_context.pop()
+                self._integrations.after_attempt()
                 return run, None
             if run.is_measured:
                 run.thread_began_s = time.thread_time()
@@ -405,13 +382,11 @@ class Executor:
                 task.stored.waits.run_last_checks()
             outcome = SUCCEEDED if value is None else self._of_value(run, value)
         except BaseException as error:
-            self._exit_if_forked(error)
-            outcome = self._outcome_of(run, task, error)
-            _report_if_final(run, outcome, cause_of(task, error))
-            flask_context.note_error(error)
-        self._exit_if_forked(None)
-        if "flask" in sys.modules:
-            flask_context.pop()
+            self._integrations.on_error(error)
+            outcome = outcome_of_error(run, task, error)
+            report_if_final(run, outcome, cause_of(task, error))
+        self._integrations.after_handler()
+        self._integrations.after_attempt()
         run.thread = 0
         if run.thread_began_s is not None:
             run.cpu_s = time.thread_time() - run.thread_began_s
@@ -422,8 +397,9 @@ class Executor:
         if outcome is None and not run.started_ns:
             self._unstarted(run)
             return
-        is_settled = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
-        if not is_settled and run.cancelled is Cancelled.REQUEST:
+        # After a sleep or CLEANS_UP, the script that acknowledges the task applies the cancellation.
+        is_kept = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
+        if not is_kept and run.cancelled is Cancelled.REQUEST:
             outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)
 
@@ -471,40 +447,5 @@ class Executor:
             self._main_thread.interrupt(run, why)
 
 
-def outcome_before_steps(run: Run) -> Outcome:
-    """The outcome of a run whose task is cancelled before its handler has reached a step."""
-    return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
-
-
-def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
-    """For a handler that has raised after its task was cancelled. lua/retry.lua cancels a sleep."""
-    if not isinstance(task.stored, Steps):
-        return outcome_before_steps(run)
-    if isinstance(frozen, Sleeping) and frozen.notes:
-        return frozen
-    return CLEANS_UP if task.stored.ledger.clean_up.is_owed else CANCELLED
-
-
-def _uncharged_if_terminated(run: Run, outcome: Outcome, error: BaseException) -> Outcome:
-    may_retry = isinstance(outcome, Failed) and run.message.max_retry > 0
-    # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
-    if isinstance(outcome, Failed | Rejected) and termination.explains(error, may_retry=may_retry):
-        return Postponed(MIN_DELAY_S, False, safe_str(f"interrupted by a stop: {outcome.error}"))
-    return outcome
-
-
 def _raise(error: BaseException) -> None:
     raise error
-
-
-def _report_if_final(run: Run, outcome: Outcome | None, error: BaseException | None = None) -> None:
-    """Tells the application of a failure after which the task is not retried.
-
-    Here and not in `finish`: the report needs the context of the attempt, and may block its thread.
-    """
-    if not isinstance(outcome, Failed | Rejected | Postponed):
-        return
-    if run.dropped or run.is_reported or run.cancelled is Cancelled.REQUEST or outcome is CANCELLED:
-        return
-    if is_final(outcome, run.message.max_retry - run.message.retried, run.handler.retries_errors):
-        report_failure(facts_of(run), outcome.error, error)

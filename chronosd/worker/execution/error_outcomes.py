@@ -1,0 +1,72 @@
+"""Decides the outcome of an attempt that has raised, or that the worker has cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from chronosd.config.durations import format_duration
+from chronosd.errors import Interrupted
+from chronosd.handlers.clean_up import has_clean_up
+from chronosd.handlers.outcome import (
+    CANCELLED,
+    CLEANS_UP,
+    MIN_DELAY_S,
+    Failed,
+    Outcome,
+    Postponed,
+    Rejected,
+    Sleeping,
+    from_exception,
+    safe_str,
+    stack_of,
+)
+from chronosd.handlers.steps import Steps
+from chronosd.task import Task
+from chronosd.worker.execution import termination
+from chronosd.worker.execution.run import Cancelled, Run
+
+
+def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome | None:
+    """The outcome of an exception.
+
+    If the worker has cancelled the run, the reason for that decides, even if the handler or a library has
+    turned the CancelledError into another exception. An explicit retry or rejection by the handler
+    stands. None means that there is nothing to write: the lease is lost, or a drain requeues the task.
+    """
+    if run.cancelled is None:
+        return _uncharged_if_terminated(run, run.handler.outcome_of(task, error), error)
+    outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None
+    if run.cancelled is Cancelled.REQUEST:
+        return _outcome_of_request(run, task, outcome)
+    if outcome is None and not isinstance(error, asyncio.CancelledError | Interrupted):
+        outcome = from_exception(error)
+    if outcome is not None and not isinstance(outcome, Failed):
+        return outcome
+    if run.cancelled is not Cancelled.TIMEOUT:
+        return None
+    text = f"TimeoutError: timed out after {format_duration(run.handler.timeout)}"
+    text = text if outcome is None else safe_str(f"{text}; then {outcome.error}")
+    return (Failed if run.handler.retries_timeouts else Rejected)(text, stack_of(error))
+
+
+def outcome_before_steps(run: Run) -> Outcome:
+    """The outcome of a run whose task is cancelled before its handler has reached a step."""
+    return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
+
+
+def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
+    """For a handler that has raised after its task was cancelled. lua/retry.lua cancels a sleep."""
+    if not isinstance(task.stored, Steps):
+        return outcome_before_steps(run)
+    if isinstance(frozen, Sleeping) and frozen.notes:
+        return frozen
+    return CLEANS_UP if task.stored.ledger.clean_up.is_owed else CANCELLED
+
+
+def _uncharged_if_terminated(run: Run, outcome: Outcome, error: BaseException) -> Outcome:
+    may_retry = isinstance(outcome, Failed) and run.message.max_retry > 0
+    # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
+    if isinstance(outcome, Failed | Rejected) and termination.explains(error, may_retry=may_retry):
+        return Postponed(MIN_DELAY_S, False, safe_str(f"interrupted by a stop: {outcome.error}"))
+    return outcome
