@@ -40,7 +40,7 @@ async def review_buffer(worker: WorkerState) -> None:
     postpone_isolated(worker)
     if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
         return
-    worker.pace.stop_reading_ahead(now, waited_s)
+    worker.prefetch.suspend(now, waited_s)
     if worker.isolation.run is not None:
         requeue_buffered(worker)
     elif now >= worker.buffer.review_at and not can_start(worker):
@@ -71,10 +71,10 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
         return
     governor.defer_look(now + _LOOK_S)
     for queue in worker.closed_queues().difference(worker.failures.queues_in_backoff()):
-        if worker.room <= 0:
+        if worker.free_slots <= 0:
             return
         can_keep = not worker.controls.is_timed(queue) and queue not in worker.controls.indexed
-        depth = worker.room if can_keep else 1
+        depth = worker.free_slots if can_keep else 1
         try:
             operation = list_tasks(worker.queues[queue], State.PENDING, limit=depth, with_args=False)
             page = await worker.redis.drive(operation)

@@ -127,8 +127,8 @@ async def find_delivered(worker: WorkerState) -> None:
     """
     queues = sorted(worker.recovery.lost_replies.difference(worker.failures.queues_in_backoff()))
     # tasks that will only be requeued need no capacity
-    room = worker.room if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
-    if not queues or room <= 0:
+    free_slots = worker.free_slots if worker.mode.is_fetching and worker.capacity.starts_left else BATCH
+    if not queues or free_slots <= 0:
         return
     max_entries = worker.board.capacity + BATCH
     results = await worker.redis.run_many(
@@ -144,10 +144,10 @@ async def find_delivered(worker: WorkerState) -> None:
                 worker.failures.failed(index, result)
             continue
         found = [key for entry in result if (key := (index, entry)) not in known]
-        worker.inbox.add_delivered(found[:room])
-        if len(found) <= room:
+        worker.inbox.add_delivered(found[:free_slots])
+        if len(found) <= free_slots:
             worker.recovery.note_found(index)
-        room -= min(room, len(found))
+        free_slots -= min(free_slots, len(found))
 
 
 def _log_gone(worker: WorkerState, run: Run, counted: CountedOutcome | None) -> None:

@@ -25,8 +25,6 @@ limited queues without waiting for a first offer.
 
 After the supervisor has put a queue to sleep, an idle worker probes it once more to learn its current limits,
 and then not until it wakes.
-
-A worker whose handlers are quick reads ahead, but no more than it can start within a moment.
 """
 
 from __future__ import annotations
@@ -38,7 +36,6 @@ from typing import Self
 
 from chronosd.config.levels import LEVELS, levels_of, named_queues
 from chronosd.config.schema import Config
-from chronosd.ipc.link import READ_AHEAD
 
 MAX_ASKED = 8
 """The maximum number of non-empty queues in one cycle: a fetch costs the server as much as two tasks do."""
@@ -124,7 +121,7 @@ class Picker:
         strict, is_short_lived = config.strict_priority, 0 < config.recycle.max_tasks <= SHORT_LIFE
         return cls(weights, strict=strict, limited=limited, levels=levels, is_short_lived=is_short_lived)
 
-    def share(
+    def divide(
         self, free: int, now: float, without: Collection[int] = (), *, is_idle: bool = False
     ) -> list[tuple[int, int]]:
         """Divides up to ``free`` slots into (queue, count) pairs; ``now`` is monotonic seconds.
@@ -352,67 +349,3 @@ class Picker:
     def all_empty_but(self, without: Collection[int]) -> bool:
         """Whether all queues outside ``without`` count as empty, so that the worker may block."""
         return all(empty or queue in without for queue, empty in enumerate(self._empty))
-
-
-AHEAD_S = 0.010
-"""Reading ahead goes only as far as the worker can start within this time."""
-
-_WEIGHT = 0.3  # of the latest cycle in the moving averages
-_STALL_S = 0.1
-_BACKOFF_S = 10.0
-
-
-class Pace:
-    """Measures the rate and duration of tasks, to decide how many to read ahead. Initially none.
-
-    Args:
-        now: monotonic seconds.
-    """
-
-    def __init__(self, now: float) -> None:
-        self._rate = 0.0  # tasks ended per second; a moving average
-        self._held_s = 0.0  # how long a task held its slot; a moving average
-        self._measured_at = self._backoff_until = now
-        self.ended = 0
-        """Runs that have ended since the last call of :meth:`measure`."""
-        self.held_ns = 0
-        """The total time for which those runs held their slots."""
-        self.is_filling = False
-        """Long tasks hold many of the slots, and may soon hold all."""
-        self.is_full = False
-        """The last fetch from some queue was full, so more tasks are waiting there."""
-
-    def note_end(self, held_ns: int) -> None:
-        """Records the end of a run that held its slot for ``held_ns``."""
-        self.ended += 1
-        self.held_ns += held_ns
-
-    def note_fetch(self, *, is_full: bool) -> None:
-        """Sets ``is_full``."""
-        self.is_full = is_full
-
-    def measure(self, now: float, *, is_filling: bool = False) -> None:
-        """Updates the moving averages at the end of a cycle."""
-        self.is_filling = is_filling
-        seconds, self._measured_at = now - self._measured_at, now
-        if self.ended:
-            self._rate += _WEIGHT * (self.ended / seconds - self._rate)
-            self._held_s += _WEIGHT * (self.held_ns / self.ended / 1e9 - self._held_s)
-            self.ended = self.held_ns = 0
-
-    def stop_reading_ahead(self, now: float, waited_s: float) -> None:
-        """Stops reading ahead until the rate is measured again, because buffered tasks have waited too long.
-
-        After a long wait, in which other workers overtake those tasks, it stops for `_BACKOFF_S`.
-        """
-        self._rate = 0.0
-        if waited_s > _STALL_S:
-            self._backoff_until = now + _BACKOFF_S
-
-    @property
-    def ahead(self) -> int:
-        """The number of tasks to fetch beyond the worker's free capacity."""
-        if self.is_filling or self._measured_at < self._backoff_until:
-            return 0
-        brief = self.is_full and self._held_s < AHEAD_S
-        return min(int(self._rate * AHEAD_S), READ_AHEAD) if brief else 0

@@ -72,7 +72,7 @@ async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
             if reply.expired:
                 count_expired(worker, batch.queue, reply)
         worker.entries.acknowledged(batch.queue, batch.entries)
-    _take_fetched(worker, cycle.asks, replies[len(replies) - len(cycle.asks) :], failed)
+    _take_fetched(worker, cycle.fetches, replies[len(replies) - len(cycle.fetches) :], failed)
     if (
         worker.recovery.answered_at - cycle.composed_at > GAP_S
     ):  # other workers may have taken over the tasks of so late a reply
@@ -178,16 +178,16 @@ def _take_fetched(
             continue
         if request.queue not in failed:
             worker.failures.worked(request.queue)
-        if request.most:
+        if request.max_new:
             brought = len(reply.tasks) + len(reply.gone) - len(request.delivered)
             is_non_empty = reply.is_withheld or reply.has_more
-            worker.picker.report(request.queue, request.most, request.most if is_non_empty else brought)
+            worker.picker.report(request.queue, request.max_new, request.max_new if is_non_empty else brought)
             has_asked = True
-            is_full |= brought >= request.most
+            is_full |= brought >= request.max_new
         worker.controls.note_fetch(request.queue, reply)
         if reply.newest:
             worker.watcher.report(request.queue, reply)
         receive(worker, request.queue, reply)
     if has_asked:
-        worker.pace.note_fetch(is_full=is_full)
+        worker.prefetch.note_fetch(is_full=is_full)
         worker.publish_load()

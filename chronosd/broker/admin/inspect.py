@@ -53,7 +53,7 @@ class QueueStats:
     pending: int
     """Ready, and not yet delivered to a worker."""
     active: int
-    """Delivered: running, or read ahead by a worker."""
+    """Delivered: running, or prefetched by a worker."""
     scheduled: int
     retry: int
     archived: int

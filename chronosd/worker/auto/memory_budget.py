@@ -97,7 +97,7 @@ class MemoryBudget:
         slots = self._concurrency * (1 + len(self._others))
         return need in self._exempt or need.size * slots <= MARGIN * self._free
 
-    def room(self, queue: int, now: float) -> int:
+    def fetchable(self, queue: int, now: float) -> int:
         """How many tasks to fetch from a queue."""
         need = self._last_kinds.get(queue)
         if need is None:

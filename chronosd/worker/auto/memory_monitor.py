@@ -78,17 +78,17 @@ class MemoryMonitor:
         """Sets what is called after each measurement, with whether memory was short before."""
         self._on_measured = on_measured
 
-    def room(self, queue: int) -> int:
+    def fetchable(self, queue: int) -> int:
         """How many tasks of a queue there is memory for."""
         if queue in self._light_queues:
             return sys.maxsize
         now = time.monotonic()
-        if 0 < (room := self._budget.room(queue, now)) <= _FEW:
+        if 0 < (count := self._budget.fetchable(queue, now)) <= _FEW:
             self._read_free(now, max_age_s=_FRESH_S)
-            room = self._budget.room(queue, now)
-        if not room:
+            count = self._budget.fetchable(queue, now)
+        if not count:
             self._note_shortage()
-        return room
+        return count
 
     def is_light(self, kind: str) -> bool:
         """Whether any number of a kind's tasks may start."""

@@ -21,7 +21,8 @@ from chronosd.worker.declared import declared_options
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.failures import Failures
-from chronosd.worker.pick import Pace, Picker
+from chronosd.worker.pick import Picker
+from chronosd.worker.prefetch import Prefetch
 from chronosd.worker.state.buffer import Buffer
 from chronosd.worker.state.capacity import Capacity
 from chronosd.worker.state.connections import Connections
@@ -96,7 +97,7 @@ class WorkerState:
         self.controls = QueueControls(config, board.queues, now)
         self.picker = Picker.of(config, board.queues, set(range(len(self.queues))) - self.controls.unlimited)
         self.balancer = Balancer()
-        self.pace = Pace(now)
+        self.prefetch = Prefetch(now)
         self.watcher = Watcher(self.redis, self.queues, self.picker, board, self.wake.set)
         self.governor: Governor | None = None
 
@@ -154,7 +155,7 @@ class WorkerState:
         return len(self.buffer.runs) + self.inbox.count
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """How many more tasks could start at once."""
         return self.capacity.free - self.unstarted
 
@@ -163,22 +164,23 @@ class WorkerState:
         """Whether some tasks would have to wait for CPU time or memory."""
         return self.governor is not None and self.governor.is_limited
 
-    def rooms(self, governor: Governor) -> dict[int, int]:
+    def fetchable(self, governor: Governor) -> dict[int, int]:
         """For each queue that has work, how many more of its tasks there is CPU time and memory for."""
         non_empty, unstarted = self.picker.non_empty_queues(), self.unstarted
         if not governor.is_limited:
-            return {queue: governor.room(queue, unstarted) for queue in non_empty}
-        held, coming = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
-        return {queue: governor.room(queue, coming + held[queue]) for queue in non_empty}
+            return {queue: governor.fetchable(queue, unstarted) for queue in non_empty}
+        buffered, in_inbox = Counter(run.queue for run in self.buffer), unstarted - len(self.buffer)
+        return {queue: governor.fetchable(queue, in_inbox + buffered[queue]) for queue in non_empty}
 
     def closed_queues(self) -> set[int]:
         """The queues whose tasks are left in Redis for lack of CPU time or memory."""
         if self.governor is None or not self.is_limited:
             return set()
-        return {queue for queue, room in self.rooms(self.governor).items() if not room} - self.mode.paused
+        fetchable = self.fetchable(self.governor)
+        return {queue for queue, count in fetchable.items() if not count} - self.mode.paused
 
     @property
-    def unfetched(self) -> frozenset[int]:
+    def excluded_queues(self) -> frozenset[int]:
         """The queues that are paused or closed, or come after a closed one by ``strict_priority``."""
         closed, paused = self.closed_queues(), self.mode.paused
         return paused.union(closed, self.picker.ranked_below(closed)) if closed else paused
@@ -195,7 +197,9 @@ class WorkerState:
     def publish_load(self) -> None:
         """Tells the other workers of the pool how many tasks are here, and whether more could start."""
         is_available = (
-            self.room > 0 and self.isolation.run is None and not (self.mode.is_draining or self.is_limited)
+            self.free_slots > 0
+            and self.isolation.run is None
+            and not (self.mode.is_draining or self.is_limited)
         )
         self.balancer.publish(self.capacity.active + self.unstarted, is_available)
 

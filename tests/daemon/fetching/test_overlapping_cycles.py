@@ -6,8 +6,8 @@ from chronosd.ipc.board import Cell
 from tests.support.waiting import wait_until
 
 HANDLERS = """
-from chronosd.worker import loop, pick
-pick.AHEAD_S = 60  # it reads ahead however slow the machine is
+from chronosd.worker import loop, prefetch
+prefetch.PREFETCH_S = 60  # it prefetches however slow the machine is
 
 async def _send(worker, under_way, send=loop._send):
     await send(worker, under_way)

@@ -91,9 +91,9 @@ def test_a_computing_kind_is_remembered_through_a_run_of_waiting_tasks(name, hos
     budget = new_budget()
     replay(budget, name, host, ends=True)
     complete(budget, "mail", 0.0001, 0.05)
-    assert budget.room(QUEUE) >= 64
+    assert budget.fetchable(QUEUE) >= 64
     assert 2 <= starts(budget, name) <= 5  # on the crowded host they got little CPU time
-    assert budget.room(QUEUE) == 0
+    assert budget.fetchable(QUEUE) == 0
     assert starts(budget, "mail") == 64
 
 
@@ -109,7 +109,7 @@ def test_one_long_computation_leaves_room(host):
     budget = new_budget()
     replay(budget, "mixed", host)
     assert budget.load == pytest.approx(1, abs=0.1)
-    assert budget.room(QUEUE) > 0
+    assert budget.fetchable(QUEUE) > 0
 
 
 def test_tasks_of_a_computing_kind_that_block_make_room_after_its_cost():
@@ -266,8 +266,8 @@ def test_a_queue_of_waiting_tasks_stays_open_beside_one_that_computes():
     budget = new_budget()
     complete(budget, "mail", 0.0001, 0.05, OTHER)
     starts(budget, "report")
-    assert budget.room(QUEUE) == 0
-    assert budget.room(OTHER) > 30
+    assert budget.fetchable(QUEUE) == 0
+    assert budget.fetchable(OTHER) > 30
 
 
 @pytest.mark.parametrize("host", HOSTS)

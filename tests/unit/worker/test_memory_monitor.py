@@ -82,7 +82,7 @@ async def test_a_light_kind_loses_its_fast_path_when_its_tasks_grow():
     bench.used_mib = 60_000
     bench.free_mib = 40_000
     await bench.measured()
-    assert (bench.monitor.light, bench.monitor.room(0), bench.start()) == (set(), 0, None)
+    assert (bench.monitor.light, bench.monitor.fetchable(0), bench.start()) == (set(), 0, None)
 
 
 @on_a_loop

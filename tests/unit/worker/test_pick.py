@@ -28,7 +28,7 @@ class Shop:
 
     def cycle(self, free: int, round_trip_s: float = 0.0005) -> int:
         brought = 0
-        for queue, count in self.picker.share(free, self.now):
+        for queue, count in self.picker.divide(free, self.now):
             assert count > 0
             got = min(count, self.stocks[queue])
             self.picker.report(queue, count, got)
@@ -197,16 +197,16 @@ def test_all_queues_are_asked_at_the_start() -> None:
 
 def test_a_queue_that_is_left_out_is_not_asked_and_blocks_nobody() -> None:
     picker = Picker([6, 3, 1])
-    asks = dict(picker.share(64, 0.0, {0}))
+    asks = dict(picker.divide(64, 0.0, {0}))
     assert 0 not in asks
     assert sum(asks.values()) == 64
-    assert picker.share(64, 0.0, {0, 1, 2}) == []
+    assert picker.divide(64, 0.0, {0, 1, 2}) == []
 
 
 def test_nothing_is_asked_without_a_free_slot() -> None:
     picker = Picker([6, 3, 1])
-    assert picker.share(0, 0.0) == []
-    assert picker.share(-3, 0.0) == []
+    assert picker.divide(0, 0.0) == []
+    assert picker.divide(-3, 0.0) == []
 
 
 def test_a_queue_with_limits_is_asked_after_an_offer_only_and_until_it_gives_less() -> None:
@@ -215,17 +215,17 @@ def test_a_queue_with_limits_is_asked_after_an_offer_only_and_until_it_gives_les
     picker.note_non_empty(0)
     assert picker.all_empty_but(())
     assert not picker.has_offer(())
-    assert picker.share(64, 10.0) == [(1, 1)], "no probe of the limited one"
+    assert picker.divide(64, 10.0) == [(1, 1)], "no probe of the limited one"
     picker.offer(0, 3)
     assert not picker.all_empty_but(())
     assert picker.has_offer(())
     assert not picker.has_offer({0})
-    assert dict(picker.share(64, 10.0))[0] == 3
+    assert dict(picker.divide(64, 10.0))[0] == 3
     picker.report(0, 3, 3)
-    assert dict(picker.share(2, 10.0))[0] == 2, "it gave all it was asked for: it may have more"
+    assert dict(picker.divide(2, 10.0))[0] == 2, "it gave all it was asked for: it may have more"
     picker.report(0, 2, 1)
-    assert 0 not in dict(picker.share(64, 20.0))
-    assert 0 not in dict(picker.share(64, 30.0))
+    assert 0 not in dict(picker.divide(64, 20.0))
+    assert 0 not in dict(picker.divide(64, 30.0))
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -234,7 +234,7 @@ def test_what_an_offer_leaves_of_a_queues_share_falls_to_the_others(weights: lis
     picker = Picker(weights, strict=strict, limited={0})
     for _ in range(50):
         picker.offer(0, 2)
-        asks = dict(picker.share(64, 0.0))
+        asks = dict(picker.divide(64, 0.0))
         assert sum(asks.values()) == 64
         assert asks.get(0, 0) <= 2
     if not strict:
@@ -245,29 +245,29 @@ def test_an_offer_does_not_take_back_a_larger_one_that_still_holds() -> None:
     picker = Picker([1], limited={0})
     picker.offer(0, 5)
     picker.offer(0, 2)
-    assert picker.share(64, 0.0) == [(0, 5)]
+    assert picker.divide(64, 0.0) == [(0, 5)]
     picker.report(0, 5, 1)
     picker.offer(0, 2)
-    assert picker.share(64, 0.0) == [(0, 2)]
+    assert picker.divide(64, 0.0) == [(0, 2)]
 
 
 def test_an_offer_for_a_single_ask_is_not_asked_on_after_it_was_given_in_full() -> None:
     picker = Picker([1], limited={0})
     picker.offer(0, 2, is_single=True)
-    assert picker.share(64, 0.0) == [(0, 2)]
+    assert picker.divide(64, 0.0) == [(0, 2)]
     picker.report(0, 2, 2)
-    assert picker.share(64, 0.0) == []
+    assert picker.divide(64, 0.0) == []
     picker.offer(0, 3)
     picker.offer(0, 1, is_single=True)
     picker.report(0, 3, 3)
-    assert picker.share(64, 0.0) == [(0, 3)], "the other offer stands"
+    assert picker.divide(64, 0.0) == [(0, 3)], "the other offer stands"
 
 
 def test_limited_queues_alone_leave_slots_free_rather_than_ask_for_more_than_was_offered() -> None:
     picker = Picker([3, 1], limited={0, 1})
     picker.offer(0, 4)
     picker.offer(1, 30)
-    assert dict(picker.share(64, 0.0)) == {0: 4, 1: 16}
+    assert dict(picker.divide(64, 0.0)) == {0: 4, 1: 16}
 
 
 def test_a_queue_that_is_left_out_does_not_keep_the_worker_from_blocking_on_the_others() -> None:
@@ -344,6 +344,6 @@ def test_with_strict_priority_all_levels_of_a_queue_come_before_the_next_queue()
 
 
 def test_workers_that_run_one_task_each_serve_all_queues_by_weight() -> None:
-    first = [Picker([6, 3, 1], limited=[1], is_short_lived=True).share(1, 0.0) for _ in range(5000)]
+    first = [Picker([6, 3, 1], limited=[1], is_short_lived=True).divide(1, 0.0) for _ in range(5000)]
     shares = [first.count([(queue, 1)]) / len(first) for queue in range(3)]
     assert shares == pytest.approx([0.6, 0.3, 0.1], abs=0.05)

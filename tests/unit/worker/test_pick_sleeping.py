@@ -9,7 +9,7 @@ from chronosd.worker.pick import ORDER_S, Picker
 
 
 def asked(picker: Picker, now: float, *, is_idle: bool = True) -> set[int]:
-    return {queue for queue, _ in picker.share(10, now, is_idle=is_idle)}
+    return {queue for queue, _ in picker.divide(10, now, is_idle=is_idle)}
 
 
 @pytest.fixture
@@ -59,7 +59,9 @@ def test_polls_reach_every_queue_with_one_free_slot(strict):
     for queue in range(40):
         picker.report(queue, 1, 0)
     picker.is_polling = True
-    assert [picker.share(1, poll * POLL_S) for poll in range(80)] == [[(queue, 1)] for queue in range(40)] * 2
+    assert [picker.divide(1, poll * POLL_S) for poll in range(80)] == [
+        [(queue, 1)] for queue in range(40)
+    ] * 2
 
 
 def test_the_limits_of_keys_are_checked_every_second_and_once_after_falling_asleep():
@@ -68,7 +70,7 @@ def test_the_limits_of_keys_are_checked_every_second_and_once_after_falling_asle
         picker.report(queue, 1, 0)
     picker.note_sleep({2}, 1, 0.0)
     for now, checked in ((0.0, [0, 1, 2]), (0.5, []), (1.0, [0, 1])):
-        assert picker.share(1, now, is_idle=True) == [(0, 1)]
+        assert picker.divide(1, now, is_idle=True) == [(0, 1)]
         assert picker.due_checks(now) == checked
 
 

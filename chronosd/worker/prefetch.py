@@ -1,0 +1,71 @@
+"""Decides how many tasks a worker fetches beyond its free slots.
+
+With quick handlers, a worker would otherwise wait for Redis most of the time. A prefetched task cannot go to
+another worker, so the worker prefetches only what it can start within `PREFETCH_S`.
+"""
+
+from __future__ import annotations
+
+from chronosd.ipc.link import MAX_PREFETCH
+
+PREFETCH_S = 0.010
+
+_WEIGHT = 0.3  # of the latest cycle in the moving averages
+_STALL_S = 0.1
+_BACKOFF_S = 10.0
+
+
+class Prefetch:
+    """Measures the rate and duration of tasks, from which `count` follows. It is 0 at first.
+
+    Args:
+        now: monotonic seconds.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._rate = 0.0  # tasks ended per second; a moving average
+        self._held_s = 0.0  # how long a task held its slot; a moving average
+        self._measured_at = self._backoff_until = now
+        self.ended = 0
+        """Runs that have ended since the last call of :meth:`measure`."""
+        self.held_ns = 0
+        """The total time for which those runs held their slots."""
+        self.is_filling = False
+        """Long tasks hold many of the slots, and may soon hold all."""
+        self.is_full = False
+        """The last fetch from some queue was full, so more tasks are waiting there."""
+
+    def note_end(self, held_ns: int) -> None:
+        """Records the end of a run that held its slot for ``held_ns``."""
+        self.ended += 1
+        self.held_ns += held_ns
+
+    def note_fetch(self, *, is_full: bool) -> None:
+        """Sets ``is_full``."""
+        self.is_full = is_full
+
+    def measure(self, now: float, *, is_filling: bool = False) -> None:
+        """Updates the moving averages at the end of a cycle."""
+        self.is_filling = is_filling
+        seconds, self._measured_at = now - self._measured_at, now
+        if self.ended:
+            self._rate += _WEIGHT * (self.ended / seconds - self._rate)
+            self._held_s += _WEIGHT * (self.held_ns / self.ended / 1e9 - self._held_s)
+            self.ended = self.held_ns = 0
+
+    def suspend(self, now: float, waited_s: float) -> None:
+        """Stops prefetching until the rate is measured again, because buffered tasks have waited too long.
+
+        After a long wait, in which other workers overtake those tasks, it stops for `_BACKOFF_S`.
+        """
+        self._rate = 0.0
+        if waited_s > _STALL_S:
+            self._backoff_until = now + _BACKOFF_S
+
+    @property
+    def count(self) -> int:
+        """The number of tasks to fetch beyond the worker's free slots."""
+        if self.is_filling or self._measured_at < self._backoff_until:
+            return 0
+        has_quick_backlog = self.is_full and self._held_s < PREFETCH_S
+        return min(int(self._rate * PREFETCH_S), MAX_PREFETCH) if has_quick_backlog else 0
