@@ -150,7 +150,7 @@ class Children:
         )
 
     def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
-        """Enqueues the child if need be. Raises `Sleep` while it runs. No record, no reading."""
+        """Enqueues the child if need be, and raises `Sleep` while it runs. Without a record, reads None."""
         near, record = queues_of(child), None
         if wait.child:
             record = yield from request(self._core, self._waits.find_record(wait.child, near))
@@ -236,7 +236,7 @@ def _is_running(child: Reading | None) -> bool:
 
 
 def _has_succeeded(child: Reading) -> bool:
-    """Whether all tasks of a child that runs no more have succeeded, even if it was cancelled meanwhile."""
+    """Whether all tasks of an ended child have succeeded, even if it was cancelled meanwhile."""
     return child.facts.has_finished or SUCCEEDED.issuperset(child.labels.values())
 
 
@@ -305,7 +305,7 @@ def _keeping_result(part: Any) -> Any:
 
 
 def _check_keys(parent: Parent, child: Chain | Group) -> None:
-    """Lending the key to the child would break the key's order."""
+    """Rejects a child with an ordered key that the parent holds: they would wait for each other."""
     for task in tasks_of(child) if parent.ordered_keys else ():
         if task.flow and (task.message.queue, task.flow.key) in parent.ordered_keys:
             raise SkipRetry(

@@ -218,24 +218,24 @@ def _with_placeholders(statement: str, placeholder: str) -> str:
     return re.sub(r"\?", lambda _: placeholder.format(next(numbers)), statement)
 
 
-def is_sqlalchemy(one: object) -> bool:
+def is_sqlalchemy(value: object) -> bool:
     """Whether it is a session or connection of SQLAlchemy, sync or async."""
     sessions = ("Session", "AsyncSession", "scoped_session", "async_scoped_session")
-    return _is_a(one, "sqlalchemy", "Connection", "AsyncConnection", *sessions)
+    return _is_a(value, "sqlalchemy", "Connection", "AsyncConnection", *sessions)
 
 
-def _is_asyncpg(one: object) -> bool:
-    return _is_a(one, "asyncpg", "Connection", "PoolConnectionProxy")
+def _is_asyncpg(value: object) -> bool:
+    return _is_a(value, "asyncpg", "Connection", "PoolConnectionProxy")
 
 
-def _is_pool(one: object) -> bool:
+def _is_pool(value: object) -> bool:
     """Whether it would run a statement on any of its connections, outside the application's transaction."""
-    return _is_a(one, "asyncpg", "Pool") or _is_a(one, "sqlalchemy", "Engine")
+    return _is_a(value, "asyncpg", "Pool") or _is_a(value, "sqlalchemy", "Engine")
 
 
-def _is_a(one: object, package: str, *names: str) -> bool:
+def _is_a(value: object, package: str, *names: str) -> bool:
     """``isinstance`` without importing the package."""
     return any(
         base.__name__ in names and base.__module__.partition(".")[0] == package
-        for base in one.__class__.__mro__
+        for base in value.__class__.__mro__
     )

@@ -22,7 +22,7 @@ import orjson
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.signal_fields import Receipt
-from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.tasks.steps import RACE_MARK, Wait
 from chronosd.client.children import Children, as_workflow, declared_result
 from chronosd.client.core import Core
 from chronosd.client.signals import Read, Signals, time_left
@@ -33,7 +33,7 @@ from chronosd.handlers.calls import Calls
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.kind import Call
 from chronosd.handlers.ledger import check_step_name
-from chronosd.handlers.step_sorts import RACE_MARK, refuse_change
+from chronosd.handlers.step_sorts import refuse_change
 from chronosd.handlers.steps import Steps
 from chronosd.task import Signal, Task
 
@@ -97,7 +97,9 @@ class Race:
             wait = yield from self._decide(wait)
             yield from self._steps.store_wait(self._name, wait)
         winner = self._known(wait.winner) if wait.winner else None
-        losers = {field: one for field, one in self._open().items() if not winner or field != _field(winner)}
+        losers = {
+            field: other for field, other in self._open().items() if not winner or field != _field(winner)
+        }
         for loser in losers.values():
             if loser.child:
                 yield from self._children.cancel(loser)
@@ -150,7 +152,11 @@ class Race:
 
     def _begun(self) -> list[_Option]:
         """The signals, and the children that may have been enqueued."""
-        return [one for one in self._options.values() if one.signal or _field(one) in self._ledger.waits]
+        return [
+            option
+            for option in self._options.values()
+            if option.signal or _field(option) in self._ledger.waits
+        ]
 
     def _poll(self, options: Sequence[_Option], race: Wait) -> Calls[tuple[list[_Event], dict[str, Sleep]]]:
         """The events that have happened, and the sleeps of the other options by name."""
@@ -173,7 +179,7 @@ class Race:
 
     def _first_of(self, events: list[_Event], until: float) -> Calls[_Event | None]:
         """The earliest event that did not come after ``until``, if that is not 0. Unknown times come last."""
-        for event in sorted(events, key=lambda one: math.inf if one.at is None else one.at):
+        for event in sorted(events, key=lambda event: math.inf if event.at is None else event.at):
             if not until or not (yield from is_late(self._core, event.at, until)):
                 return event
         return None

@@ -55,7 +55,7 @@ class Relayed:
 
     deleted: int = 0
     sent: int = 0
-    """How many of them the application had not sent."""
+    """How many tasks it has sent that the application had not."""
     duplicates: tuple[str, ...] = ()
     """Why tasks were deleted that had not been enqueued."""
     oldest_at: float | None = None

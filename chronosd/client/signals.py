@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any, Final
 
 from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
-from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 from chronosd.client.core import Core
 from chronosd.client.wait_requests import is_late, request
 from chronosd.errors import InvalidPayload, Sleep
 from chronosd.handlers.calls import Calls
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
-from chronosd.handlers.step_sorts import SIGNAL_MARK, refuse_change
+from chronosd.handlers.step_sorts import refuse_change
 from chronosd.handlers.steps import Steps
 from chronosd.task import Task
 

@@ -106,7 +106,7 @@ def _read_back(
     except Exception as error:  # the transaction is committed, so its request has to succeed
         _log.warning("could not read the outbox after the commit; a daemon will send its tasks: %s", error)
         return []
-    return [one for one in by_seq.values() if (one.task.id, one.task.row.options) in found]
+    return [written for written in by_seq.values() if (written.task.id, written.task.row.options) in found]
 
 
 def _when_released(owner: Session | Connection | None, send: Callable[[], None]) -> None:
@@ -125,8 +125,8 @@ def _send_waiting(session: Session, _: SessionTransaction) -> None:
 
 
 def _send(committed: Sequence[_Written], is_async: bool) -> None:
-    for core, written in groupby(committed, lambda one: one.core):
-        tasks = [one.task for one in written]
+    for core, written in groupby(committed, lambda written: written.core):
+        tasks = [entry.task for entry in written]
         if is_async:
             await_only(core.asend_committed(tasks))
         else:

@@ -109,7 +109,7 @@ class GroupPlan:
             later = _later_plan(chain, self.id)
             self.id += ":0"
         self.plan = _callback_plan(group, self.id) + later
-        """The lines of the callback and the tasks behind it; see :mod:`chronosd.broker.tasks.plan`."""
+        """The options of the callback and of later tasks; see :mod:`chronosd.broker.tasks.plan`."""
         self.beside: list[Command[Any]] = []
         """Sent along with each request: on a cluster no script can register the queues."""
         if drafter.namespace.is_cluster:

@@ -38,7 +38,7 @@ class Abandoned:
         return bool(self._stops)
 
     def add(self, name: str, stop: Stop | None) -> None:
-        """A wait was cancelled."""
+        """Records a cancelled wait."""
         if stop is not None:
             self._stops[name] = stop
 

@@ -33,7 +33,11 @@ _MAX_MEMBERS = 100
 
 def _branches_of(task: Task[Any]) -> list[Branch]:
     """The unfinished asyncio tasks of the running loop that were started within an attempt."""
-    return [one for one in asyncio.all_tasks() if (own := _context(one)) and own.get(running_task) is task]
+    return [
+        branch
+        for branch in asyncio.all_tasks()
+        if (own := _context(branch)) and own.get(running_task) is task
+    ]
 
 
 def _context(branch: Branch) -> Context | None:
@@ -41,7 +45,7 @@ def _context(branch: Branch) -> Context | None:
         context: Context = get_context()
         return context
     held = [getattr(branch, "_context", None), *gc.get_referents(branch)]
-    return next((one for one in held if isinstance(one, Context)), None)
+    return next((referent for referent in held if isinstance(referent, Context)), None)
 
 
 class Snapshot:
@@ -57,14 +61,14 @@ class Snapshot:
         self.taken_at = time.monotonic()
         self._roots, self._parked = [] if root is None else [root], parked
         branches = {*self._roots, *parked, *(() if task is None else _branches_of(task))}
-        self.awaited = {one: _awaited(one) for one in branches if not one.done()}
+        self.awaited = {branch: _awaited(branch) for branch in branches if not branch.done()}
         """The future that each branch is suspended on; None if it is ready to run."""
-        self._joined = {one: _joined(one) for one in self.awaited if one not in parked}
-        self._queued = {one: found for one in self._joined if (found := _primitive(one)) is not None}
+        self._joined = {branch: _joined(branch) for branch in self.awaited if branch not in parked}
+        self._queued = {branch: found for branch in self._joined if (found := _primitive(branch)) is not None}
 
     def busy(self) -> list[Branch]:
         """The branches that are likely to go on although no wait ends."""
-        return [one for one in self._joined if not self._is_at_rest(one)]
+        return [branch for branch in self._joined if not self._is_at_rest(branch)]
 
     def _is_at_rest(self, branch: Branch) -> bool:
         if self.awaited[branch] is None:
@@ -72,7 +76,7 @@ class Snapshot:
         if branch in self._queued:
             return id(self._queued[branch]) in self._held or id(self._queued[branch]) in self._known
         joined = self._joined[branch]
-        return bool(joined) and all(one in self.awaited for one in joined)
+        return bool(joined) and all(other in self.awaited for other in joined)
 
     def cut_off(self) -> list[Branch]:
         """The branches whose work a sleep might lose. A heartbeat or a library's idle task is not among them.
@@ -81,8 +85,10 @@ class Snapshot:
         wait for an event or a queue.
         """
         needed = set(self._with_joined(self._roots or [*self._leading]))
-        unheld = [one for one, found in self._queued.items() if id(found) not in self._held]
-        return [one for one in {*unheld, *self.busy()} if one in needed or self.waits_for_lock(one)]
+        unheld = [branch for branch, found in self._queued.items() if id(found) not in self._held]
+        return [
+            branch for branch in {*unheld, *self.busy()} if branch in needed or self.waits_for_lock(branch)
+        ]
 
     def waits_for_lock(self, branch: Branch) -> bool:
         """Whether a branch waits for a lock or a semaphore."""
@@ -95,8 +101,10 @@ class Snapshot:
     @cached_property
     def _leading(self) -> set[Branch]:
         """The parked branches, and those that wait for them, directly or not."""
-        found = {one for one in self.awaited if one in self._parked}
-        while more := {one for one, ends in self._joined.items() if one not in found and found & set(ends)}:
+        found = {branch for branch in self.awaited if branch in self._parked}
+        while more := {
+            branch for branch, ends in self._joined.items() if branch not in found and found & set(ends)
+        }:
             found |= more
         return found
 
@@ -121,9 +129,11 @@ class Snapshot:
 
     @cached_property
     def _known(self) -> set[int]:
-        """The ids of those values, and of the members of those that are collections."""
-        collections = (one for one in self._variables if type(one) in (list, tuple, set, dict))
-        members = (member for one in collections for member in gc.get_referents(one)[:_MAX_MEMBERS])
+        """The ids of `_variables`, and of the members of the collections among them."""
+        collections = (value for value in self._variables if type(value) in (list, tuple, set, dict))
+        members = (
+            member for collection in collections for member in gc.get_referents(collection)[:_MAX_MEMBERS]
+        )
         return {*map(id, self._variables), *map(id, members)}
 
     def time_limits(self) -> set[str]:
@@ -148,11 +158,11 @@ class Snapshot:
         """
         named = {*map(id, self._variables)}
         held = [
-            one
-            for one in self._joined
-            if id(one) in named
-            or (id(one) in self._known and self._is_at_rest(one))
-            or (one in self._queued and id(self._queued[one]) in self._known)
+            branch
+            for branch in self._joined
+            if id(branch) in named
+            or (id(branch) in self._known and self._is_at_rest(branch))
+            or (branch in self._queued and id(self._queued[branch]) in self._known)
         ]
         return self._with_joined([*self._roots, *self._leading, *held])
 
@@ -160,21 +170,21 @@ class Snapshot:
         """These branches, and those that they wait for, directly or not."""
         found, seen = [*dict.fromkeys(branches)], {*branches}
         for branch in found:  # it grows meanwhile
-            for one in self._joined.get(branch, ()):
-                if isinstance(one, asyncio.Task) and one in self.awaited and one not in seen:
-                    seen.add(one)
-                    found.append(one)
+            for joined in self._joined.get(branch, ()):
+                if isinstance(joined, asyncio.Task) and joined in self.awaited and joined not in seen:
+                    seen.add(joined)
+                    found.append(joined)
         return found
 
 
 def is_held_elsewhere(locks: Collection[int], own: Collection[Branch]) -> bool:
     """Whether an asyncio task other than ``own`` is within one of the locks that have these ids."""
-    others = (one for one in asyncio.all_tasks() if one not in own)
-    return any(not _held_by([one]).isdisjoint(locks) for one in others)
+    others = (other for other in asyncio.all_tasks() if other not in own)
+    return any(not _held_by([other]).isdisjoint(locks) for other in others)
 
 
 def awaiting(branch: Branch, among: Collection[Branch]) -> list[Branch]:
-    """Those ``among`` these that wait for the end of a branch, directly or through other branches."""
+    """The branches in ``among`` that wait for ``branch`` to end, directly or through other branches."""
 
     def leads_to_branch(start: Branch) -> bool:
         found = [start]
@@ -183,17 +193,17 @@ def awaiting(branch: Branch, among: Collection[Branch]) -> list[Branch]:
             found += [end for end in ends if end not in among and end not in found]
         return branch in found
 
-    return [one for one in among if not one.done() and leads_to_branch(one)]
+    return [other for other in among if not other.done() and leads_to_branch(other)]
 
 
 def errors_in(branch: Branch) -> list[BaseException]:
     """The exceptions that a suspended branch is handling, or has in its variables."""
-    held = (one for pair in _frames_with_owners(branch) for one in gc.get_referents(*pair))
-    return [one for one in held if isinstance(one, BaseException)]
+    held = (referent for pair in _frames_with_owners(branch) for referent in gc.get_referents(*pair))
+    return [referent for referent in held if isinstance(referent, BaseException)]
 
 
 def gather_of(branch: Branch) -> object | None:
-    """Identifies the ``gather`` that alone gets the result of a branch, if that is nothing but one call."""
+    """For a branch that consists of a single call: identifies the only ``gather`` that gets its result."""
     callbacks = getattr(branch, "_callbacks", None) or []
     frame = getattr(branch.get_coro(), "cr_frame", None)
     if len(callbacks) != 1 or frame is None or not is_of_handlers(frame):
@@ -219,13 +229,13 @@ def _joined(branch: Branch) -> list[asyncio.Future[Any]]:
         return []
     waiting, found = list(_joined_by_frames(branch) or [awaited]), []
     while waiting:
-        one = waiting.pop()
-        if (children := getattr(one, "_children", None)) is not None:  # the future of `gather`
+        future = waiting.pop()
+        if (children := getattr(future, "_children", None)) is not None:  # the future of `gather`
             waiting.extend(children)
-        elif shielded := _shielded(one):
+        elif shielded := _shielded(future):
             waiting.extend(shielded)
-        elif not one.done():
-            found.append(one)
+        elif not future.done():
+            found.append(future)
     return found
 
 
@@ -254,7 +264,7 @@ def _time_limit(frame: FrameType, owner: object) -> str:
         is_limited = name in ("wait", "wait_for") and frame.f_locals.get("timeout") is not None
         return f"the timeout of asyncio.{name}" if is_limited else ""
     is_limited = any(
-        type(one) is asyncio.Timeout and one.when() is not None for one in _entered(frame, owner)
+        type(manager) is asyncio.Timeout and manager.when() is not None for manager in _entered(frame, owner)
     )
     return "asyncio.timeout" if is_limited else ""
 
@@ -280,14 +290,16 @@ def _held_by(branches: Iterable[Branch]) -> set[int]:
 def _shielded(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
     """What ``shield`` has wrapped in this future."""
     held = _held_by_callbacks(future, "shield.<locals>._outer_done_callback")
-    return [one for one in held if asyncio.isfuture(one) and one is not future]
+    return [referent for referent in held if asyncio.isfuture(referent) and referent is not future]
 
 
 def _reporting_to(queue: object) -> list[Branch]:
     """The tasks whose results ``as_completed`` collects in this queue."""
     callback = "as_completed.<locals>._on_completion"
     return [
-        one for one in asyncio.all_tasks() if any(held is queue for held in _held_by_callbacks(one, callback))
+        branch
+        for branch in asyncio.all_tasks()
+        if any(held is queue for held in _held_by_callbacks(branch, callback))
     ]
 
 
@@ -301,7 +313,7 @@ def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[objec
 def _primitive(branch: Branch) -> object | None:
     """The lock, semaphore, event, condition or queue that a branch waits for."""
     owners = (frame.f_locals.get("self") for frame in _frames(branch) if _is_of_asyncio(frame))
-    return next((one for one in owners if isinstance(one, _PRIMITIVES)), None)
+    return next((owner for owner in owners if isinstance(owner, _PRIMITIVES)), None)
 
 
 def _is_of_asyncio(frame: FrameType) -> bool:
@@ -314,21 +326,23 @@ def _frames(branch: Branch) -> Iterator[FrameType]:
 
 
 def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
-    """The same, each with its coroutine or generator."""
-    one: Any = branch.get_coro()
+    """The frames of a suspended branch, each with its coroutine or generator."""
+    awaitable: Any = branch.get_coro()
     for _ in range(_MAX_FRAMES):
-        if one is None:
+        if awaitable is None:
             return
-        frame = getattr(one, "cr_frame", None) or getattr(one, "gi_frame", None)
-        frame = frame or getattr(one, "ag_frame", None)
+        frame = getattr(awaitable, "cr_frame", None) or getattr(awaitable, "gi_frame", None)
+        frame = frame or getattr(awaitable, "ag_frame", None)
         if frame is None:  # a wrapper in C, such as the awaitable of an async generator
-            inner = (held for held in gc.get_referents(one) if _is_resumable(held))
-            one = None if asyncio.isfuture(one) else next(inner, None)
+            inner = (held for held in gc.get_referents(awaitable) if _is_resumable(held))
+            awaitable = None if asyncio.isfuture(awaitable) else next(inner, None)
             continue
-        yield frame, one
-        one = getattr(one, "cr_await", None) or getattr(one, "ag_await", getattr(one, "gi_yieldfrom", None))
-        if one is None and frame.f_code.co_name == "stepped":  # chronosd.worker.execution.stepping
-            one = frame.f_locals.get("coroutine")
+        yield frame, awaitable
+        awaitable = getattr(awaitable, "cr_await", None) or getattr(
+            awaitable, "ag_await", getattr(awaitable, "gi_yieldfrom", None)
+        )
+        if awaitable is None and frame.f_code.co_name == "stepped":  # chronosd.worker.execution.stepping
+            awaitable = frame.f_locals.get("coroutine")
 
 
 def _is_resumable(value: object) -> bool:

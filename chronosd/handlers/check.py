@@ -83,9 +83,11 @@ def check_imports(
             check_credentials(config)
     except (ConfigError, HandlerImportError) as error:
         return ImportReport(list(error.problems), is_permanent=isinstance(error, ConfigError))
-    handlers = {kind: _describe(one) for kind, one in registry.handlers.items()}
+    handlers = {kind: _describe(handler) for kind, handler in registry.handlers.items()}
     hazards = import_hazards(config, before)
-    schedules = {one.name: one.config.model_dump(exclude={"args"}) for one in registry.schedules}
+    schedules = {
+        schedule.name: schedule.config.model_dump(exclude={"args"}) for schedule in registry.schedules
+    }
     return ImportReport(
         warnings=[*check_stored(registry), *in_file, *green, *hazards, *_warnings(config, registry)],
         handlers=handlers,
@@ -103,7 +105,9 @@ def _describe(handler: Handler) -> dict[str, Any]:
         "declares": sorted(handler.declaration.kind.options) if handler.declaration else [],
         "timeout_s": handler.timeout,
         "retries_errors": handler.retries_errors,
-        "retry_on": None if handler.retry_on is None else [one.__name__ for one in handler.retry_on],
+        "retry_on": None
+        if handler.retry_on is None
+        else [error_type.__name__ for error_type in handler.retry_on],
         "max_retry": handler.declaration.kind.max_retry if handler.declaration else None,
         "retry_base_s": handler.retry_base,
         "retry_cap_s": handler.retry_cap,
@@ -155,15 +159,17 @@ def _unknown_names(config: Config, registry: Registry) -> Iterator[tuple[str, st
 def _unserved(config: Config, registry: Registry) -> Iterator[str]:
     """Decorated functions that were imported, but that the configuration leaves out."""
     modules = {handler.path.partition(":")[0] for handler in config.handlers.values()}
-    for one in declarations:
-        kind = one.kind.name
+    for declaration in declarations:
+        kind = declaration.kind.name
         if kind in registry.handlers:
             continue
-        is_beside_others = one.module in modules and config.django is None
-        is_enqueued_here = one.arguments is not None and (one.kind.queue or "default") in config.all_queues
+        is_beside_others = declaration.module in modules and config.django is None
+        is_enqueued_here = (
+            declaration.arguments is not None and (declaration.kind.queue or "default") in config.all_queues
+        )
         if is_beside_others or is_enqueued_here:
-            entry = f"{kind}: {one.source}" if config.all_kinds else one.module
-            yield f'kind {kind} is not listed, so {one.source} is never called; add "{entry}"'
+            entry = f"{kind}: {declaration.source}" if config.all_kinds else declaration.module
+            yield f'kind {kind} is not listed, so {declaration.source} is never called; add "{entry}"'
 
 
 def _other_queues(config: Config) -> Iterator[str]:
@@ -179,7 +185,7 @@ def _unused_options(config: Config, registry: Registry) -> Iterator[str]:
     """Options of flow control that a kind declares, and that tasks of the daemon cannot have."""
     flow = [name for name, option in OPTIONS.items() if option.scope == "flow" and not option.needs]
     ignored = [name for name in flow if not OPTIONS[name].stored]
-    in_code = [(f"schedule {one.name}", one.config.kind) for one in registry.schedules]
+    in_code = [(f"schedule {schedule.name}", schedule.config.kind) for schedule in registry.schedules]
     unused = [(place, kind, name) for place, kind in in_code for name in ignored]
     for path, kind, _ in config.enqueued:
         names = flow if path == "on_dead_letter" else ignored
@@ -192,12 +198,12 @@ def _unused_options(config: Config, registry: Registry) -> Iterator[str]:
 def _function_warnings(config: Config, registry: Registry) -> Iterator[str]:
     users: dict[str, list[str]] = {}
     for kind, handler in registry.handlers.items():
-        one = handler.declaration
-        if one is not None and one.kind.name == kind:
-            yield from (f"{one.source}: {text}" for text in one.key_warnings)
-        if one is not None and one.arguments is not None and one.kind.name == kind:
-            yield from (f"{one.source}: {text}" for text in one.arguments.warnings)
-            users.setdefault(one.kind.queue or "default", []).append(one.source)
+        declaration = handler.declaration
+        if declaration is not None and declaration.kind.name == kind:
+            yield from (f"{declaration.source}: {text}" for text in declaration.key_warnings)
+        if declaration is not None and declaration.arguments is not None and declaration.kind.name == kind:
+            yield from (f"{declaration.source}: {text}" for text in declaration.arguments.warnings)
+            users.setdefault(declaration.kind.queue or "default", []).append(declaration.source)
     for schedule in registry.schedules:
         yield from (f"schedule {schedule.name}: {text}" for _, text in schedule_warnings(schedule.config))
         users.setdefault(schedule.config.queue, []).append(f"schedule {schedule.name}")

@@ -30,7 +30,7 @@ _MAX_LINKS: Final = 1000
 
 
 class CleanUp:
-    """Where one attempt stands with respect to the task's last sleep and its cancellation.
+    """Tracks whether an attempt is replaying its last sleep, is cancelled, or is cleaning up.
 
     Args:
         stored: all that earlier attempts have stored.
@@ -50,9 +50,9 @@ class CleanUp:
         """Since this attempt was frozen, the handler has shown that it has a clean-up."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The calls that showed this, and whether each began in a block that the freeze has led to."""
+        """The calls refused since the freeze, and whether each was in an ``except`` or ``finally`` block."""
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
-        """The same for the last sleep."""
+        """The `_refused` calls that were stored with the last sleep."""
         self._called: set[str] = set()
         self._has_skipped_wait = False
         """The replay has reached the clean-up without the cancellation, as when a polling loop has ended."""
@@ -108,13 +108,13 @@ class CleanUp:
         if is_handling_cancellation():
             return False
         if branch is None:  # a thread of an async handler cannot tell
-            return all(one.done() for one in self.branches)
+            return all(branch.done() for branch in self.branches)
         if branch in self.branches:
             return True
         # A cancellation that was raised without parking has noted no branches.
         cancelled = self.branches or asyncio.all_tasks() - {branch}
         starters = awaiting(branch, cancelled) or self.branches
-        return not _follow_cancellation([error for one in starters for error in errors_in(one)])
+        return not _follow_cancellation([error for starter in starters for error in errors_in(starter)])
 
     def has_stopped(self, name: str) -> bool:
         """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""

@@ -105,7 +105,7 @@ class Remnant:
 
 
 class _LostText(Remnant):
-    """Stands for a string that was too long. To print it is to use it."""
+    """Stands for a string that was too long to store. Even printing it counts as using it."""
 
     def __repr__(self) -> str:
         self._use()
@@ -182,14 +182,15 @@ class _Encoder:
             self._hidden.update(string for string in _strings(parameters) if str(string) not in text)
             withheld["params"] = _remnant(parameters, {})
         form: dict[str, Any] = {
-            "classes": [_name_of(one) for one in type(error).__mro__ if issubclass(one, BaseException)],
+            "classes": [_name_of(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
             "text": text.encode(errors="backslashreplace").decode(),
-            "attributes": {name: self.value(one, depth) for name, one in attributes.items()} | withheld,
+            "attributes": {name: self.value(attribute, depth) for name, attribute in attributes.items()}
+            | withheld,
         }
         if isinstance(error, BaseExceptionGroup):
-            form["group"] = [error.message, [self.error(one, depth + 1) for one in error.exceptions]]
+            form["group"] = [error.message, [self.error(member, depth + 1) for member in error.exceptions]]
         else:
-            form["args"] = [self.value(one, depth) for one in error.args]
+            form["args"] = [self.value(argument, depth) for argument in error.args]
         if self._with_details and (stack := encode_stack(error)):
             form["stack"] = stack
         cause = error.__cause__
@@ -216,13 +217,19 @@ class _Encoder:
             if isinstance(value, BaseException):
                 return ["error", self.error(value, depth + 1)]
             if kind is dict and len(value) < self._left:
-                return ["dict", [[self.value(one, depth + 1) for one in pair] for pair in value.items()]]
+                return ["dict", [[self.value(part, depth + 1) for part in pair] for pair in value.items()]]
             if kind in _COLLECTIONS.values() and len(value) < self._left:
-                return [kind.__name__, [self.value(one, depth + 1) for one in value]]
+                return [kind.__name__, [self.value(item, depth + 1) for item in value]]
         attributes = {
-            name: one
-            for name, one in (*_made_up(value), *_members(value), *getattr(value, "__dict__", {}).items())
-            if not name.startswith("_") and _is_plain(one, _MAX_TEXT_OF_REMNANT) and not self._is_hidden(one)
+            name: attribute
+            for name, attribute in (
+                *_made_up(value),
+                *_members(value),
+                *getattr(value, "__dict__", {}).items(),
+            )
+            if not name.startswith("_")
+            and _is_plain(attribute, _MAX_TEXT_OF_REMNANT)
+            and not self._is_hidden(attribute)
         }
         return _remnant(value, attributes)
 
@@ -230,7 +237,7 @@ class _Encoder:
         return type(value) in (str, bytes) and value in self._hidden
 
     def _long_text(self, value: str | bytes) -> Any:
-        """Its form if there is room for it; otherwise None."""
+        """The encoded string; None if the error's long strings would exceed their limit."""
         if len(value) > self._room or (isinstance(value, str) and not _is_plain(value, self._room)):
             return None
         form = value if isinstance(value, str) else ["bytes", _SCALARS[bytes][0](value)]
@@ -337,8 +344,8 @@ class _Decoder:
         kind, text = self._class(form["classes"]), form["text"]
         error = self._instance(kind, form)
         # `re` and `json` would reject a stand-in with a TypeError, so reading the attribute counts as its use
-        lost = {name: one for name, one in vars(error).items() if type(one) is _LostText}
-        overrides: dict[str, Any] = {name: property(one._use) for name, one in lost.items()}
+        lost = {name: attribute for name, attribute in vars(error).items() if type(attribute) is _LostText}
+        overrides: dict[str, Any] = {name: property(text._use) for name, text in lost.items()}
         if overrides:
             error = self._instance(kind := _subclass(form["classes"][0], [kind], **overrides), form)
         if not _prints_as(error, text):
@@ -346,8 +353,8 @@ class _Decoder:
         return BaseException.with_traceback(error, rebuild_stack(form.get("stack", ())))
 
     def _instance(self, kind: type[BaseException], form: dict[str, Any]) -> BaseException:
-        makers = (vars(one).get("__new__") for one in kind.__mro__)
-        new = next(one for one in makers if isinstance(one, BuiltinFunctionType))
+        makers = (vars(base).get("__new__") for base in kind.__mro__)
+        new = next(maker for maker in makers if isinstance(maker, BuiltinFunctionType))
         if "group" in form:
             message, errors = form["group"]
             error: BaseException = new(kind, message, [*map(self.error, errors)])
@@ -372,7 +379,7 @@ class _Decoder:
             return found[0]
         if not found:
             self._warn(".".join(names[0]))
-            found = [one for name in names[1:] for one in _loaded(name, BaseException)]
+            found = [loaded for name in names[1:] for loaded in _loaded(name, BaseException)]
         return _subclass(names[0], found)  # a class that a function makes exists once for each call
 
     def value(self, form: Any) -> Any:
@@ -380,7 +387,7 @@ class _Decoder:
             case ["error", error]:
                 return self.error(error)
             case ["dict", pairs]:
-                return {self.value(key): self.value(one) for key, one in pairs}
+                return {self.value(key): self.value(item) for key, item in pairs}
             case ["enum", name, value]:
                 return _loaded(name, Enum)[0](self.value(value))
             case ["remnant", kind, is_true, attributes, others]:
@@ -416,7 +423,9 @@ def _loaded(name: list[str], base: type) -> list[Any]:
     seen, waiting = dict[type, None](), [base]
     while waiting:
         subclasses: list[type] = type.__subclasses__(waiting.pop())
-        more = [one for one in subclasses if one not in seen]
+        more = [subclass for subclass in subclasses if subclass not in seen]
         seen |= dict.fromkeys(more)
         waiting += more
-    return [one for one in seen if _name_of(one) == name and "_is_stand_in" not in vars(one)]
+    return [
+        subclass for subclass in seen if _name_of(subclass) == name and "_is_stand_in" not in vars(subclass)
+    ]

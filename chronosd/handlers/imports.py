@@ -126,7 +126,7 @@ class Importer:
             ) from exc
         if not isinstance(owner, ModuleType):
             raise ImportPathError(f"{safe_str(owner, 100)} in module {module} has no attribute {name!r}")
-        known = [one for one in vars(owner) if not one.startswith("__")]
+        known = [attribute for attribute in vars(owner) if not attribute.startswith("__")]
         hint = did_you_mean(name, known, "; did you mean {!r}?") or self._shadowed(owner)
         file = getattr(owner, "__file__", None) or "built in"
         raise ImportPathError(f"module {module} ({file}) has no attribute {name!r}{hint}")

@@ -138,7 +138,7 @@ def _trial_fork() -> list[str]:
 class _Opened:
     text: str
     is_listening: bool = False
-    """It is a socket that keeps other processes from its address, which is the text."""
+    """It is a bound socket, whose address no other process can use; the text is that address."""
 
 
 def _describe(fd: int, target: str) -> _Opened | None:

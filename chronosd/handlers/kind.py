@@ -210,7 +210,9 @@ declarations: list[Declaration] = []
 
 def declared(kind: str) -> Declaration | None:
     """The last handler declared for a kind; None if there is none."""
-    return next((one for one in reversed(declarations) if one.kind.name == kind), None)
+    return next(
+        (declaration for declaration in reversed(declarations) if declaration.kind.name == kind), None
+    )
 
 
 def kind_at(path: str) -> str | None:
@@ -230,8 +232,10 @@ def declaration_of(func: Any, kind: str) -> Declaration | None:
     """
     if isinstance(own := getattr(func, "declaration", None), Declaration):
         return own
-    found = [one for one in reversed(declarations) if one.func is func]
-    return next((one for one in found if one.kind.name == kind), found[0] if found else None)
+    found = [declaration for declaration in reversed(declarations) if declaration.func is func]
+    return next(
+        (declaration for declaration in found if declaration.kind.name == kind), found[0] if found else None
+    )
 
 
 @dataclass(frozen=True, slots=True)

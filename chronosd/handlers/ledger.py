@@ -169,7 +169,7 @@ class Ledger:
         return not (self.suspension.is_frozen or self.suspension.is_over or self.stopped_by)
 
     def check_running(self) -> None:
-        """Nothing goes on after a sleep. A cancelled sync handler stops here, but may still clean up."""
+        """Raises if the attempt is frozen, or if a sync handler is cancelled and is not cleaning up."""
         self.suspension.interrupt_if_waiting()
         self.suspension.check()
         if self.stopped_by == "request" and not self.is_async() and not is_handling_cancellation():
@@ -246,7 +246,7 @@ class Ledger:
         return self.suspension.work(call.field)
 
     async def begin_async(self, call: Call) -> None:
-        """A step or wait is awaited. One that an earlier attempt has cancelled waits for that again."""
+        """Begins an awaited call. If an earlier attempt cancelled it, waits to be cancelled again."""
         self.suspension.interrupt_if_waiting()
         self.suspension.check()
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):

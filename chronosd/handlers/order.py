@@ -39,7 +39,7 @@ _GAP: Final = 8
 """Iterations of the event loop between two outcomes. Each ``gather`` or ``TaskGroup`` takes two."""
 
 _SHARE_OF_TIMEOUT: Final = 0.1
-"""How much of its timeout an attempt may spend on waiting for missing turns."""
+"""The part of its timeout that an attempt may spend waiting for missing turns."""
 
 _SHARE_OF_WAIT: Final = 0.5
 """The same for the timeout of an ``asyncio.wait`` around a call, which cancels nothing when it runs out."""
@@ -116,7 +116,7 @@ class Order:
         stored one that may cancel them."""
         self._pending |= dict.fromkeys(self._places.values())
         self._numbers = sorted(self._pending)
-        """A heap of those numbers, and of some that are no longer pending."""
+        """A heap of the numbers in `_pending`; it may contain numbers that have left it."""
         self._waiting: set[Turn] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
@@ -248,7 +248,7 @@ class Order:
         return self._pending.get(self._first()) is None
 
     def _follows_at_once(self, turn: Turn) -> bool:
-        """Nothing sees a result that goes straight into a ``gather``, before that has the next one too."""
+        """Whether no gap is needed: the previous result went to the same ``gather``, which hides it."""
         previous = self._previous
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
 

@@ -34,15 +34,27 @@ class Parameters:
         for name in supplied:
             if name not in signature_of(func).parameters:
                 raise SignatureMismatch(f"supplied: the function has no parameter {name!r}")
-        parameters = [one for one in signature.parameters.values() if one.name not in supplied]
+        parameters = [
+            parameter for parameter in signature.parameters.values() if parameter.name not in supplied
+        ]
         _check_named(parameters)
-        self.named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
-        self.rest = next((one for one in parameters if one.kind is one.VAR_KEYWORD), None)
+        self.named = {
+            parameter.name: parameter
+            for parameter in parameters
+            if parameter.kind is not parameter.VAR_KEYWORD
+        }
+        self.rest = next(
+            (parameter for parameter in parameters if parameter.kind is parameter.VAR_KEYWORD), None
+        )
         """``**kwargs``, if the function has it."""
         self.defaults = {
-            name: one.default for name, one in self.named.items() if one.default is not one.empty
+            name: parameter.default
+            for name, parameter in self.named.items()
+            if parameter.default is not parameter.empty
         }
-        self._positional = tuple(one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD)
+        self._positional = tuple(
+            parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        )
         self._names = tuple(self.named)
         self._is_wrapped = bool(wrappers)
         self.call = func if all(map(self._takes_keywords, wrappers)) else self._by_position()
@@ -110,7 +122,7 @@ def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], insp
         if not inspect.isfunction(layer):
             return False
         own = signature_of(layer, follow_wrapped=False)
-        if passes_on := any(one.kind in _VARIADIC for one in own.parameters.values()):
+        if passes_on := any(parameter.kind in _VARIADIC for parameter in own.parameters.values()):
             wrappers.append(own)
         return not passes_on
 
@@ -119,13 +131,13 @@ def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], insp
 
 
 def _check_named(parameters: Sequence[Parameter]) -> None:
-    for one in parameters:
-        if one.kind is one.VAR_POSITIONAL:
+    for parameter in parameters:
+        if parameter.kind is parameter.VAR_POSITIONAL:
             raise SignatureMismatch(
-                f"*{one.name}: arguments are stored by name; take a list instead, or use functools.wraps if"
-                " this is a decorator's wrapper"
+                f"*{parameter.name}: arguments are stored by name; take a list instead,"
+                " or use functools.wraps if this is a decorator's wrapper"
             )
-        if one.kind is one.POSITIONAL_ONLY:
-            raise SignatureMismatch(f"{one.name} is positional-only, but arguments are stored by name")
+        if parameter.kind is parameter.POSITIONAL_ONLY:
+            raise SignatureMismatch(f"{parameter.name} is positional-only, but arguments are stored by name")
     if parameters and parameters[0].name == "self":
         raise SignatureMismatch("self: a method cannot be enqueued; to get the task, call current_task()")

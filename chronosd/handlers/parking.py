@@ -149,7 +149,7 @@ class Parking:
     @property
     def unwinding(self) -> list[Branch]:
         """The branches that are to end with the handler, and have not ended yet."""
-        return [one for one in self._stopped if not one.done()]
+        return [branch for branch in self._stopped if not branch.done()]
 
     @property
     def has_ended(self) -> bool:
@@ -168,8 +168,8 @@ class Parking:
         future: asyncio.Future[None] = self.loop.create_future()
         self._parked[branch] = future, sleep
         self._look_at = time.monotonic() + max(LOOK_S, len(self._parked) / _LOOKS_PER_S)
-        for one in work.lineage():
-            one.parked += 1
+        for member in work.lineage():
+            member.parked += 1
         self._check_soon()
         try:
             await future
@@ -179,8 +179,8 @@ class Parking:
             raise self._freeze([]) from None
         finally:
             del self._parked[branch]
-            for one in work.lineage():
-                one.parked -= 1
+            for member in work.lineage():
+                member.parked -= 1
 
     def note_progress(self) -> None:
         """A step or wait has ended. From any thread."""
@@ -217,7 +217,7 @@ class Parking:
             self._wait_for_others(now, self._poll_s)
             self._poll_s = min(2 * self._poll_s, POLL_S[1])
         elif busy := snapshot.busy():
-            self._warn_of([one for one in busy if not snapshot.waits_for_lock(one)])
+            self._warn_of([branch for branch in busy if not snapshot.waits_for_lock(branch)])
             self._end(snapshot)
         elif [*snapshot.awaited] == [self._root] or (earlier and earlier.awaited == snapshot.awaited):
             self._end(snapshot)
@@ -253,7 +253,9 @@ class Parking:
             " put its work in task.step, or stop it before the wait",
             self._task.id,
             self._task.kind,
-            ", ".join(sorted({"the handler" if one is self._root else position(one) for one in busy})),
+            ", ".join(
+                sorted({"the handler" if branch is self._root else position(branch) for branch in busy})
+            ),
         )
 
     def _warn_of_time_limits(self, snapshot: Snapshot) -> None:
@@ -289,7 +291,7 @@ class Parking:
         self._after_turns(_TURNS, self._cancel_others)
 
     def _own(self, branches: list[Branch]) -> None:
-        self._owned = {one: one.cancelling() for one in branches if one is not self._root}
+        self._owned = {branch: branch.cancelling() for branch in branches if branch is not self._root}
         self._stopped.update(self._owned)
         for branch in self._owned:
             branch.add_done_callback(retrieve_exception)

@@ -57,7 +57,11 @@ class AttemptPolicy:
     @property
     def settings(self) -> dict[str, Any]:
         """The fields that are set. `Handler` has fields of the same names."""
-        return {one.name: value for one in fields(self) if (value := getattr(self, one.name)) is not None}
+        return {
+            setting.name: value
+            for setting in fields(self)
+            if (value := getattr(self, setting.name)) is not None
+        }
 
 
 def is_exception_type(value: Any) -> bool:

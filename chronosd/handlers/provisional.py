@@ -20,7 +20,7 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """The series of one task.
+    """Tracks a task's consecutive provisional sleeps, and decides when the next one ends.
 
     Args:
         stored: all that earlier attempts have stored.

@@ -30,9 +30,9 @@ def supervisor_report(
 ) -> dict[str, dict[str, Any]]:
     """By kind: schedules in code, renamings, and settings that differ from the top level of chronos.yaml."""
     report: dict[str, dict[str, Any]] = defaultdict(dict)
-    for one in (*schedules, *schedules_of(config)):
-        if one.kind in handlers and (key := _key(one, handlers[one.kind])):
-            report[one.kind].setdefault("keys", {})[one.id] = key
+    for schedule in (*schedules, *schedules_of(config)):
+        if schedule.kind in handlers and (key := _key(schedule, handlers[schedule.kind])):
+            report[schedule.kind].setdefault("keys", {})[schedule.id] = key
     for kind, handler in handlers.items():
         backoff = [handler.retry_base, handler.retry_cap]
         if backoff != [config.retry.base, config.retry.cap] and handler.declaration is not None:
@@ -41,13 +41,13 @@ def supervisor_report(
             report[kind]["renamed_to"] = handler.declaration.kind.name
         if handler.archives_overruns:
             report[kind]["retry_timeouts"] = False
-    for one in schedules:
-        one = replace(one, **_hashes(one, handlers[one.kind]))
-        report[one.kind].setdefault("schedules", []).append(one.to_json())
-    for one in schedules_of(config):
-        if one.kind in handlers:
-            for name, value in _hashes(one, handlers[one.kind]).items():
-                report[one.kind].setdefault(f"{name}s", {})[one.id] = value
+    for schedule in schedules:
+        schedule = replace(schedule, **_hashes(schedule, handlers[schedule.kind]))
+        report[schedule.kind].setdefault("schedules", []).append(schedule.to_json())
+    for schedule in schedules_of(config):
+        if schedule.kind in handlers:
+            for name, value in _hashes(schedule, handlers[schedule.kind]).items():
+                report[schedule.kind].setdefault(f"{name}s", {})[schedule.id] = value
     return dict(report)
 
 

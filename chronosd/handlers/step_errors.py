@@ -125,7 +125,7 @@ class StepErrors:
                 yield number, Call(field.partition(" ")[2], field)
 
     def past(self, call: Call) -> Literal["ended", "repeated", "cancelled"] | None:
-        """What follows from the stored error of a call; None if it has none."""
+        """How the stored error of a call affects its turn; None if it has no stored error."""
         if not (form := self._form(call.field)):
             return None
         return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
@@ -222,7 +222,7 @@ class StepErrors:
         if call.field in self._repeated:
             return None
         facts = {"turn": turn, "call": called}
-        form = {"error": shortened(describe(error), 500)} | {key: one for key, one in facts.items() if one}
+        form = {"error": shortened(describe(error), 500)} | {key: fact for key, fact in facts.items() if fact}
         try:
             raw = _encoded(form | {"raised": encode_error(error, with_details=True)})
             if len(raw) > MAX_ERROR_BYTES or self._size + len(raw) > _DETAILS_BYTES:
@@ -320,21 +320,21 @@ class StepErrors:
             is_own = raised.branch() is branch or raised is _failed_child.get()
             if is_own or raised in in_hand or (collects and _has_ended(raised.branch())):
                 self._note_handled(raised)
-        self._unhandled = [one for one in self._unhandled if not one.is_handled]
+        self._unhandled = [failure for failure in self._unhandled if not failure.is_handled]
 
     def _note_handled(self, raised: _Raised) -> None:
         raised.is_handled = True
         self.reopened.pop(raised.field, None)
 
     def _in_hand(self) -> dict[_Raised, BaseException]:
-        """The errors whose ``except`` or ``finally`` block is running."""
+        """The errors that are being handled in an ``except`` or ``finally`` block."""
         errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
         return {raised: error for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
         """The steps and waits that have raised an exception. Their frames in its traceback have the calls."""
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
-        sources = [one.f_locals.get("call") for one in frames if is_of_handlers(one)]
+        sources = [frame.f_locals.get("call") for frame in frames if is_of_handlers(frame)]
         latest = self._latest
         sources += [error, latest[1]] if latest and latest[0] is error else [error]
         return [self._raised[id(source)] for source in sources if id(source) in self._raised]
@@ -345,7 +345,7 @@ class StepErrors:
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
         """The fields to store for an attempt that fails with ``error``; None if it has timed out."""
         all_raised = list(self._raised.values())
-        causes = _linked(error, lambda one: bool(self._failures(one)))
+        causes = _linked(error, lambda error: bool(self._failures(error)))
         fatal = {raised for cause in causes for raised in self._failures(cause)}
         collected = self._collected_with(fatal)
         fatal |= collected
@@ -390,7 +390,7 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """What the fields of the calls within this call have in common; empty outside steps."""
+    """The tag in the field names of the calls that are nested in this call; empty outside steps."""
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
@@ -401,7 +401,7 @@ def scope_of(field: str) -> str:
 
 
 def place_of(frame: FrameType | None) -> Hashable:
-    """Equal for the steps of one loop: the application's lines that have led to the call in this frame."""
+    """The call site of a step: the lines of the application on its stack. Equal within one loop."""
     lines: list[tuple[int, int]] = []
     while frame is not None and len(lines) < _MAX_LINES:
         if not str(frame.f_globals.get("__name__")).startswith(("chronosd.", "asyncio.")):
@@ -431,15 +431,15 @@ def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool
     """An exception, what it was raised from or with, and members of groups; not past one that ``is_last``."""
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _MAX_LINKS:
-        one = waiting.pop()
-        if one is None or id(one) in seen:
+        current = waiting.pop()
+        if current is None or id(current) in seen:
             continue
-        seen.add(id(one))
-        yield one
-        if not is_last(one):
-            waiting.append(one.__context__ if one.__cause__ is None else one.__cause__)
-            waiting += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-            waiting += [held for held in one.args if isinstance(held, BaseException)]
+        seen.add(id(current))
+        yield current
+        if not is_last(current):
+            waiting.append(current.__context__ if current.__cause__ is None else current.__cause__)
+            waiting += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+            waiting += [held for held in current.args if isinstance(held, BaseException)]
 
 
 def _current_branch() -> object:

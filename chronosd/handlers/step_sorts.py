@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import logging
-from typing import Final, Literal, NoReturn
+from typing import Literal, NoReturn
 
-from chronosd.broker.tasks.steps import Wait, end_of_sleep
+from chronosd.broker.tasks.steps import CHILD_MARK, RACE_MARK, SIGNAL_MARK, SLEEP_MARK, Wait, end_of_sleep
 from chronosd.errors import SkipRetry
 
 _log = logging.getLogger("chronosd.worker")
 
 Sort = Literal["step", "sleep", "run", "wait_for", "first"]
 """The method of `chronosd.Task` that makes a step."""
-
-SIGNAL_MARK: Final = b"\t"
-"""Follows the stored value of a signal. JSON readers ignore it, and no step's result has one."""
-
-CHILD_MARK: Final = b"\t "
-RACE_MARK: Final = b"\r"
-"""The same for the results of `chronosd.Task.run` and `chronosd.Task.first`."""
 
 
 def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:
@@ -57,4 +50,4 @@ def _sort_of(stored: bytes | Wait) -> Sort | None:
         return "run"
     if stored.endswith(SIGNAL_MARK):
         return "wait_for"
-    return "sleep" if stored.endswith(b" ") and end_of_sleep(stored, None) is not None else None
+    return "sleep" if stored.endswith(SLEEP_MARK) and end_of_sleep(stored, None) is not None else None

@@ -89,8 +89,8 @@ class Suspension:
         """
         look_at = time.monotonic() + min(LOOK_S, sleep.delay_s)
         self._lingering[work] = sleep
-        for one in work.lineage():
-            one.parked += 1
+        for member in work.lineage():
+            member.parked += 1
         try:
             while not self.is_frozen and self._may_others_go_on(work):
                 time.sleep(POLL_S[1])
@@ -98,15 +98,17 @@ class Suspension:
                     return
         finally:
             del self._lingering[work]
-            for one in work.lineage():
-                one.parked -= 1
+            for member in work.lineage():
+                member.parked -= 1
         self.suspend(sleep)
 
     def _may_others_go_on(self, work: Work) -> bool:
         now = time.monotonic()
         if now >= self.wakes.awake_until or self.is_over:
             return False
-        return now < work.began_at + self.wakes.awake_s or any(not one.parked for one in list(self._working))
+        return now < work.began_at + self.wakes.awake_s or any(
+            not work.parked for work in list(self._working)
+        )
 
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
         """Ends the attempt so that it is repeated. The handler cannot take that for an error of the wait."""
@@ -148,14 +150,14 @@ class Suspension:
         """
         if self.is_frozen or self.store is None or not (stopped_by := self.store.stopped_by):
             return
-        clean_up, unfinished = self.clean_up, [one for one in list(self._working) if one.is_unfinished]
-        is_waiting = clean_up.is_replaying or any(one.is_wait for one in unfinished)
+        clean_up, unfinished = self.clean_up, [work for work in list(self._working) if work.is_unfinished]
+        is_waiting = clean_up.is_replaying or any(work.is_wait for work in unfinished)
         if not (clean_up.is_due or (stopped_by == "request" and is_waiting)):
             return
         self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(stopped_by))
-        clean_up.interrupt({one.name for one in unfinished} - self._around, self._around)
+        clean_up.interrupt({work.name for work in unfinished} - self._around, self._around)
         # other branches may unwind after the attempt has ended
-        has_branches = self.root is not None and any(one.branch is not self.root for one in unfinished)
+        has_branches = self.root is not None and any(work.branch is not self.root for work in unfinished)
         clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
 
     def begin_clean_up(self) -> None:
@@ -219,7 +221,7 @@ class Suspension:
     def count_running(self) -> int:
         """How many steps and waits have begun and are not parked, without the steps around others."""
         working = list(self._working)
-        return len({one for one in working if not one.parked} - {one.outer for one in working})
+        return len({work for work in working if not work.parked} - {work.outer for work in working})
 
     def enclosing_field(self) -> str:
         """`Work.field` of the step within which this code runs; empty outside steps."""
@@ -257,8 +259,8 @@ class Suspension:
         if self.wakes.awake_until and not self._is_in_own_thread():
             self._is_provisional = True  # the handler's threads have waited, or were stopped
         if (work := enclosing_work(self._working)) is not None:
-            for one in work.lineage():
-                one.is_cut_short = True
+            for member in work.lineage():
+                member.is_cut_short = True
         with suppress(RuntimeError):  # in a thread
             if (branch := asyncio.current_task()) is not None and branch is not self.root:
                 branch.add_done_callback(retrieve_exception)
@@ -285,7 +287,7 @@ class Suspension:
         self._was_stopped = self.store is not None and bool(self.store.stopped_by)
         for work in list(self._working):
             work.is_cut_short |= work.parked > 0
-            self._around.update(one.name for one in work.lineage() if one is not work)
+            self._around.update(member.name for member in work.lineage() if member is not work)
 
 
 def _calling_frames() -> Iterator[FrameType]:
@@ -301,13 +303,13 @@ def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
     Of timers alone, the earliest is stored as done, so that an operator can end it early. Otherwise a child
     comes first: earlier versions wake a task for one event only, and a signal may depend on the child.
     """
-    sleeps = [one for sleep in sleeps for one in (sleep, *sleep.others)]  # a race, and its options
-    events = [one for one in sleeps if one.wait.has_event]
+    sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
+    events = [sleep for sleep in sleeps if sleep.wait.has_event]
     if events:
-        first = min(events, key=lambda one: (not one.wait.child, one.delay_s))
-        delay_s = min(one.delay_s for one in sleeps)
+        first = min(events, key=lambda sleep: (not sleep.wait.child, sleep.delay_s))
+        delay_s = min(sleep.delay_s for sleep in sleeps)
     else:
-        first = min(sleeps, key=lambda one: one.wait.until)
+        first = min(sleeps, key=lambda sleep: sleep.wait.until)
         delay_s = first.delay_s
-    others = [one for one in sleeps if one is not first]
+    others = [sleep for sleep in sleeps if sleep is not first]
     return Sleep(first.name, delay_s, first.wait if events else None, others), first.wait

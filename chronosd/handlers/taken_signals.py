@@ -6,8 +6,7 @@ from collections.abc import Mapping
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.signal_fields import Receipt
-from chronosd.broker.tasks.steps import Wait
-from chronosd.handlers.step_sorts import SIGNAL_MARK
+from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 
 
 class TakenSignals:

@@ -28,7 +28,7 @@ class Unawaited:
     def __init__(self) -> None:
         self._coroutines: dict[str, Coroutine[Any, Any, Any]] = {}
         self.sleeps: dict[str, tuple[Sleep | None, object]] = {}
-        """Those of `chronosd.Task.sleep`: what is left to sleep, and the asyncio task that has called it."""
+        """For each such `chronosd.Task.sleep`: its remaining time, and the asyncio task that called it."""
 
     def add(self, name: str, coroutine: C) -> C:
         self._coroutines[name] = coroutine

@@ -1,4 +1,4 @@
-"""Steps that may take several attempts: `Task.sleep`, and the frame of the waits for events.
+"""Steps that may take several attempts: `Task.sleep`, and what all waits for events have in common.
 
 A wait looks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
 attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` look
@@ -52,20 +52,20 @@ _Look = Callable[[Turn | None], Calls[None]]
 
 
 class Waiting(NamedTuple):
-    """What makes a wait for an event."""
+    """The functions that implement a wait for a child, a signal or a race."""
 
     look: Callable[[Wait | None], Calls[bytes]]
     """Gets what is stored of the wait. Returns the JSON of the result, or raises `Sleep`."""
     read: Callable[[bytes], Any]
-    """Makes the handler's value of that JSON."""
+    """Converts the JSON of the result to the value that the handler gets."""
     verify: Callable[[bytes], Calls[None]] | None = None
     """Checks the JSON that an earlier attempt has stored."""
     clean_up: Callable[[], Calls[None]] | None = None
     """Runs once the result is stored, in every attempt."""
     unbegun: Wait | None = None
-    """If it may take the value of a signal: what is stored in its place if it has to give that value back."""
+    """For a wait on a signal: the open wait that replaces its result if it returns the value unused."""
     stop: Stop | None = None
-    """If it may have children: cancels them."""
+    """Cancels its children; None if it cannot have any."""
 
 
 class Waits:
@@ -266,9 +266,9 @@ class Waits:
             await ledger.suspension.park(work, sleep)
 
     def _keep_open(self, sleep: Sleep) -> None:
-        """The next look continues these waits."""
+        """Keeps the waits of a sleep open, so that the next check continues them."""
         self._ledger.suspension.check()
-        self._ledger.waits |= {Field.STEP + one.name: one.wait for one in (sleep, *sleep.others)}
+        self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
 
     def _give_back(self, name: str, unbegun: Wait) -> None:
         """A wait that the handler cancels takes no value, even if its result is already being stored."""

@@ -61,12 +61,12 @@ def _take(worker: WorkerState, confirmations: Confirmations) -> list[Storing]:
     batch: list[Storing] = []
     size = 0
     while confirmations.waiting and size < MAX_BYTES and len(batch) < BATCH:
-        one = confirmations.take()
-        if one.steps.run.dropped or one.steps.run not in worker.executor.running:
-            one.end(is_lost=True)
+        storing = confirmations.take()
+        if storing.steps.run.dropped or storing.steps.run not in worker.executor.running:
+            storing.end(is_lost=True)
         else:
-            batch.append(one)
-            size += sum(map(len, one.results.values()))
+            batch.append(storing)
+            size += sum(map(len, storing.results.values()))
     return batch
 
 
@@ -75,12 +75,12 @@ async def _confirm(
 ) -> BrokerError | None:
     """Rewrites and confirms a batch in one round trip. Returns an error if results have to be resent."""
     commands = []
-    for one in batch:
-        run = one.steps.run
+    for storing in batch:
+        run = storing.steps.run
         commands.append(
             store_steps(
                 worker.queues[run.queue],
-                [Stored(run.entry, run.message.id, one.results or {Field.STEPS: b"1"})],
+                [Stored(run.entry, run.message.id, storing.results or {Field.STEPS: b"1"})],
             )
         )
     try:
@@ -89,13 +89,13 @@ async def _confirm(
         confirmations.retry(batch)
         return error
     failure = None
-    for one, reply in zip(batch, replies, strict=True):
+    for storing, reply in zip(batch, replies, strict=True):
         if isinstance(reply, BrokerError):
-            confirmations.retry([one])
+            confirmations.retry([storing])
             failure = reply
-        elif reply.lost or reply.missing or one.steps.run.dropped:
-            stop_lost(worker, one)
+        elif reply.lost or reply.missing or storing.steps.run.dropped:
+            stop_lost(worker, storing)
         else:
-            one.steps.may_replay = True
-            one.end(is_lost=False)
+            storing.steps.may_replay = True
+            storing.end(is_lost=False)
     return failure

@@ -25,7 +25,11 @@ def declared_options(config: Config, report: Declared | None = None) -> Declared
     enqueued = {kind for _, kind, _ in config.enqueued} | {
         kind for kind in found if "schedules" in found[kind]
     }
-    kinds = {one.kind.name: one.kind for one in declarations if one.kind.name in enqueued}
+    kinds = {
+        declaration.kind.name: declaration.kind
+        for declaration in declarations
+        if declaration.kind.name in enqueued
+    }
     for name, kind in kinds.items():
         try:
             if options := _options_of(kind).to_json():

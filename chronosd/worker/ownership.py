@@ -96,7 +96,7 @@ async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
 
 async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> None:
     """Logs the transitions that Redis did not apply: other workers took the tasks, or Redis lost them."""
-    runs = [one.run for one in unwritten if one.run is not None]
+    runs = [write.run for write in unwritten if write.run is not None]
     known = dict(zip(runs, await _are_known(worker, runs), strict=True))
     lost: Counter[int] = Counter()
     for queue, run, counted in unwritten:

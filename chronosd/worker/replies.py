@@ -83,23 +83,23 @@ async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
 
 def _steps_stored(worker: WorkerState, stored: Sequence[Storing], reply: NotStored, sent_at: float) -> None:
     """Resumes the handlers that wait for these steps, unless other workers have taken over their tasks."""
-    for one in stored:
-        steps, run = one.steps, one.steps.run
+    for storing in stored:
+        steps, run = storing.steps, storing.steps.run
         # no step of a missing task can be confirmed
         if run.dropped or run.entry in reply.lost or (worker.confirm and run.entry in reply.missing):
-            stop_lost(worker, one)
+            stop_lost(worker, storing)
         elif run.entry not in reply.missing or _is_forgotten(worker, steps):
             steps.verified_at = sent_at
             if run.entry in reply.cancelled:  # before the supervisor's order, so that no further step begins
                 cancel(worker, run)
-            if one.results:
+            if storing.results:
                 run.crashes = run.expires_at = 0  # as in its hash
-            if worker.confirm is not None and (one.results or (one.waiting and not steps.may_replay)):
-                confirm_step(worker, one)
+            if worker.confirm is not None and (storing.results or (storing.waiting and not steps.may_replay)):
+                confirm_step(worker, storing)
             else:
-                one.end(is_lost=False)
-        elif one.waiting:
-            worker.step_writer.add_undecided(one)
+                storing.end(is_lost=False)
+        elif storing.waiting:
+            worker.step_writer.add_undecided(storing)
     if worker.step_writer.undecided:
         worker.step_writer.decide(worker.executor.running)
     if (isolated := worker.isolation.run) is not None and not isolated.crashes:

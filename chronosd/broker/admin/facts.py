@@ -19,6 +19,7 @@ from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import MAX_MESSAGE_BYTES, Message, decode
 from chronosd.broker.tasks.attempts import (
     TaskAttempt,
+    current_start,
     read_attempts,
     read_evidence,
     read_stack,
@@ -445,9 +446,7 @@ def _sleeps(fields: Mapping[str, Any], wakes_at: float | None) -> dict[str, floa
 
 
 def _started_at(fields: Mapping[str, Any]) -> float | None:
-    """When the current run started; the field may be left from an earlier one."""
-    is_current = fields.get(Field.RUN) == fields.get(Field.SID)
-    return seconds(fields.get(Field.STARTED_AT), 1000) if is_current else None
+    return current_start(fields.get(Field.STARTED_AT), fields.get(Field.RUN), fields.get(Field.SID))
 
 
 def described(task: ListedTask, msg: Raw | None) -> ListedTask:

@@ -17,7 +17,15 @@ from chronosd.broker.commands import Command, by_name, call, redis_command, text
 from chronosd.broker.keys import GROUP, Field, QueueKeys, signal_field
 from chronosd.broker.tasks.read import Raw, readable
 
-_SLEEP = re.compile(rb"(\d{1,11}\.\d{3})( ?)")
+SLEEP_MARK: Final = b" "
+SIGNAL_MARK: Final = b"\t"
+CHILD_MARK: Final = b"\t "
+RACE_MARK: Final = b"\r"
+"""These end the stored results of `Task.sleep`, `Task.wait_for`, `Task.run` and `Task.first`, and so record
+which method has stored a step. They are whitespace, so that every reader of JSON, including earlier releases,
+ignores them. No result of `Task.step` ends with whitespace."""
+
+_SLEEP = re.compile(rb"(\d{1,11}\.\d{3})(%b?)" % SLEEP_MARK)
 CLOCKS_S = 5.0
 """How far the clocks of a worker and the server are taken to differ at most."""
 
@@ -48,7 +56,7 @@ class Stored(NamedTuple):
 
 
 class NotStored(NamedTuple):
-    """The entries whose handlers :func:`store_steps` cannot simply let go on."""
+    """The reply of :func:`store_steps`: the entries whose handlers have to stop, by reason."""
 
     lost: Sequence[bytes] = ()
     """Their tasks belong to other runs."""
@@ -247,11 +255,8 @@ def stored_error(field: str, stored: bytes) -> tuple[str, str] | None:
 
 
 def sleep_until(end_at: float) -> bytes:
-    """What is stored as the step of a sleep: its end in unix seconds.
-
-    The space behind the number marks it as a sleep. JSON readers ignore it, and no step's result has one.
-    """
-    return b"%.3f " % end_at
+    """What is stored as the step of a sleep: its end in unix seconds, and `SLEEP_MARK`."""
+    return b"%.3f%b" % (end_at, SLEEP_MARK)
 
 
 def end_of_sleep(stored: bytes, wakes_at: float | None) -> float | None:

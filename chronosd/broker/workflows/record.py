@@ -21,7 +21,10 @@ from chronosd.errors import MessageError
 
 CHILD_RETENTION_S: Final = 86_401
 """The retention of a child's last task that has none of its own, so that any worker stores its result.
-lua/parts/workflow_record.lua recognises this value, and keeps only the result."""
+
+The odd second tells it from a retention of one day that the application has set: lua/parts/children.lua
+recognises this value, and keeps only the result. A message has no field for this, because it must remain
+readable for chronos-go."""
 
 _EMPTY: Final = "00000000-0000-8"
 """How the id of a group without any task begins. Such a group has no queue in which to store a record."""

@@ -64,9 +64,9 @@ def _register_library_hooks() -> None:
 
 def _forget_finalizers() -> list[Any]:
     """Disables the ``weakref.finalize`` objects that would be called at exit, and returns them."""
-    found = [one for one in list(weakref.finalize._registry) if one.atexit]  # type: ignore[attr-defined]
-    for one in found:
-        one.atexit = False
+    found = [finalizer for finalizer in list(weakref.finalize._registry) if finalizer.atexit]  # type: ignore[attr-defined]
+    for finalizer in found:
+        finalizer.atexit = False
     return found
 
 
@@ -131,7 +131,7 @@ def run() -> None:
 
 
 def _files(objects: Iterable[Any]) -> list[Any]:
-    return [one for one in objects if issubclass(type(one), _BUFFERED)]
+    return [value for value in objects if issubclass(type(value), _BUFFERED)]
 
 
 def _flush(files: Iterable[Any]) -> None:
@@ -152,6 +152,6 @@ def _join_threads() -> None:
 
 def _stop_waiting(*_: object) -> None:
     """Interrupts the wait, as Ctrl-C does at the end of a program."""
-    names = [one.name for one in threading.enumerate()[1:] if not one.daemon]
+    names = [thread.name for thread in threading.enumerate()[1:] if not thread.daemon]
     _log.warning("threads still running at exit", threads=names[:20])
     raise KeyboardInterrupt(f"threads did not finish within {span(THREADS_S)}")

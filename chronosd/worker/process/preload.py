@@ -67,8 +67,8 @@ class PreloadedApplication:
         _warm_up(config, redis_url)
         objects = gc.get_objects()  # without the supervisor's, which are frozen
         self._generators.find(objects)
-        self._executors = [one for one in objects if issubclass(type(one), Executor)]
-        self._listeners = [one for one in objects if issubclass(type(one), QueueListener)]
+        self._executors = [value for value in objects if issubclass(type(value), Executor)]
+        self._listeners = [value for value in objects if issubclass(type(value), QueueListener)]
         self._hooks = exit_hooks.SharedHooks(objects)
         forks.is_template = True
         gc.freeze()  # a collection in a worker would write to every object, and so copy its page
@@ -166,7 +166,9 @@ class _Generators:
         """Finds NumPy's generators, also the one behind the functions of ``numpy.random``."""
         if numpy_random := sys.modules.get("numpy.random"):
             base = numpy_random.BitGenerator
-            self._numpy = [one for one in objects if issubclass(type(one), base) and _is_unseeded(one)]
+            self._numpy = [
+                value for value in objects if issubclass(type(value), base) and _is_unseeded(value)
+            ]
 
     def reseed(self) -> None:
         for generator in list(self._python.values()):

@@ -125,9 +125,11 @@ class OutboxThread:
         return {
             "t": "outbox",
             "at": time.time(),
-            "oldest_at": min((one.oldest_at for one in backlogs if one.oldest_at is not None), default=None),
-            "refused": sum(one.refused for one in backlogs),
-            "refusal": next((one.refusal for one in backlogs if one.refusal), ""),
+            "oldest_at": min(
+                (backlog.oldest_at for backlog in backlogs if backlog.oldest_at is not None), default=None
+            ),
+            "refused": sum(backlog.refused for backlog in backlogs),
+            "refusal": next((backlog.refusal for backlog in backlogs if backlog.refusal), ""),
             "error": "; ".join(f"{name}: {error}" for name, error in self._errors.items())[:1000],
         }
 

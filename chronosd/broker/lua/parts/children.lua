@@ -35,7 +35,8 @@ local function note_success(key, id, msg, retention, is_last)
   local result = string.match(msg, ',"result":"([%w+/=]*)"') or ''
   if #result > 90000 then return false end -- not stored twice: the parent reads it from the task
   note(key, id, 'result', result)
-  return retention == 86401 -- CHILD_RETENTION_S
+  local CHILD_RETENTION_S = 86401 -- see workflows/record.py
+  return retention == CHILD_RETENTION_S
 end
 
 -- The task under `key` is about to sleep until this event. Returns whether that is a child which has succeeded.

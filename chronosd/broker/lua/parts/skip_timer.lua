@@ -5,5 +5,6 @@ local function skip_timer(key)
   if not (is_read and type(note) == 'table' and type(note.timer) == 'string') then return end
   local field = 'step:' .. note.timer
   local end_at = string.match(redis.call('HGET', key, field) or '', '^{"until":([%d.]+),"is_timer":true}\n$')
-  if end_at then redis.call('HSET', key, field, string.format('%.3f ', end_at)) end
+  local SLEEP_MARK = ' '
+  if end_at then redis.call('HSET', key, field, string.format('%.3f', end_at) .. SLEEP_MARK) end
 end
