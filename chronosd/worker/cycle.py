@@ -82,7 +82,7 @@ def compose(worker: WorkerState) -> Cycle:
     return Cycle(batches, marked, requests, commands, time.monotonic())
 
 
-def send_again(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
+def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
     """After a lost reply: has the next cycle resend the writes, and look for tasks that were delivered."""
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
@@ -92,7 +92,8 @@ def send_again(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
 def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
     """Lets this cycle replace the tasks that it ends in queues with ``max_in_flight``.
 
-    The worker makes this offer to itself, and so need not wait for the supervisor's next offer.
+    The worker makes this offer to itself, and so need not wait for the supervisor's next offer. `refill`
+    keeps it within the worker's part of the limit.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -116,7 +117,9 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
         if slots := [run.key_slot for run in runs if run is not None and run.key_slot]:
             freed.setdefault(index, []).extend(slots)
             worker.picker.note_non_empty(index)
-            if limit is not None and not limit.max_in_flight:  # else `_offer_replacements` decides
+            # A queue with a rate is fetched only after an offer; the fetch enforces the rate. With
+            # `max_in_flight`, `_offer_replacements` makes the offer.
+            if limit is not None and not limit.max_in_flight:
                 worker.picker.offer(index, len(slots), is_single=True)
     return freed
 
@@ -162,7 +165,7 @@ def _new_tasks_by_queue(
     Args:
         delivered: the number of entries whose messages this cycle reads. They have left the inbox, so the
             worker's counts omit them.
-        is_idle: the cycle writes nothing.
+        is_idle: the cycle writes nothing, so no task has just enqueued another into an empty queue.
     """
     # during a blocking read, fetch only from the queues that it omits
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
@@ -173,7 +176,9 @@ def _new_tasks_by_queue(
     # an offered task must not wait in the buffer, so nothing is prefetched while there is an offer
     has_offer = worker.controls.has_limits and worker.picker.has_offer(skipped)
     total = _max_new_tasks(worker, delivered, prefetch=0 if has_offer else worker.prefetch.count)
-    if worker.failures.is_failing:  # only fetches show which queue is at fault, and when it has recovered
+    if worker.failures.is_failing:
+        # Only fetches show which queue is at fault, and when it has recovered. So the picker also tries the
+        # queues that the supervisor or a blocking read has reported as empty.
         worker.picker.distrust_sleep()
         worker.picker.distrust_reads()
     now = time.monotonic()
@@ -185,11 +190,12 @@ def _new_tasks_by_queue(
         for queue, count in worker.fetchable(worker.governor).items()
         if queue not in skipped
     }
-    # divide no more than can start, so that the weights also decide which queue gets a single start
+    # divide no more than can start, so that the weights also decide when only one task can
     total = min(total, max(by_resources.values(), default=total))
     counts = {}
     for queue, part in worker.picker.divide(total, now, skipped, is_idle=is_idle):
-        worker.governor.end_look_ahead(queue)  # an exemption from this bound lasts for one fetch
+        # `chronosd.worker.held` may have lifted this bound for one fetch, to reach a task that can start
+        worker.governor.end_look_ahead(queue)
         if (count := min(part, by_resources.get(queue, part))) > 0:
             counts[queue] = count
     return counts
@@ -205,7 +211,8 @@ def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int
     not_on_board = delivered + inbox.requested + len(inbox.delivered) + inbox.arrived_count
     by_board = worker.entries.free_count - not_on_board - len(worker.queues)
 
-    # The tasks of one reply run while the next cycles are under way, so these cycles get equal parts.
+    # The tasks of one reply run while the next cycles are under way, so a large prefetch is spread over
+    # all of them. A cycle may always fetch enough to fill the worker, and enough to overlap with the next.
     by_overlap = max(concurrency, MIN_TO_OVERLAP, (concurrency + prefetch) // (MAX_UNDER_WAY + 1))
 
     # `recycle.max_tasks` limits how many tasks this process may start.

@@ -5,15 +5,20 @@
     async handler   _run_async, in an asyncio task                      _async_ended
     sync handler    _validate_for_thread, then _run_sync in a thread    _sync_ended, on the event loop
 
-Both paths call ``_enter`` just before the handler. They call the `Integrations` at fixed points, and these
-deal with the application's libraries and forks.
+Both paths call ``_enter`` just before the handler. They call the `Integrations` at fixed points: these give
+the attempt its own Flask context (``before_attempt`` to ``after_attempt``) and Sentry scope, and end a child
+process that the handler has forked (``after_handler``, ``on_error``).
+
+Most handlers use no steps or waits, so ``task.stored`` is at first the run itself. The first step replaces
+it with `Steps`, built from the hash fields in ``run.stored``. Only then is there work for it at the end:
+checking that no step or wait is unfinished, and turning a wait's exception into a sleep.
 
 Any exception of a handler, even a BaseException, ends only its own task. The worker records the reason before
 it cancels a run, so a CancelledError that the handler raised itself is not mistaken for a timeout, a drain or
 a lost lease.
 
 While the event loop is blocked, the supervisor requeues runs whose handlers were not entered, for other
-workers to start. So the lease is checked once more just before a handler is entered: a run that was claimed
+workers to start. So the lease is checked once more just before a handler is entered: a run that was fetched
 before the loop was blocked returns to the buffer until Redis has confirmed its owner.
 
 Validators, serialisers and exceptions run the application's code, as handlers do. Meanwhile the board shows
@@ -70,7 +75,7 @@ if TYPE_CHECKING:
     from chronosd.worker.execution.main_thread import MainThread
 
 GAP_S = 1.0
-"""After a longer pause of the event loop, or a later reply, leases are verified before anything starts."""
+"""After a longer pause of the event loop, or a slower reply, leases are verified before anything starts."""
 
 hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
 """Collects the tasks of an in-process worker, which has to end them itself."""
@@ -104,7 +109,7 @@ class Executor:
         finished: called on the loop with each run and its outcome. The outcome is None if the lease was
             lost or the drain interrupted the run.
         unstarted: called on the loop with each run that was cancelled, or may be lost, before its start.
-        main_thread: runs sync handlers instead of a pool of threads.
+        main_thread: runs sync handlers instead of a pool of threads, while the loop is in another thread.
         is_in_process: the process is the application's, and outlives the worker. The caller decides
             whether `default_pool` becomes the loop's executor.
     """
@@ -189,7 +194,7 @@ class Executor:
             self.async_client if handler.is_async else self.sync_client,
             Earlier(message.workflow) if message.workflow else None,
             run.trace,
-            run,  # stored: the first use of a step replaces it with `run.open()`
+            run,  # stored
             run.headers,
             run.task_key,
         )
@@ -215,7 +220,7 @@ class Executor:
             self.threads.submit(partial(in_context, run_sync, run, task))
         except RuntimeError as error:  # no thread could be started
             self.running.discard(run)
-            self._finished(run, Postponed(1.0, False, describe(error)))
+            self._finished(run, Postponed(delay_s=1.0, charge=False, error=describe(error)))
 
     def _validate_for_thread(self, run: Run, task: Task[Any]) -> bool:
         """Validates the arguments of a sync handler; False if they are not valid, which ends the run.
@@ -397,9 +402,9 @@ class Executor:
         if outcome is None and not run.started_ns:
             self._unstarted(run)
             return
-        # After a sleep or CLEANS_UP, the script that acknowledges the task applies the cancellation.
-        is_kept = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
-        if not is_kept and run.cancelled is Cancelled.REQUEST:
+        # A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels.
+        stands = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
+        if not stands and run.cancelled is Cancelled.REQUEST:
             outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)
 
