@@ -165,7 +165,7 @@ def _new_tasks_by_queue(
     Args:
         delivered: the number of entries whose messages this cycle reads. They have left the inbox, so the
             worker's counts omit them.
-        is_idle: the cycle writes nothing, so no task has just enqueued another into an empty queue.
+        is_idle: the cycle writes nothing. The picker then skips the queues that are known to have no work.
     """
     # during a blocking read, fetch only from the queues that it omits
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
