@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from chronosd.broker.tasks.steps import ASLEEP_NOTE
 from chronosd.config.durations import format_duration
 from chronosd.errors import Interrupted
 from chronosd.handlers.clean_up import has_clean_up
@@ -59,7 +60,7 @@ def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Ou
     """For a handler that has raised after its task was cancelled. lua/retry.lua cancels a sleep."""
     if not isinstance(task.stored, Steps):
         return outcome_before_steps(run)
-    if isinstance(frozen, Sleeping) and frozen.notes:
+    if isinstance(frozen, Sleeping) and ASLEEP_NOTE in frozen.notes:  # it can be resumed from this sleep
         return frozen
     return CLEANS_UP if task.stored.ledger.clean_up.is_owed else CANCELLED
 
