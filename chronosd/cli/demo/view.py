@@ -18,6 +18,7 @@ from rich.text import Text
 from chronosd.cli.demo.plan import KilledWorker, Ledger
 from chronosd.cli.output import print_table
 from chronosd.config.durations import span
+from chronosd.wording import counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,19 +100,20 @@ def _sentences(
     outcomes: Sequence[BatchOutcomes], ledger: Ledger, killed: KilledWorker | None, took_s: float
 ) -> Iterator[str]:
     retried = sum(one.retried for one in outcomes)
-    yield f"retried: {ledger.failures.total()} attempts failed; {retried} tasks succeeded on a retry"
+    failed = counted(ledger.failures.total(), "attempt")
+    yield f"retried: {failed} failed; {counted(retried, 'task')} succeeded on a retry"
     for one in outcomes:
         if one.archived and one.expected == "archived":
-            yield f"archived: {one.archived} x {one.title}: {one.error[:100]}"
+            yield f"archived: {one.archived} x {one.title}: {one.error}"
     if killed is None:
         yield "recovered: no worker was killed, because none was busy enough"
     else:
         waits = ledger.recovery_ms(killed)
         again = f", restarted after {span(waits[0] / 1000)} to {span(waits[-1] / 1000)}" if waits else ""
         yield (
-            f"recovered: {len(waits)} of {len(killed.running)} tasks that worker {killed.pid} was running"
-            f" when it was killed{again}"
+            f"recovered: {len(waits)} of {counted(len(killed.running), 'task')} that worker {killed.pid} was"
+            f" running when it was killed{again}"
         )
     if ledger.repeated:
-        yield f"repeated: {ledger.repeated} tasks succeeded just before the kill, and ran again"
+        yield f"repeated: {counted(ledger.repeated, 'task')} succeeded just before the kill, and ran again"
     yield f"time: {span(took_s)}"

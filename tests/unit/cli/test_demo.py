@@ -1,7 +1,8 @@
-"""The files of ``demo --console`` do not grow without limit."""
+"""The demo's summary reads well, and the files of ``demo --console`` do not grow without limit."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from chronosd.cli.demo import ongoing
+from chronosd.cli.demo.plan import KilledWorker, Ledger
+from chronosd.cli.demo.view import BatchOutcomes, summary
 
 UNTIL_EMPTY = "import os, sys, time\nwhile os.path.getsize(sys.argv[1]): time.sleep(0.01)"
 
@@ -21,3 +24,15 @@ def test_a_file_over_the_limit_is_emptied_while_the_daemon_runs(tmp_path: Path) 
     with subprocess.Popen([sys.executable, "-c", UNTIL_EMPTY, large]) as daemon:
         ongoing.wait(daemon, [tmp_path / "missing", small, large])
     assert (large.read_bytes(), small.read_bytes()) == (b"", b"kept")
+
+
+def test_the_summary_has_singulars_and_whole_errors(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ledger, error = Ledger(tmp_path / "ledger"), "a long error " * 10 + "and its end"
+    ledger.failures["a"], ledger.ended["a"] = 1, 2
+    batch = BatchOutcomes("fail", "archived", 2, 1, archived=1, discarded=0, lost=0, retried=1, error=error)
+    summary([batch], ledger, KilledWorker(7, 0, ("a",)), 1.0)
+    text = capsys.readouterr().out
+    assert re.findall(r"\b1 (attempts?|tasks?)\b", text) == ["attempt", "task", "task", "task"]
+    assert error in text
