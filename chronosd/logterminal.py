@@ -2,6 +2,7 @@
 
 Only the routine and redundant events that this module names are left out. Any other event, and every line of
 the application, is printed with all its fields. Control characters are escaped: a producer can name any kind.
+In tracebacks, the calls in libraries are folded.
 
 The watcher of ``run --reload`` marks its children with `EDIT_VARIABLE`. They also log successes and the
 tracebacks of failed imports, and name the edited file when they have reloaded.
@@ -22,6 +23,7 @@ from typing import Any
 
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
+from chronosd.tracebacks import fold_libraries
 from chronosd.wording import counted, escaped
 
 EDIT_VARIABLE = "_CHRONOSD_EDIT"
@@ -80,7 +82,8 @@ def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
             fields = unused
     first, _, below = text.partition("\n")
     long_error = fields.pop("error") if "\n" in str(fields.get("error")) else ""
-    blocks = [below, str(long_error), *(_listed(fields.pop(name, None) or "") for name in _BLOCKS)]
+    blocks = [below, str(long_error)]
+    blocks += [fold_libraries(_listed(fields.pop(name, None) or "")) for name in _BLOCKS]
     details = " ".join(f"{name}={_listed(value, ',')}" for name, value in fields.items() if value is not None)
     label = f"{level}: " if level in _COLORS else ""
     parts = [

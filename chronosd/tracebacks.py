@@ -1,13 +1,13 @@
-"""Shortens the text of a traceback, and omits the calls in libraries before those of the application.
+"""Shortens the text of a traceback to a size, or for a terminal, by omitting the calls in libraries first.
 
-It works on text, so that the log can shorten a task's stack further by the same rule.
+It works on text, so that the log and the commands can shorten a task's stored stack further.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from chronosd.wording import counted
@@ -22,6 +22,15 @@ _PART = re.compile(
     re.MULTILINE,
 )
 _INSTALLED = re.compile(r".*/(?:site|dist)-packages/([^/.]+)")
+_STANDARD = re.compile(r".*/lib(?:64)?/python3\.\d+t?/([^/.]+)")
+"""Also matches the standard library of another host."""
+_FOLDABLE = re.compile(
+    r'(?P<margin>(?: +\| )?)  (?:File "(?P<path>.*)", line \d+, in .*(?:\n(?P=margin)    .*)*'
+    r"(?:\n(?P=margin)  \[Previous line repeated (?P<repeats>\d{1,9}) more times?\])?"
+    r"|\[(?P<omitted>\d{1,9}) calls? omitted\]$)|.+|^$",
+    re.MULTILINE,
+)
+"""Like `_PART`, but also for Python's own format, which has carets, and a margin in exception groups."""
 _GAP_BYTES = len("  [9999 calls omitted]\n")
 _STANDARD_LIBRARY = (os.path.dirname(os.__file__) + os.sep, "<")  # also generated code, such as <string>
 _OURS = os.path.dirname(os.path.abspath(__file__)) + os.sep
@@ -66,6 +75,58 @@ def fit_traceback(text: str, most_bytes: int) -> str:
     return "\n".join(lines)
 
 
+def fold_libraries(text: str) -> str:
+    """The traceback, or chain of tracebacks, with one line for consecutive calls in libraries.
+
+    The text is unchanged if it has no call of the application, or is the stack of a running thread.
+    """
+    parts = list(_FOLDABLE.finditer(text))
+    library = {index: _library(part["path"]) for index, part in enumerate(parts) if part["path"]}
+    # compiled extensions name their sources by relative paths
+    has_own = any(not name and os.path.isabs(parts[index]["path"]) for index, name in library.items())
+    if not has_own or "Traceback (most recent call last):" not in text:
+        return text
+    is_call = [bool(part["path"] or part["omitted"]) for part in parts]
+    runs = groupby(range(len(parts)), is_call.__getitem__)
+    stacks = [[index for index in indexes if index in library] for has_calls, indexes in runs if has_calls]
+    kept = _worth_showing(stacks, library)
+    lines: list[str] = []
+    for is_folded, indexes in groupby(range(len(parts)), lambda index: is_call[index] and index not in kept):
+        run = [parts[index] for index in indexes]
+        lines += [_folded(run)] if is_folded and len(run) > 1 else [part[0] for part in run]
+    return "\n".join(lines)
+
+
+def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
+    """The application's calls, and in each stack the last call of each installed package that it calls.
+
+    Such a package may be the application's too, like the package with which the newest stack begins.
+    """
+    called: set[str] = set()
+    for stack in stacks:
+        names = [library[index] for index in stack if library[index] not in ("python", "chronosd")]
+        called.update(name for caller, name in pairwise(names) if not caller)
+        if stack is stacks[-1]:
+            called.update(names[:1])
+    kept = {index for index, name in library.items() if not name}
+    for stack in stacks:
+        kept.update(_first_of_each({i: library[i] for i in reversed(stack) if library[i] in called}))
+    return kept
+
+
+def _folded(run: list[re.Match[str]]) -> str:
+    """``[7 calls omitted: urllib, http, socket]``."""
+    calls = sum(int(part["omitted"] or 1) + int(part["repeats"] or 0) for part in run)
+    names = dict.fromkeys(_package(part["path"]) for part in run if part["path"])
+    return f"{run[0]['margin']}  [{calls} calls omitted: {', '.join(names)}]"
+
+
+def _package(path: str) -> str:
+    """Like `_library`, but names the module of the standard library."""
+    library = _library(path)
+    return standard[1] if library == "python" and (standard := _STANDARD.match(path)) else library
+
+
 def _by_importance(parts: list[_Part], stacks: list[list[int]]) -> list[int]:
     """The indexes of all calls. Within each group, the newest exception and the innermost call come first."""
     stacks = [[index for index in reversed(stack) if parts[index].path] for stack in reversed(stacks)]
@@ -98,4 +159,4 @@ def _library(path: str) -> str:
         return "chronosd"
     if installed := _INSTALLED.match(path):
         return "" if installed[1] in application_packages else installed[1]
-    return "python" if path.startswith(_STANDARD_LIBRARY) else ""
+    return "python" if path.startswith(_STANDARD_LIBRARY) or _STANDARD.match(path) else ""

@@ -7,12 +7,15 @@ import re
 import subprocess
 import sys
 import textwrap
+import traceback
+from urllib.request import urlopen
 
 import pytest
 
+from chronosd import logterminal
 from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
-from chronosd.tracebacks import fit_traceback
+from chronosd.tracebacks import fit_traceback, fold_libraries
 from tests.support.daemon import ROOT
 from tests.support.waiting import LONG_S
 
@@ -108,6 +111,10 @@ def test_the_stack_of_an_orm_s_error_has_the_application_s_lines_and_notes(orm, 
     assert "UNIQUE constraint failed" in stack
     assert stack.endswith("\norder 7 of customer 9")
     assert len(stack.encode()) <= MAX_STACK
+    # a command does not know which installed packages are the application's
+    folded = fold_libraries(stack)
+    assert re.findall(r'/(?:shop|billing)/__init__.py", line \d+, in (\w+)', folded) == functions
+    assert (len(folded) < len(stack) / 1.5) == (folder == "project"), folded
     # a line for a pipe is shorter still
     assert '"shortened":true' in ended.stderr
     assert "# the faulty line" in ended.stderr, ended.stderr
@@ -143,3 +150,63 @@ def test_no_notes_make_a_stack_unsafe_or_displace_its_calls(notes):
     assert len(stack.encode()) <= MAX_STACK
     assert "\x1b" not in stack
     assert "secret" not in stack
+
+
+# -- on a terminal ----------------------------------------------------------------------------------------
+
+
+def failed_download() -> Exception:
+    with pytest.raises(OSError, match="No such file") as caught:
+        urlopen("file:///no/such/page.html")
+    return caught.value
+
+
+def test_the_log_on_a_terminal_folds_the_libraries_of_chained_errors():
+    line = {"level": "warning", "event": "no", "stack": stack_of(failed_download())}
+    text = logterminal.render(line)
+    assert re.search(r'urlopen\("file:.*\n    \[\d calls omitted: urllib\]\n  urllib.error.URLError', text)
+    assert "FileNotFoundError" in text
+    assert len(re.findall(r'File ".*/urllib/', text)) <= 1, "a single call is not folded"
+
+
+def test_the_members_of_an_exception_group_are_folded_within_their_margin():
+    with pytest.raises(ExceptionGroup) as caught:
+        raise ExceptionGroup("downloads", [failed_download(), ExceptionGroup("more", [failed_download()])])
+    whole = "".join(traceback.format_exception(caught.value))
+    folded = fold_libraries(whole)
+    assert re.findall(r"(?m)^( +)\|   \[\d calls omitted: urllib\]\n +\| urllib.error", folded) == [
+        " " * 4,
+        " " * 6,
+    ]
+    assert folded.count(__file__) == whole.count(__file__) == 3
+    assert "_call_chain" not in folded
+
+
+INSTALLED = "/app/.venv/lib/python3.12/site-packages"
+CLIENT = [call("/opt/python/lib/python3.14/http/client.py", f"step{n}") for n in range(3)]
+HEAD = "Traceback (most recent call last):"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [HEAD, *CLIENT],
+        [HEAD, call(f"{INSTALLED}/shop/tasks.py", "order"), *CLIENT, call("uvloop/loop.pyx", "connect")],
+        ["Thread handler-1 (most recent call last):", call("/app/tasks.py", "order"), *CLIENT],
+    ],
+    ids=["only libraries", "an installed application", "a running thread"],
+)
+def test_a_stack_stays_whole_if_its_libraries_may_be_what_matters(lines):
+    text = "\n".join([*lines, "Error: no", "", "a note"])
+    assert fold_libraries(text) == text
+
+
+def test_the_last_call_stays_of_an_installed_package_that_may_be_the_application_s():
+    handler, own = call(f"{INSTALLED}/shop/tasks.py", "order"), call("/app/plugin.py", "pay")
+    billing = [call(f"{INSTALLED}/billing/cards.py", name) for name in ("charge", "check", "send")]
+    below = ["  [4 calls omitted]", call(f"{INSTALLED}/urllib3/pool.py", "open"), *CLIENT]
+    text = "\n".join([HEAD, *CLIENT[:1], handler, own, *billing, *below, "Error: no"])
+    folded = ["  [2 calls omitted: billing]", billing[-1], "  [8 calls omitted: urllib3, http]"]
+    assert fold_libraries(text) == "\n".join([HEAD, CLIENT[0], handler, own, *folded, "Error: no"])
+    alone = "\n".join([HEAD, *CLIENT, handler, own, "Error: no"])
+    assert handler in fold_libraries(alone)
