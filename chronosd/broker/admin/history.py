@@ -7,14 +7,18 @@ an hour, another the quarters of an hour of a day. ``17`` is the number of the m
     17 failed mail    those of them that have failed
     17 wait 0.025     tasks that started after at most so many seconds, and not within the next lower bound
     17 reports        how often a daemon has added to it: without any it is not known what has ended
+    17 began 1020.5   a daemon began to count at this unix time
     kind 17 resize    the `KindCounts` of the kind ``resize``, separated by spaces; earlier releases ignore it
-    by <daemon>       the newest minute that this daemon has added, so that none is added twice
+    by <daemon>       the time of this daemon's newest report (unix time / 60), so that none is added twice
+
+A daemon adds new counts with each announcement. Version 0.5 and earlier add a minute only after its end.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
@@ -31,6 +35,7 @@ from chronosd.broker.commands import (
     text,
 )
 from chronosd.broker.keys import Namespace
+from chronosd.broker.server import ANNOUNCED_EVERY_S
 from chronosd.broker.server import time as server_time
 
 MINUTE_S = 60
@@ -44,8 +49,10 @@ _LATE_S = 10
 _FINISHED_S = 300
 """By then also one that had lost its connection."""
 
+_BEGAN = re.compile(r"\d+ began (\d+\.\d)")
+
 _MAX_KINDS = 100
-"""How many kinds a daemon names in one minute: the busiest. The rest are added up under the empty name."""
+"""How many kinds a daemon names in one report: the busiest. The rest are added up under the empty name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,12 +136,56 @@ class HistoryPoint(Counts):
         return None
 
 
-def add_history(namespace: Namespace, daemon: str, minute: int, counts: Counts) -> list[Command[None]]:
-    """Adds what a daemon has counted in a minute (unix time / 60). Sent again, it changes nothing."""
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The history up to now. Instants are unix seconds by the server's clock."""
+
+    complete: tuple[HistoryPoint, ...] = ()
+    current: tuple[HistoryPoint, ...] = ()
+    """The points to which daemons still add: one, or two in the first seconds of a point."""
+    began_at: float = 0.0
+    """When the daemons began to count; 0 if that was before the first point, or is unknown."""
+    counted_until: float = float("inf")
+
+    @property
+    def points(self) -> tuple[HistoryPoint, ...]:
+        """All points, the oldest first."""
+        return self.complete + self.current
+
+    def counted_s(self, points: Iterable[HistoryPoint]) -> float:
+        """For how long the daemons have counted within these points."""
+        # An idle daemon reports a point only at its end, so a current point counts even if it is unknown.
+        current = {point.at for point in self.current}
+        return sum(
+            max(min(point.at + point.seconds, self.counted_until) - max(point.at, self.began_at), 0.0)
+            for point in points
+            if point.is_known or point.at in current
+        )
+
+
+def add_history(
+    namespace: Namespace,
+    daemon: str,
+    minute: int,
+    counts: Counts,
+    *,
+    until: float | None = None,
+    began_at: float | None = None,
+) -> list[Command[None]]:
+    """Adds a daemon's counts to a minute (unix time / 60). Sent again, it changes nothing.
+
+    Args:
+        until: when the counters were read, in unix seconds; by default the start of the minute. It must
+            increase with each report of a daemon.
+        began_at: in a daemon's first report, when it began to count.
+    """
     commands: list[Command[None]] = []
+    position = minute if until is None else until / MINUTE_S
     for seconds, (span, kept_s) in _HASHES.items():
         begin, place = _place(minute * MINUTE_S, seconds)
-        args: list[Any] = [span + kept_s, f"by {daemon}", minute, f"{place} reports", 1]
+        args: list[Any] = [span + kept_s, f"by {daemon}", position, f"{place} reports", 1]
+        if began_at is not None:
+            args += (f"{place} began {began_at:.1f}", 1)
         for what, count in _fields(counts):
             args += (f"{place} {what}", count)
         for kind, of_kind in _busiest(counts.kinds).items():
@@ -175,8 +226,15 @@ Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
+    """The complete points of `read_timeline`. Raises BrokerError."""
+    return (yield from read_timeline(namespace, since, finished)).complete
+
+
+def read_timeline(
+    namespace: Namespace, since: float | None = None, finished: Finished | None = None
+) -> Operation[Timeline]:
     """A point for every minute since then (unix seconds; default: an hour ago), or for every quarter of an
-    hour if minutes are not kept for so long. The last one is the newest that is complete.
+    hour if minutes are not kept for so long.
 
     Pass the same ``finished`` again, and what is in it is not read again.
 
@@ -205,10 +263,31 @@ def read_history(
             finished[seconds, begin] = points
     for begin in hashes:
         known |= finished.get((seconds, begin), {})
-    complete = int(now - _LATE_S) // seconds * seconds
-    return tuple(
-        known.get(at) or HistoryPoint(at=at, seconds=seconds) for at in range(first, complete, seconds)
+    complete_until = int(now - _LATE_S) // seconds * seconds
+    line = [
+        known.get(at) or HistoryPoint(at=at, seconds=seconds) for at in range(first, int(now) + 1, seconds)
+    ]
+    return Timeline(
+        tuple(point for point in line if point.at < complete_until),
+        tuple(point for point in line if point.at >= complete_until),
+        _began_at(hashes_read, line),
+        _counted_until(hashes_read, now),
     )
+
+
+def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint]) -> float:
+    """The earliest start of a daemon within the first known point, unless the period begins with that."""
+    first = next((point for point in points if point.is_known), None)
+    if first is None or first is points[0]:
+        return 0.0
+    starts = (float(found[1]) for fields in hashes for name in fields if (found := _BEGAN.fullmatch(name)))
+    return min((at for at in starts if first.at <= at <= first.at + first.seconds), default=0.0)
+
+
+def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
+    """The time of the newest report. A daemon that has skipped its last report had nothing to add."""
+    reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
+    return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)
 
 
 def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, HistoryPoint]:

@@ -1,8 +1,8 @@
--- Purpose  Adds to the history what a daemon has counted in one minute. Once: a call without an answer is sent again.
+-- Purpose  Adds to the history a report of a daemon's counts. Once: a call without an answer is sent again.
 -- KEYS     1 history (hash, see admin/history.py)
--- ARGV     1 seconds until the hash expires  2 field of the daemon  3 the minute (unix time / 60)
+-- ARGV     1 seconds until the hash expires  2 field of the daemon  3 the report's time (unix time / 60)
 --          then pairs: field, count; for the field of a kind, several counts separated by spaces
--- Returns  1, or 0 if this daemon had added that minute or a later one
+-- Returns  1, or 0 if this daemon had added that report or a later one
 local history, ttl_s, daemon, minute = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
 
 local function add_counts(field, counts)

@@ -5,8 +5,8 @@ agree. A daemon with a shorter time would take tasks from live workers whose lea
 and those tasks would run twice. Its ``on_dead_letter`` and renamed kinds are published for clients.
 
 Its state follows each announcement. The reply says whether any daemon has a console. While one has, and for
-an hour afterwards, the state includes the running tasks, and once a minute this daemon also writes the number
-of attempts that ended on it.
+an hour afterwards, the state includes the running tasks, and this daemon also adds the attempts that have
+ended on it to the history. While none end, it reports to the history only once a minute.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from chronosd.broker import server
 from chronosd.broker.admin import on_dead_letter, renamed
 from chronosd.broker.admin.daemons import MAX_KINDS, Daemon, publish_daemon
-from chronosd.broker.admin.history import Counts, add_history
+from chronosd.broker.admin.history import MINUTE_S, Counts, add_history
 from chronosd.broker.commands import Command, Operation, checked
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import Announced
@@ -111,7 +112,7 @@ class Announcer:
 
 
 class ConsoleData:
-    """Builds the commands that write the daemon's state, and the growth of its counters per minute.
+    """Builds the commands that write the daemon's state, and the growth of its counters.
 
     Instants are unix seconds by the server's clock.
 
@@ -145,10 +146,14 @@ class ConsoleData:
         """The server's clock minus the monotonic clock."""
         self._names: set[str] = set()
         self._written: Counts | None = Counts()
-        """The counters when the last minute was written; None if they have to be read again."""
-        self._minute = 0
-        self._unsent: list[tuple[int, Counts]] = []
-        """Minutes that Redis has not confirmed yet. Sending a minute again is idempotent."""
+        """The counters at the last report; None if they have to be read again."""
+        self._began_at: float | None = None
+        """When it began to count; None once that is reported."""
+        self._since = 0.0
+        """When the counts began that are not reported yet."""
+        self._reported_until = 0.0
+        self._unsent: list[list[Command[None]]] = []
+        """Reports that Redis has not confirmed yet. Sending a report again is idempotent."""
         self._ended: deque[tuple[float, int]] = deque()
         """How many tasks had ended, at each announcement of the last minute."""
 
@@ -167,7 +172,7 @@ class ConsoleData:
 
     def stop(self) -> None:
         """Forgets the history, because there is no console."""
-        self.is_wanted, self._written, self._minute = False, None, 0
+        self.is_wanted, self._written = False, None
         self._unsent.clear()
 
     def commands(self, at: float) -> list[Command[None]]:
@@ -177,10 +182,11 @@ class ConsoleData:
         counts = self._counts(values)
         if self._written is None:
             self._written = counts
-        minute = int(at) // 60
-        if self._minute and minute > self._minute:
-            self._take(minute - 1, counts)
-        self.is_wanted, self._minute = True, minute
+        has_news = counts != self._written and not self._unsent  # rejected reports grow only once a minute
+        if not self.is_wanted:
+            self.is_wanted, self._began_at, self._since = True, at, at
+        elif at // MINUTE_S != self._since // MINUTE_S or has_news:
+            self._report(at, counts)
         return self._write(self._state(at, values))
 
     def state_commands(self, at: float) -> list[Command[None]]:
@@ -191,27 +197,30 @@ class ConsoleData:
         return [publish_daemon(self._namespace, replace(daemon, workers=workers))]
 
     def last_commands(self) -> list[Command[None]]:
-        """The commands to send before the daemon exits; they include the incomplete minute."""
+        """The commands to send before the daemon exits; they include its last counts."""
         at, values = self.now(), self._values()
         if self.is_wanted:
-            self._take(int(at) // 60, self._counts(values))
+            self._report(at, self._counts(values))
         return self._write(replace(self._state(at, values), state="stopped", kinds=()))
 
     def confirm(self, replies: Sequence[Any]) -> None:
-        """Raises the first BrokerError among the replies; rejected minutes are sent again."""
+        """Raises the first BrokerError among the replies; rejected reports are sent again."""
         checked(replies)
         self._unsent.clear()
 
-    def _take(self, minute: int, counts: Counts) -> None:
+    def _report(self, at: float, counts: Counts) -> None:
+        """New counts belong to the minute in which they began; after an outage, to the previous minute."""
+        minute = int(min(max(self._since, at - MINUTE_S), at)) // MINUTE_S
+        self._reported_until = max(at, self._reported_until + 0.001)  # even if the clock was set back
         new = counts.since(self._written or counts)
-        self._unsent = [*self._unsent, (minute, new)][-_MAX_UNSENT:]
-        self._written = counts
+        report = add_history(
+            self._namespace, self.daemon, minute, new, until=self._reported_until, began_at=self._began_at
+        )
+        self._unsent = [*self._unsent, report][-_MAX_UNSENT:]
+        self._written, self._since, self._began_at = counts, at, None
 
     def _write(self, daemon: Daemon) -> list[Command[None]]:
-        commands = [publish_daemon(self._namespace, daemon)]
-        for minute, new in self._unsent:
-            commands += add_history(self._namespace, self.daemon, minute, new)
-        return commands
+        return [publish_daemon(self._namespace, daemon), *chain.from_iterable(self._unsent)]
 
     def _state(self, at: float, values: Values) -> Daemon:
         daemon, kinds = self.describe(at), self._recent.count(at, values)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from chronosd.config.durations import span
 from chronosd.inspector.inspector import HistoryPoint
+from chronosd.inspector.timeline import Timeline
 from chronosd.ipc.metrics import BOUNDS_S
 from chronosd.web.filters import clock, number
 
@@ -19,7 +20,7 @@ _MIN_BAR_HEIGHT = 3.0
 """The height of the smallest bar that is not zero: it has to be seen."""
 
 _MAX_BARS = 100
-_SPARK_BARS = 30
+_SPARK_BARS = 31
 _MAX_S = 2 * BOUNDS_S[-1]
 """Longer waits have no bound in the counters."""
 
@@ -103,27 +104,30 @@ class Part:
         return min(self.total.wait_s(share) or 0.0, _MAX_S)
 
 
-def charts(points: Sequence[HistoryPoint], now: float) -> list[Chart]:
+def charts(timeline: Timeline, now: float) -> list[Chart]:
     """Tasks ended, failed attempts, and the wait before the start; empty if nothing is known yet."""
-    known = [place for place, one in enumerate(points) if one.is_known]
-    if not known:
+    if not any(one.is_known for one in timeline.points):
         return []
-    parts = _together(points, -(-len(points) // _MAX_BARS))
-    times, newest = [one.at for one in parts], _part(points[known[-1] : known[-1] + 1])
+    parts, newest = _together(timeline, _MAX_BARS), _newest(timeline)
+    times = [one.at for one in parts]
     begin = clock(times[0], now)
+    # In the first minute, a rate would exceed the highest bar.
+    minutes = min(newest.minutes, 1.0)
+    period = f"in {span(round(60 * minutes))}" if minutes < 1 else "per minute"
 
     def chart(title: str, value: float, unit: str, values: list[float], tone: str = "") -> Chart:
-        labels = label(values, times, now)
+        *earlier, last = label(values, times, now)
+        labels = (*earlier, f"{last}, so far")
         return Chart(title, number(value), unit, draw(values), labels, number(max(values)), begin, tone=tone)
 
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
     half, most = [one.wait(0.5) for one in parts], [one.wait(0.99) for one in parts]
     return [
-        chart("Attempts", newest.ended, "per minute", [one.ended for one in parts]),
+        chart("Attempts", newest.ended * minutes, period, [one.ended for one in parts]),
         chart(
             "Failed attempts",
-            newest.failed,
-            f"per minute, {share:.1f}%",
+            newest.failed * minutes,
+            f"{period}, {share:.1f}%",
             [one.failed for one in parts],
             "red",
         ),
@@ -140,11 +144,10 @@ def charts(points: Sequence[HistoryPoint], now: float) -> list[Chart]:
     ]
 
 
-def of_queues(points: Sequence[HistoryPoint]) -> dict[str, tuple[float, Bars]]:
+def of_queues(timeline: Timeline) -> dict[str, tuple[float, Bars]]:
     """For each queue, how many attempts end per minute, and small bars for the whole time."""
-    parts = _together(points, -(-len(points) // _SPARK_BARS))
+    parts, newest = _together(timeline, _SPARK_BARS), _newest(timeline)
     names = {name for one in parts for name in one.total.ended}
-    newest = _part([one for one in points if one.is_known][-1:])
     return {
         name: (
             newest.total.ended[name] / newest.minutes,
@@ -154,13 +157,29 @@ def of_queues(points: Sequence[HistoryPoint]) -> dict[str, tuple[float, Bars]]:
     }
 
 
-def _together(points: Sequence[HistoryPoint], size: int) -> list[Part]:
-    """The last part is always whole."""
-    first = len(points) % size if size else 0
-    return [_part(points[start : start + size]) for start in range(first, len(points), size or 1)]
+def _newest(timeline: Timeline) -> Part:
+    """The part whose rates count as current: the last whole point, unless the current point exceeds it.
+
+    A few seconds are not extrapolated while there is a whole point: tasks come in bursts, and daemons of
+    version 0.5 report a minute only after its end.
+    """
+    whole = [one for one in timeline.complete if one.is_known and one.at >= timeline.began_at]
+    if not whole:
+        return _part(timeline, timeline.points, least_s=1.0)
+    parts = [_part(timeline, [one]) for one in (whole[-1], *timeline.current)]
+    return max(parts, key=lambda part: part.ended)
 
 
-def _part(points: Sequence[HistoryPoint]) -> Part:
+def _together(timeline: Timeline, most: int) -> list[Part]:
+    """At most so many parts, which all have the same number of points."""
+    points = timeline.points
+    size = -(-len(points) // most) or 1
+    starts = range(len(points) % size, len(points), size)
+    return [_part(timeline, points[start : start + size]) for start in starts]
+
+
+def _part(timeline: Timeline, points: Sequence[HistoryPoint], least_s: float = 60.0) -> Part:
+    """By default, less than a minute is not extrapolated: its bar grows with the attempts."""
     ended: Counter[str] = Counter()
     failed: Counter[str] = Counter()
     waits: Counter[float] = Counter()
@@ -168,5 +187,5 @@ def _part(points: Sequence[HistoryPoint]) -> Part:
         ended.update(one.ended)
         failed.update(one.failed)
         waits.update(one.waits)
-    seconds = sum(one.seconds for one in points if one.is_known)
-    return Part(points[0].at if points else 0.0, max(seconds / 60, 1.0), HistoryPoint(ended, failed, waits))
+    minutes = max(timeline.counted_s(points), least_s) / 60
+    return Part(points[0].at if points else 0.0, minutes, HistoryPoint(ended, failed, waits))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from starlette.requests import Request
 
-from chronosd.inspector.inspector import HistoryPoint, KindCounts
+from chronosd.inspector.inspector import KindCounts
+from chronosd.inspector.timeline import Timeline
 from chronosd.ipc.metrics import BOUNDS_S, quantile
 from chronosd.web.console.sorting import Columns, table
 from chronosd.web.console.sources import Sources, hours_in
@@ -47,27 +47,27 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The kinds with attempts in the chosen period, by default the busiest first."""
     hours = hours_in(request.query_params)
     history = sources.history[hours]
-    points = await history.get()
-    if points is None and history.error is not None:
+    timeline = await history.get()
+    if timeline is None and history.error is not None:
         raise history.error
-    rows = kind_rows(points or ())
+    rows, points = (kind_rows(timeline), timeline.points) if timeline else ([], ())
     return {
         "hours": hours,
-        "is_read": points is not None,
+        "is_read": timeline is not None,
         "kinds": table(rows, lambda row: row.kind, _COLUMNS, request.query_params, "attempts"),
         "most": _SHOWN,
         "longest_s": BOUNDS_S[-1],
-        "uncounted": sum(point.ended.total() for point in points or ()) - sum(row.attempts for row in rows),
+        "uncounted": sum(point.ended.total() for point in points) - sum(row.attempts for row in rows),
     }
 
 
-def kind_rows(points: Sequence[HistoryPoint]) -> list[KindRow]:
+def kind_rows(timeline: Timeline) -> list[KindRow]:
     """A row for each kind. Rates are averaged over the time for which a daemon has reported."""
     parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
-    for point in points:
+    for point in timeline.points:
         for kind, counts in point.kinds.items():
             parts[kind].append(counts)
-    minutes = sum(point.seconds for point in points if point.is_known) / 60
+    minutes = max(timeline.counted_s(timeline.points), 1.0) / 60
     return [_row(kind, KindCounts.total(some), minutes) for kind, some in parts.items()]
 
 

@@ -10,6 +10,7 @@ from starlette.requests import Request
 
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.inspector import QueueStats
+from chronosd.inspector.timeline import Timeline
 from chronosd.web.console import history
 from chronosd.web.console.attention import items
 from chronosd.web.console.sorting import Columns, table
@@ -37,14 +38,14 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     queues = await sources.queues.get()
     if queues is None:
         raise sources.queues.error or BrokerUnavailable("no answer from Redis yet")
-    examined, letters, points, hosts, local = await asyncio.gather(
+    examined, letters, timeline, hosts, local = await asyncio.gather(
         sources.examination.get(),
         sources.dead_letters.get(),
         sources.history[hours].get(),
         sources.hosts.get(),
         sources.diagnosis.get(),
     )
-    points, hosts = points or (), hosts or Hosts()
+    timeline, hosts = timeline or Timeline(), hosts or Hosts()
     troubled = {finding.daemon for finding in hosts.findings}
     urgent, remarks = items(
         # `hosts` has newer findings about daemons
@@ -54,7 +55,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         [*(local.findings if local else ()), *hosts.findings],
         sources.now(),
     )
-    rates = history.of_queues(points) if len(queues) <= _MAX_SPARKS else {}
+    rates = history.of_queues(timeline) if len(queues) <= _MAX_SPARKS else {}
     columns = dict(_COLUMNS)
     if rates:
         columns["rate"] = "Per minute", lambda queue: rates.get(queue.queue, (0.0,))[0]
@@ -63,7 +64,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "remarks": remarks,
         "is_examined": examined is not None,
         "hours": hours,
-        "charts": history.charts(points, time.time()),
+        "charts": history.charts(timeline, time.time()),
         "queues": table(queues, lambda queue: queue.queue, columns, request.query_params),
         "has_retries": any(one.retry for one in queues),
         "most": _MAX_QUEUES,

@@ -25,11 +25,11 @@ from chronosd.inspector.inspector import (
     Examination,
     Expected,
     Finding,
-    HistoryPoint,
     Inspector,
     QueueStats,
 )
 from chronosd.inspector.levels import without_empty_levels
+from chronosd.inspector.timeline import Timeline, TimelineReader
 from chronosd.ipc.control_client import DaemonStatus
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.dead_letters import DeadLetters, read_dead_letters
@@ -51,10 +51,10 @@ _STACKS_S = 60.0
 """How long the stack of a stuck task is shown before it is requested again."""
 _QUEUES_S = 1.0
 _DAEMONS_S = 2.0
-_HISTORY_S = 15.0
+_HISTORY_S = 2.5
+"""Daemons add to the history every 5 s."""
 _STALE_S = 10.0
 """A value that has been due for so long had no viewer, and a page must not show it as current."""
-"""Daemons write a minute a few seconds after it has ended."""
 
 SPANS = {"1": 3600, "3": 3 * 3600, "24": 86_400, "168": 7 * 86_400}
 """How far back charts can go: seconds by the hours in the URL."""
@@ -202,6 +202,7 @@ class Sources:
             lambda _: self.ask(Inspector.daemons), every_s=_DAEMONS_S
         )
         self.hosts: Recent[Hosts] = Recent(self._read_hosts, every_s=_DAEMONS_S)
+        self._timelines = TimelineReader(self.ask.inspector)
         self.history = {
             hours: Recent(partial(self._read_history, span_s), every_s=_HISTORY_S)
             for hours, span_s in SPANS.items()
@@ -267,8 +268,8 @@ class Sources:
 
         return await asyncio.to_thread(read)  # a large fleet may take longer than a page waits
 
-    async def _read_history(self, span_s: int, _: object) -> tuple[HistoryPoint, ...]:
-        return await self.ask(lambda inspector: inspector.history(self.now() - span_s))
+    async def _read_history(self, span_s: int, _: object) -> Timeline:
+        return await self.ask(lambda _: self._timelines.read(self.now() - span_s))
 
     async def _read_dead_letters(self, previous: DeadLetters | None) -> DeadLetters:
         return await self.ask.in_background(lambda inspector: read_dead_letters(inspector, previous))

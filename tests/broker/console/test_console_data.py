@@ -194,12 +194,41 @@ def test_each_minute_has_what_ended_since_the_last_one(supervised: Supervised) -
     supervised.end("mail", CountedOutcome.POSTPONED)
     supervised.end("mail", CountedOutcome.LOST)
     supervised.announce(10.9)
-    assert supervised.written() == {}
+    assert supervised.written() == {"10 mail": 4}
     supervised.announce(11)
     supervised.announce(11.5)
     supervised.end("other")
     supervised.announce(12.1)
     assert supervised.written() == {"10 mail": 4, "11 other": 1}
+
+
+def test_no_count_is_lost_when_the_clock_is_set_back(supervised: Supervised) -> None:
+    supervised.announce(10)
+    for minute in (10.5, 10.2, 8.5, 8.6):
+        supervised.end("mail")
+        supervised.announce(minute)
+    assert supervised.written() == {"10 mail": 2, "8 mail": 2}
+
+
+def test_an_idle_daemon_adds_to_the_history_once_a_minute(supervised: Supervised) -> None:
+    supervised.end("mail")
+    for at in (600, 605):
+        supervised.announce(at / 60)
+    sent = {}
+    for at in range(610, 730, 5):
+        sent[at] = len(supervised.data.commands(at))
+        supervised.data.confirm([])
+    assert {at: count for at, count in sent.items() if count != 1} == {660: 3, 720: 3}
+
+
+def test_rejected_reports_grow_only_once_a_minute_and_are_added_later(supervised: Supervised) -> None:
+    supervised.announce(10)
+    for at in range(605, 725, 5):
+        supervised.end("mail")
+        commands = supervised.data.commands(at)
+    assert len(commands) == 1 + 2 * 3
+    supervised.announce(12.1)
+    assert supervised.written() == {"10 mail": 12, "11 mail": 12}
 
 
 def test_what_ended_before_there_was_a_console_is_not_added(supervised: Supervised) -> None:

@@ -1,0 +1,20 @@
+"""The history of attempts including the current minute, for the console's charts and its kinds."""
+
+from __future__ import annotations
+
+from chronosd.broker.admin.history import Finished, Timeline, read_timeline
+from chronosd.inspector.inspector import Inspector
+
+__all__ = ["Timeline", "TimelineReader"]
+
+
+class TimelineReader:
+    """Reads timelines, and remembers the points that no longer change."""
+
+    def __init__(self, inspector: Inspector) -> None:
+        self._core = inspector.core
+        self._finished: Finished = {}
+
+    def read(self, since: float) -> Timeline:
+        """The points of `Inspector.history`, and the incomplete points after them. Raises BrokerError."""
+        return self._core.drive(read_timeline(self._core.namespace, since, self._finished))
