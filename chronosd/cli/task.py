@@ -28,6 +28,7 @@ from chronosd.config.durations import span
 from chronosd.errors import BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.task import State
+from chronosd.tracebacks import fold_libraries
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
@@ -126,7 +127,8 @@ def show(named: Named, server: Server, as_json: bool) -> None:
     """Shows everything stored about a task, and why it is waiting.
 
     Without QUEUE, all queues are searched for ID. The command fails if no task has this ID. If ID belongs to
-    a chain or group, the error shows that workflow.
+    a chain or group, the error shows that workflow. On a terminal, calls in libraries are folded; a pipe and
+    --json show them.
 
     \b
     Examples:
@@ -291,5 +293,5 @@ def _attempt(one: TaskAttempt) -> str:
 def _print_stack(title: str, stack: object) -> None:
     if isinstance(stack, str) and stack:
         click.echo(f"\n{title}")
-        for line in stack.splitlines():
+        for line in (fold_libraries(stack) if sys.stdout.isatty() else stack).splitlines():
             click.echo(f"  {shown(line)}".rstrip())
