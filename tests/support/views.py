@@ -28,7 +28,16 @@ def shown(url: str, namespace: str, *words: str) -> str:
     return result.stdout
 
 
+async def get_complete(browser: Visitor, path: str) -> Answer:
+    """A page with all its values: a first visit omits those that are slow to read."""
+    earlier = asyncio.all_tasks()
+    await get(browser, path)
+    while readings := asyncio.all_tasks() - earlier:
+        await asyncio.wait(readings)
+    return await get(browser, path)
+
+
 def page(url: str, namespace: str, path: str) -> str:
-    answer = asyncio.run(get(visitor(url, namespace), path))
+    answer = asyncio.run(get_complete(visitor(url, namespace), path))
     assert answer.status == 200
     return answer.text
