@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from chronosd.config.durations import span
+from chronosd.inspector.history import Timeline
 from chronosd.inspector.inspector import HistoryPoint
-from chronosd.inspector.timeline import Timeline
 from chronosd.ipc.metrics import BOUNDS_S
 from chronosd.web.filters import clock, number
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from starlette.requests import Request
 
+from chronosd.inspector.history import Timeline
 from chronosd.inspector.inspector import KindCounts
-from chronosd.inspector.timeline import Timeline
 from chronosd.ipc.metrics import BOUNDS_S, quantile
 from chronosd.web.console.sorting import Columns, table
 from chronosd.web.console.sources import Sources, hours_in

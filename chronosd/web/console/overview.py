@@ -9,8 +9,8 @@ from typing import Any
 from starlette.requests import Request
 
 from chronosd.errors import BrokerUnavailable
+from chronosd.inspector.history import Timeline
 from chronosd.inspector.inspector import QueueStats
-from chronosd.inspector.timeline import Timeline
 from chronosd.web.console import history
 from chronosd.web.console.attention import items
 from chronosd.web.console.sorting import Columns, table

@@ -20,6 +20,7 @@ from chronosd.handlers.credentials import password_of
 from chronosd.inspector.doctor.daemon import Entry, status_findings
 from chronosd.inspector.doctor.diagnosis import LocalDaemons
 from chronosd.inspector.doctor.hosts import check_hosts
+from chronosd.inspector.history import Timeline, TimelineReader
 from chronosd.inspector.inspector import (
     Daemon,
     Examination,
@@ -29,7 +30,6 @@ from chronosd.inspector.inspector import (
     QueueStats,
 )
 from chronosd.inspector.levels import without_empty_levels
-from chronosd.inspector.timeline import Timeline, TimelineReader
 from chronosd.ipc.control_client import DaemonStatus
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.dead_letters import DeadLetters, read_dead_letters

@@ -8,7 +8,7 @@ from collections import Counter
 from chronosd import Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, KindCounts, add_history
-from chronosd.inspector.timeline import Timeline
+from chronosd.inspector.history import Timeline
 from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals

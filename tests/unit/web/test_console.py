@@ -20,6 +20,7 @@ from starlette.requests import Request
 from chronosd.config.load import parse
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.doctor.daemon import status_findings
+from chronosd.inspector.history import Timeline
 from chronosd.inspector.inspector import (
     Daemon,
     DaemonWorker,
@@ -31,7 +32,6 @@ from chronosd.inspector.inspector import (
     RunningTask,
 )
 from chronosd.inspector.reasons import ErrorPattern, share_out
-from chronosd.inspector.timeline import Timeline
 from chronosd.ipc.control_client import DaemonStatus
 from chronosd.task import State
 from chronosd.web import filters
