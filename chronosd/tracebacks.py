@@ -90,6 +90,8 @@ def fold_libraries(text: str) -> str:
     runs = groupby(range(len(parts)), is_call.__getitem__)
     stacks = [[index for index in indexes if index in library] for has_calls, indexes in runs if has_calls]
     kept = _worth_showing(stacks, library)
+    # A KeyError or AttributeError says little without the call that has raised it.
+    kept.update(stack[-1] for stack in stacks if stack and library[stack[-1]] != "python")
     lines: list[str] = []
     for is_folded, indexes in groupby(range(len(parts)), lambda index: is_call[index] and index not in kept):
         run = [parts[index] for index in indexes]
@@ -155,6 +157,8 @@ def _first_of_each(names: dict[int, str]) -> list[int]:
 
 def _library(path: str) -> str:
     """The name of the library that has this file; empty for a file of the application."""
+    if path == "<template>":  # a Jinja template from a string
+        return ""
     if path.startswith(_OURS):
         return "chronosd"
     if installed := _INSTALLED.match(path):

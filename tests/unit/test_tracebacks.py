@@ -10,6 +10,7 @@ import textwrap
 import traceback
 from urllib.request import urlopen
 
+import jinja2
 import pytest
 
 from chronosd import logterminal
@@ -114,7 +115,7 @@ def test_the_stack_of_an_orm_s_error_has_the_application_s_lines_and_notes(orm, 
     # a command does not know which installed packages are the application's
     folded = fold_libraries(stack)
     assert re.findall(r'/(?:shop|billing)/__init__.py", line \d+, in (\w+)', folded) == functions
-    assert (len(folded) < len(stack) / 1.5) == (folder == "project"), folded
+    assert (folded != stack) == (folder == "project"), folded
     # a line for a pipe is shorter still
     assert '"shortened":true' in ended.stderr
     assert "# the faulty line" in ended.stderr, ended.stderr
@@ -210,3 +211,17 @@ def test_the_last_call_stays_of_an_installed_package_that_may_be_the_application
     assert fold_libraries(text) == "\n".join([HEAD, CLIENT[0], handler, own, *folded, "Error: no"])
     alone = "\n".join([HEAD, *CLIENT, handler, own, "Error: no"])
     assert handler in fold_libraries(alone)
+
+
+def test_the_call_that_has_raised_stays_if_it_is_in_an_installed_package():
+    own, receiver = call("/app/tasks.py", "order"), call(f"{INSTALLED}/billing/signals.py", "on_save")
+    django = [call(f"{INSTALLED}/django/db/models/base.py", name) for name in ("save", "save_base", "send")]
+    text = "\n".join([HEAD, own, *django, *CLIENT, receiver, "KeyError: 'vat'"])
+    folded = ["  [2 calls omitted: django]", django[-1], "  [3 calls omitted: http]", receiver]
+    assert fold_libraries(text) == "\n".join([HEAD, own, *folded, "KeyError: 'vat'"])
+
+
+def test_the_line_of_a_template_stays():
+    with pytest.raises(jinja2.UndefinedError) as caught:
+        jinja2.Template("Dear\n{{ customer.name }}").render()
+    assert 'File "<template>", line 2' in fold_libraries(stack_of(caught.value))

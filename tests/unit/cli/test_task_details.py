@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from chronosd.broker.admin.facts import TaskDetails
@@ -9,6 +11,7 @@ from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.attempts import success_note
 from chronosd.broker.tasks.task_log import LogLine, encode_log
 from chronosd.cli.task import print_task
+from chronosd.handlers.outcome import stack_of
 from chronosd.task import State
 
 ATTEMPTS = b"""[
@@ -89,6 +92,19 @@ Newest stack
   last
 """
     )
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_the_calls_in_libraries_are_folded_only_on_a_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    with pytest.raises(json.JSONDecodeError) as caught:
+        json.loads("{")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    text = printed(capsys, State.ARCHIVED, stack=stack_of(caught.value).encode())
+    assert 'json.loads("{")' in text
+    assert "JSONDecodeError: Expecting" in text
+    assert ("calls omitted: json]" in text, "in raw_decode" in text) == (is_terminal, not is_terminal)
 
 
 def test_a_completed_task_shows_when_and_where_it_ran(capsys: pytest.CaptureFixture[str]) -> None:
