@@ -51,7 +51,7 @@ _FINISHED_S = 300
 
 _BEGAN = re.compile(r"\d+ began (\d+\.\d)")
 
-_MAX_KINDS = 100
+MAX_NAMED_KINDS = 100
 """How many kinds a daemon names in one report: the busiest. The rest are added up under the empty name."""
 
 
@@ -196,10 +196,10 @@ def add_history(
 
 
 def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
-    if len(kinds) <= _MAX_KINDS:
+    if len(kinds) <= MAX_NAMED_KINDS:
         return kinds
     names = sorted(filter(None, kinds), key=lambda kind: -kinds[kind].ended)
-    named = {kind: kinds[kind] for kind in names[:_MAX_KINDS]}
+    named = {kind: kinds[kind] for kind in names[:MAX_NAMED_KINDS]}
     return {**named, "": KindCounts.total(kinds[kind] for kind in kinds.keys() - named.keys())}
 
 

@@ -3,7 +3,7 @@
 -- ARGV     1 seconds until the hash expires  2 field of the daemon  3 the report's time (unix time / 60)
 --          then pairs: field, count; for the field of a kind, several counts separated by spaces
 -- Returns  1, or 0 if this daemon had added that report or a later one
-local history, ttl_s, daemon, minute = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
+local history, ttl_s, daemon, reported_at = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
 
 local function add_counts(field, counts)
   local stored, sums = string.gmatch(redis.call('HGET', history, field) or '', '%d+'), {}
@@ -12,8 +12,8 @@ local function add_counts(field, counts)
   redis.call('HSET', history, field, table.concat(sums, ' '))
 end
 
-if tonumber(redis.call('HGET', history, daemon) or 0) >= minute then return 0 end
-redis.call('HSET', history, daemon, minute)
+if tonumber(redis.call('HGET', history, daemon) or 0) >= tonumber(reported_at) then return 0 end
+redis.call('HSET', history, daemon, reported_at)
 for i = 4, #ARGV, 2 do
   local field, counts = ARGV[i], ARGV[i + 1]
   if string.sub(field, 1, 5) == 'kind ' then

@@ -6,7 +6,7 @@ and those tasks would run twice. Its ``on_dead_letter`` and renamed kinds are pu
 
 Its state follows each announcement. The reply says whether any daemon has a console. While one has, and for
 an hour afterwards, the state includes the running tasks, and this daemon also adds the attempts that have
-ended on it to the history. While none end, it reports to the history only once a minute.
+ended on it to the history. It reports only at the end of a minute without attempts, or with too many kinds.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 from chronosd.broker import server
 from chronosd.broker.admin import on_dead_letter, renamed
 from chronosd.broker.admin.daemons import MAX_KINDS, Daemon, publish_daemon
-from chronosd.broker.admin.history import MINUTE_S, Counts, add_history
+from chronosd.broker.admin.history import MAX_NAMED_KINDS, MINUTE_S, Counts, add_history
 from chronosd.broker.commands import Command, Operation, checked
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import Announced
@@ -152,6 +152,8 @@ class ConsoleData:
         self._since = 0.0
         """When the counts began that are not reported yet."""
         self._reported_until = 0.0
+        self._kinds: set[str] = set()
+        """The kinds with attempts in the current minute."""
         self._unsent: list[list[Command[None]]] = []
         """Reports that Redis has not confirmed yet. Sending a report again is idempotent."""
         self._ended: deque[tuple[float, int]] = deque()
@@ -182,11 +184,15 @@ class ConsoleData:
         counts = self._counts(values)
         if self._written is None:
             self._written = counts
-        has_news = counts != self._written and not self._unsent  # rejected reports grow only once a minute
         if not self.is_wanted:
             self.is_wanted, self._began_at, self._since = True, at, at
-        elif at // MINUTE_S != self._since // MINUTE_S or has_news:
+        elif at // MINUTE_S != self._since // MINUTE_S:
             self._report(at, counts)
+            self._kinds.clear()
+        elif counts != self._written and not self._unsent:  # rejected reports grow only once a minute
+            self._kinds.update(counts.since(self._written).kinds)
+            if len(self._kinds) <= MAX_NAMED_KINDS:  # or each report could add as many fields to the hash
+                self._report(at, counts)
         return self._write(self._state(at, values))
 
     def state_commands(self, at: float) -> list[Command[None]]:

@@ -63,6 +63,22 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     assert kind_rows(Timeline(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
 
 
+def test_the_reports_within_a_minute_do_not_each_name_further_kinds(
+    bench: Bench, inspector: Inspector
+) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    start, sent = (daemon.minute - 1) * 60, []
+    for at in range(5, 70, 5):
+        for number in range(40):
+            daemon.run(f"k{at}-{number}", 0.1)
+        commands = daemon.data.commands(start + at)
+        daemon.data.confirm(bench.runner.run_many(commands))
+        sent += [at] if len(commands) > 1 else []
+    assert sent == [5, 10, 60, 65]
+    first, second = (point.kinds for point in inspector.history() if point.is_known)
+    assert (len(first), KindCounts.total(first.values()).ended, len(second)) == (80 + 100 + 1, 480, 40)
+
+
 def test_an_idle_minute_stores_no_kinds(bench: Bench, inspector: Inspector) -> None:
     daemon = Reporter(bench, "a-1", recently(bench))
     daemon.run("send", 0.2)
