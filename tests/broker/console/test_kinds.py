@@ -8,6 +8,7 @@ from collections import Counter
 from chronosd import Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, KindCounts, add_history
+from chronosd.inspector.history import Timeline
 from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
@@ -59,7 +60,23 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     first.report()
     first.run("send", 4.0, 5, CountedOutcome.ARCHIVED)
     first.report()
-    assert kind_rows(inspector.history()) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
+    assert kind_rows(Timeline(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
+
+
+def test_the_reports_within_a_minute_do_not_each_name_further_kinds(
+    bench: Bench, inspector: Inspector
+) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    start, sent = (daemon.minute - 1) * 60, []
+    for at in range(5, 70, 5):
+        for number in range(40):
+            daemon.run(f"k{at}-{number}", 0.1)
+        commands = daemon.data.commands(start + at)
+        daemon.data.confirm(bench.runner.run_many(commands))
+        sent += [at] if len(commands) > 1 else []
+    assert sent == [5, 10, 60, 65]
+    first, second = (point.kinds for point in inspector.history() if point.is_known)
+    assert (len(first), KindCounts.total(first.values()).ended, len(second)) == (80 + 100 + 1, 480, 40)
 
 
 def test_an_idle_minute_stores_no_kinds(bench: Bench, inspector: Inspector) -> None:
@@ -76,7 +93,7 @@ def test_only_the_busiest_kinds_of_a_minute_are_named(bench: Bench, inspector: I
         daemon.run(f"k{number}", 0.1, 1 if number < 30 else 2)
     daemon.run(OTHER, 0.1, 7)
     daemon.report()
-    attempts = {row.kind: row.attempts for row in kind_rows(inspector.history())}
+    attempts = {row.kind: row.attempts for row in kind_rows(Timeline(inspector.history()))}
     assert attempts == {"": 37} | {f"k{number}": 2 for number in range(30, 130)}
 
 
