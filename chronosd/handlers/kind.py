@@ -16,7 +16,7 @@ from chronosd.broker.tasks.options import EnqueueOptions, KindOptions
 from chronosd.errors import InvalidTask, SignatureMismatch
 from chronosd.handlers.constant_keys import constant_key_warnings, log_warnings
 from chronosd.handlers.policy import AttemptPolicy, PolicyOptions
-from chronosd.task import Task
+from chronosd.task import Child, Task
 
 if TYPE_CHECKING:
     from chronosd.handlers.arguments import Arguments
@@ -235,7 +235,7 @@ def declaration_of(func: Any, kind: str) -> Declaration | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class Call(Child):
     """A function with its arguments. It is accepted wherever a kind and arguments are."""
 
     kind: Kind[Any]

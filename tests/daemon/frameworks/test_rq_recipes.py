@@ -14,11 +14,11 @@ from tests.support.waiting import LONG_S, wait_until
 PROBES = """
 import os, time
 
-@rq_job()
+@rq_job
 def process_id():
     return os.getpid()
 
-@rq_job(timeout=None)
+@handler(queue="queries", timeout=None, retention=500)
 def seconds_left():
     return current_task().deadline_at - time.time()
 """

@@ -1,23 +1,32 @@
-"""Strict mypy and pyright accept right uses of functions, and reject each wrong one."""
+"""Strict mypy and pyright accept right uses of functions, and reject each wrong one.
+
+The same run of each checker covers the examples of the manual.
+"""
 
 import json
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.support.daemon import ROOT
+from tests.support.example_modules import write_examples
 
 pytestmark = pytest.mark.timeout(600)
 
 PROGRAM = """
-from typing import Any, assert_type
+import asyncio
+import time
+from typing import Any, Literal, assert_type
 from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 from chronosd import Chain, Client, Enqueued, Group, Kind, connect, current_task, default_client, handler
-from chronosd import AsyncClient
+import chronosd
+from chronosd import AsyncClient, Signal
+from chronosd import Hanlder  # wrong
 from chronosd.testing import AsyncRecordingClient, RecordingClient, run
 
 @handler(queue="mail", timeout="30s", retry={"base": "1s"}, retry_on=(OSError, KeyError))
@@ -62,7 +71,48 @@ async def right() -> None:
     with connect(RecordingClient()) as client:
         run(welcome.bind(len(client.enqueued)))
 
+def waits_in_a_sync_handler() -> None:
+    task = current_task()
+    print(task.step("now", time.time) + 1, task.run("a", welcome.bind(7)).upper())
+    task.step("untyped", anything)
+    task.sleep("nap", "1d")
+    print(chronosd.__version__.upper(), chronosd.trace.current(), chronosd.errors.SkipRetry)
+
+async def waits_in_an_async_handler() -> None:
+    task = current_task()
+    await task.step("now", time.time)
+    await task.step("print", print, "text")
+    assert_type(await task.step("count", count, "a"), int)
+    assert_type(await task.step("thread", asyncio.to_thread, welcome, 7), str)
+    asyncio.create_task(task.step("branch", count, "a"))
+    await asyncio.gather(task.step("now", time.time), task.sleep("nap", 1), task.run("a", Group()))
+    children = [welcome.bind(7), Chain(), Group()]
+    await task.run("a", children[0])
+    options = {"done": welcome.bind(7), "stop": Signal("stop", type=int | None)}
+    print(await task.first("a", options), await task.first("b", {"all": Group(), "stop": Signal("stop")}))
+    signals = {"yes": Signal("approve")}
+    await task.first("c", signals, timeout="1d")
+
+def earlier_results() -> list[int | None]:
+    task = current_task()
+    print(sum(task.group_results(int)), 2 * task.prev_result(int), task.prev_result(int) is None)
+    print(task.prev_result(Literal["a"]), task.group_results(int | None), task.prev_result())
+    results = task.group_results(int)
+    print([result for result in results if result is not None])
+    return results
+
 async def wrong() -> None:
+    task = current_task()
+    task.step("count", count, "a")  # wrong
+    await task.step("count", count, 1)  # wrong
+    await task.step("mail", welcome, "7")  # wrong
+    await task.step("now", time.time())  # wrong
+    await task.run("a", welcome.enqueue(7))  # wrong
+    await task.run("a", welcome)  # wrong
+    await task.run("a", Signal("approve"))  # wrong
+    await task.first("a", {"yes": "approve"})  # wrong
+    await task.first("a", {"done": welcome.enqueue(7)})  # wrong
+    task.group_results(int)[0].upper()  # wrong
     anything.enqueue(1)  # wrong
     welcome("7")  # wrong
     welcome.enqueue("7")  # wrong
@@ -87,29 +137,46 @@ async def wrong() -> None:
     connect("redis://")  # wrong
     takes_clients(RecordingClient(), RecordingClient())  # wrong
 """
-WRONG = {number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
+WRONG = {
+    ("program.py", number) for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")
+}
+
+# The examples are not strict: they omit annotations, and import modules of the reader's application.
+MYPY_SETTINGS = f"""
+[mypy]
+strict = True
+mypy_path = {ROOT}
+follow_imports = silent
+
+[mypy-manual.*]
+disallow_subclassing_any = False
+disable_error_code = import, no-any-return, no-untyped-call, no-untyped-def, type-arg, untyped-decorator
+"""
 
 
 def check(folder, *command):
     (folder / "program.py").write_text(PROGRAM)
+    write_examples(folder / "manual")
     done = subprocess.run(
-        [sys.executable, "-m", *command, "program.py"], cwd=folder, capture_output=True, text=True
+        [sys.executable, "-m", *command, "program.py", "manual"], cwd=folder, capture_output=True, text=True
     )
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stdout
 
 
 def test_mypy(tmp_path):
-    (tmp_path / "mypy.ini").write_text(f"[mypy]\nstrict = True\nmypy_path = {ROOT}\nfollow_imports = silent")
+    (tmp_path / "mypy.ini").write_text(MYPY_SETTINGS)
     output = check(tmp_path, "mypy", "--no-site-packages")  # our dependencies take most of the time
-    assert {int(line) for line in re.findall(r"program.py:(\d+): error", output)} == WRONG, output
+    errors = re.findall(r"(\w+\.py):(\d+): error", output)
+    assert {(file, int(line)) for file, line in errors} == WRONG, output
 
 
 @pytest.mark.pyright
 def test_pyright(tmp_path, monkeypatch):
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it asks the network for a newer version
-    settings = {"typeCheckingMode": "strict", "extraPaths": [str(ROOT)]}
+    settings = {"typeCheckingMode": "strict", "extraPaths": [str(ROOT)], "useLibraryCodeForTypes": False}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
     output = check(tmp_path, "pyright", "--outputjson", "--pythonpath", sys.executable)
-    lines = {one["range"]["start"]["line"] + 1 for one in json.loads(output)["generalDiagnostics"]}
-    assert lines == WRONG, output
+    errors = json.loads(output)["generalDiagnostics"]
+    places = {(Path(error["file"]).name, error["range"]["start"]["line"] + 1) for error in errors}
+    assert places == WRONG, output
