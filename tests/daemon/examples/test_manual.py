@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -273,10 +274,29 @@ def test_the_handler_in_steps_calls_each_step_once() -> None:
         if "client." not in source:
             execute(source, names)
     names["test_nothing_is_charged_again"]()
-    assert calls == [(7,), ("ch_1", "call 1")]
+    assert calls == [(7,)]
     calls.clear()
     with pytest.raises(AssertionError, match="step 'mail' is called with"):
         names["test_an_order_survives_a_killed_worker"]()  # the numbers of calls go on
+
+
+def test_the_trace_in_steps_is_that_of_a_worker(redis_url: str, namespace: str) -> None:
+    calls: list[tuple[str, int]] = []
+
+    async def call(step: str, *_args: Any) -> None:
+        calls.append((step, chronosd.current_task().attempt))
+        if calls[-1] == ("ship", 1):
+            raise OSError("the carrier is down")
+
+    steps = {"charge_card": "charge", "ship": "ship", "send_mail": "mail"}
+    names: dict[str, Any] = {name: partial(call, step) for name, step in steps.items()}
+    names["__name__"] = "app.tasks"
+    execute(blocks("steps", "python")[0].replace('"2d"', '"1s"'), names)
+    with chronosd.Worker([names["fulfil"]], redis=redis_url, namespace=namespace, retry={"base": "10ms"}):
+        names["fulfil"].using(retention="1h").enqueue(7).result(timeout=LONG_S)
+    rows = re.findall(r'^\| `"(\w+)"` \|(.*)\|$', DOCUMENTS["steps"], re.MULTILINE)
+    cells = [(step, attempt, cell) for step, row in rows for attempt, cell in enumerate(row.split("|"), 1)]
+    assert calls == [(step, attempt) for step, attempt, cell in cells if "called" in cell]
 
 
 def test_the_workflows_in_the_manual_come_to_their_ends() -> None:

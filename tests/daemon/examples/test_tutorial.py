@@ -1,7 +1,8 @@
-"""The tutorial, followed with its own commands and files. Only the site's port is replaced, by a free one."""
+"""The tutorial, followed with its own commands and files. Only the ports are replaced, by free ones."""
 
 import json
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -27,10 +28,13 @@ class Reader:
     def __init__(self, directory, environment):
         self.directory = directory
         self._environment = environment | {"PYTHONUNBUFFERED": "1"}
-        self._port = str(free_ports(1)[0])
+        self._ports = dict(zip(("8000", "9980"), map(str, free_ports(2)), strict=True))
 
     def read(self, section, language="sh"):
-        return [block.replace("8000", self._port) for block in blocks("tutorial", language, section)]
+        return [
+            re.sub("8000|9980", lambda port: self._ports[port[0]], block)
+            for block in blocks("tutorial", language, section)
+        ]
 
     def type(self, script):
         """Returns what the commands print; they must all succeed."""
@@ -50,8 +54,8 @@ class Reader:
         """Keeps a command running until Ctrl-C. Yields a function that waits for its output."""
         log = self.directory.parent / f"{ready}.log"
 
-        def wait_for(text):
-            wait_until(lambda: text in log.read_text(), what=f"{text} in {log}")
+        def wait_for(text, times=1):
+            wait_until(lambda: log.read_text().count(text) >= times, what=f"{text} in {log}")
 
         with log.open("w") as output:
             shell = subprocess.Popen(
@@ -119,6 +123,21 @@ def test_a_reader_gets_from_the_first_task_to_passing_tests(reader):
             wait_for("reloaded")
             assert "0 * * * *" in reader.type(*reader.read("Add a schedule"))
             wait_until(lambda: contents(archive) == {"Tea: 3 euros", "Tea: 4 euros", "Soup of the day"})
+
+            enable, log_in = reader.read("Open the console")[0].splitlines()
+            reader.type(enable)
+            wait_for("reloaded", times=2)
+            assert "http://127.0.0.1:" in reader.type(f"{log_in} --no-browser")
+
+            with tasks.open("a") as file:
+                file.write(*reader.read("Wait for an approval", "python"))
+            wait_for("reloaded", times=3)
+            publish, approve = reader.read("Wait for an approval")
+            reader.type(publish)
+            (waiting,) = wait_until(lambda: reader.tasks("retry"))
+            reader.type(approve.replace("ID", waiting["id"]))
+            published = archive / "published.html"
+            assert wait_until(lambda: published.exists() and published.read_text()) == "Tea: 4 euros\n"
 
     (reader.directory / "test_tasks.py").write_text(*reader.read("Test it", "python"))
     assert "3 passed" in reader.type(*reader.read("Test it"))

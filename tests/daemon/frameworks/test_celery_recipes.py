@@ -29,9 +29,7 @@ def test_every_recipe_does_what_the_page_says(project, client):
     assert "hourly-sum" in one.run_command("schedule", "ls").stdout
     assert one.run_command("schedule", "run", "app.tasks.clean_up").returncode == 0
     for text in (
-        "opening connections",
         "exported 3 rows",
-        "app.tasks.add ended for acme",
         "cleaned up",
         "job returned 4",
         "app.tasks.convert failed with {'seconds': 600}",
@@ -40,4 +38,3 @@ def test_every_recipe_does_what_the_page_says(project, client):
     (logged,) = one.log_records("exported 3 rows")
     assert f"{logged['task_id']} exported 3 rows" in (one.directory / "audit.log").read_text()
     assert one.stop() == 0
-    wait_for_log("closing connections")

@@ -7,6 +7,7 @@ import json
 import re
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -174,9 +175,10 @@ def test_mypy(tmp_path):
 @pytest.mark.pyright
 def test_pyright(tmp_path, monkeypatch):
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it asks the network for a newer version
-    settings = {"typeCheckingMode": "strict", "extraPaths": [str(ROOT)], "useLibraryCodeForTypes": False}
+    venv.create(tmp_path / "empty")  # as for mypy: other libraries take time, and are not the subject
+    settings = {"typeCheckingMode": "strict", "extraPaths": [str(ROOT)]}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
-    output = check(tmp_path, "pyright", "--outputjson", "--pythonpath", sys.executable)
+    output = check(tmp_path, "pyright", "--outputjson", "--pythonpath", tmp_path / "empty/bin/python")
     errors = json.loads(output)["generalDiagnostics"]
     places = {(Path(error["file"]).name, error["range"]["start"]["line"] + 1) for error in errors}
     assert places == WRONG, output
