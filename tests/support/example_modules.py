@@ -43,7 +43,9 @@ def write_examples(package: Path) -> None:
             defined = {symbol.get_name() for symbol in table.get_symbols() if symbol.is_local()}
             defined -= {*re.findall(r"^(\w+) \+=", source, re.MULTILINE)}  # as in Django's settings
             missing = {*_global_names(table)} - defined - {*dir(builtins), "__file__"}
-            imports = "".join(known.get(name, f"from .given import {name}") + "\n" for name in sorted(missing))
+            imports = "".join(
+                known.get(name, f"from .given import {name}") + "\n" for name in sorted(missing)
+            )
             (package / f"{module}.py").write_text(PYRIGHT + imports + source)
             known |= {name: f"from .{module} import {name}" for name in defined} | _imports(source)
 

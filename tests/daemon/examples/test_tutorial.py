@@ -1,8 +1,7 @@
-"""The tutorial, followed with its own commands and files. Only the ports are replaced, by free ones."""
+"""The tutorial, followed with its own commands and files. Only the site's port is replaced, by a free one."""
 
 import json
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -28,13 +27,10 @@ class Reader:
     def __init__(self, directory, environment):
         self.directory = directory
         self._environment = environment | {"PYTHONUNBUFFERED": "1"}
-        self._ports = dict(zip(("8000", "9980"), map(str, free_ports(2)), strict=True))
+        self._port = str(free_ports(1)[0])
 
     def read(self, section, language="sh"):
-        return [
-            re.sub("8000|9980", lambda port: self._ports[port[0]], block)
-            for block in blocks("tutorial", language, section)
-        ]
+        return [block.replace("8000", self._port) for block in blocks("tutorial", language, section)]
 
     def type(self, script):
         """Returns what the commands print; they must all succeed."""
@@ -124,14 +120,12 @@ def test_a_reader_gets_from_the_first_task_to_passing_tests(reader):
             assert "0 * * * *" in reader.type(*reader.read("Add a schedule"))
             wait_until(lambda: contents(archive) == {"Tea: 3 euros", "Tea: 4 euros", "Soup of the day"})
 
-            enable, log_in = reader.read("Open the console")[0].splitlines()
-            reader.type(enable)
-            wait_for("reloaded", times=2)
-            assert "http://127.0.0.1:" in reader.type(f"{log_in} --no-browser")
+            (console,) = reader.read("Open the console")
+            assert "/login?" in reader.type(f"{console.strip()} --no-browser")
 
             with tasks.open("a") as file:
                 file.write(*reader.read("Wait for an approval", "python"))
-            wait_for("reloaded", times=3)
+            wait_for("reloaded", times=2)
             publish, approve = reader.read("Wait for an approval")
             reader.type(publish)
             (waiting,) = wait_until(lambda: reader.tasks("retry"))
