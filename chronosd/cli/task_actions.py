@@ -289,9 +289,10 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too. A
     sleeping task first runs the steps of its `finally` blocks; cancel it again with --force to stop those.
 
-    An async handler is interrupted at its next `await`. A sync handler is interrupted only in a named pool
-    with `concurrency: 1`; if the handler succeeds, so does the task. --force kills the worker. The worker's
-    other tasks finish within `kill_grace`, or start again without using up a retry.
+    An async handler is interrupted at its next `await`. A sync handler is interrupted at its next step, wait
+    or cursor, or at once in a named pool with `concurrency: 1`. If the handler succeeds, so does the task.
+    --force kills the worker. The worker's other tasks finish within `kill_grace`, or start again without
+    using up a retry.
 
     \b
     Examples:
