@@ -20,6 +20,7 @@ pytestmark = pytest.mark.timeout(600)
 PROGRAM = """
 import asyncio
 import time
+from collections.abc import Awaitable
 from typing import Any, Literal, assert_type
 from uuid import uuid4
 from zoneinfo import ZoneInfo
@@ -72,8 +73,11 @@ async def right() -> None:
     with connect(RecordingClient()) as client:
         run(welcome.bind(len(client.enqueued)))
 
+def redis_command() -> Awaitable[Any] | Any: ...
+
 def waits_in_a_sync_handler() -> None:
     task = current_task()
+    task.step("redis", redis_command)
     print(task.step("now", time.time) + 1, task.run("a", welcome.bind(7)).upper())
     task.step("untyped", anything)
     task.sleep("nap", "1d")
@@ -86,6 +90,7 @@ async def waits_in_an_async_handler() -> None:
     assert_type(await task.step("count", count, "a"), int)
     assert_type(await task.step("thread", asyncio.to_thread, welcome, 7), str)
     asyncio.create_task(task.step("branch", count, "a"))
+    asyncio.create_task(task.sleep("timer", 1))
     await asyncio.gather(task.step("now", time.time), task.sleep("nap", 1), task.run("a", Group()))
     children = [welcome.bind(7), Chain(), Group()]
     await task.run("a", children[0])
@@ -138,6 +143,12 @@ async def wrong() -> None:
     connect("redis://")  # wrong
     takes_clients(RecordingClient(), RecordingClient())  # wrong
 """
+STAR_IMPORT = """
+from chronosd import *
+
+errors: list[ChronosError] = []
+headers = {"tenant": "acme"}
+"""
 WRONG = {
     ("program.py", number) for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")
 }
@@ -157,9 +168,11 @@ disable_error_code = import, no-any-return, no-untyped-call, no-untyped-def, typ
 
 def check(folder, *command):
     (folder / "program.py").write_text(PROGRAM)
+    (folder / "star.py").write_text(STAR_IMPORT)
     write_examples(folder / "manual")
+    paths = ["program.py", "star.py", "manual"]
     done = subprocess.run(
-        [sys.executable, "-m", *command, "program.py", "manual"], cwd=folder, capture_output=True, text=True
+        [sys.executable, "-m", *command, *paths], cwd=folder, capture_output=True, text=True
     )
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stdout
