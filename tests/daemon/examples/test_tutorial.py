@@ -50,8 +50,8 @@ class Reader:
         """Keeps a command running until Ctrl-C. Yields a function that waits for its output."""
         log = self.directory.parent / f"{ready}.log"
 
-        def wait_for(text):
-            wait_until(lambda: text in log.read_text(), what=f"{text} in {log}")
+        def wait_for(text, times=1):
+            wait_until(lambda: log.read_text().count(text) >= times, what=f"{text} in {log}")
 
         with log.open("w") as output:
             shell = subprocess.Popen(
@@ -119,6 +119,19 @@ def test_a_reader_gets_from_the_first_task_to_passing_tests(reader):
             wait_for("reloaded")
             assert "0 * * * *" in reader.type(*reader.read("Add a schedule"))
             wait_until(lambda: contents(archive) == {"Tea: 3 euros", "Tea: 4 euros", "Soup of the day"})
+
+            (console,) = reader.read("Open the console")
+            assert "/login?" in reader.type(f"{console.strip()} --no-browser")
+
+            with tasks.open("a") as file:
+                file.write(*reader.read("Wait for an approval", "python"))
+            wait_for("reloaded", times=2)
+            publish, approve = reader.read("Wait for an approval")
+            reader.type(publish)
+            (waiting,) = wait_until(lambda: reader.tasks("retry"))
+            reader.type(approve.replace("ID", waiting["id"]))
+            published = archive / "published.html"
+            assert wait_until(lambda: published.exists() and published.read_text()) == "Tea: 4 euros\n"
 
     (reader.directory / "test_tasks.py").write_text(*reader.read("Test it", "python"))
     assert "3 passed" in reader.type(*reader.read("Test it"))
