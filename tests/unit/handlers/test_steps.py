@@ -261,3 +261,9 @@ def test_a_cursor_is_what_was_set_last() -> None:
     with pytest.raises(PayloadTooLarge, match="the cursor is 70002 bytes long"):
         task.cursor = "x" * 70_000
     assert isinstance(from_exception(SkipRetry("x")), Rejected)
+
+
+def test_a_class_as_the_function_of_a_step_gives_an_instance() -> None:
+    assert task_with().step("charge", Charge, "ch_1", NOON) == Charge("ch_1", NOON)
+    again = task_with(charge=b'{"id":"ch_0","at":"2026-01-01T12:00:00"}')
+    assert again.step("charge", Charge, "ch_1", NOON) == Charge("ch_0", NOON)
