@@ -117,7 +117,7 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
         if slots := [run.key_slot for run in runs if run is not None and run.key_slot]:
             freed.setdefault(index, []).extend(slots)
             worker.picker.note_non_empty(index)
-            # A queue with a rate is fetched only after an offer; the fetch enforces the rate. With
+            # A queue with a `rate_limit` is fetched only after an offer; the fetch enforces the rate. With
             # `max_in_flight`, `_offer_replacements` makes the offer.
             if limit is not None and not limit.max_in_flight:
                 worker.picker.offer(index, len(slots), is_single=True)

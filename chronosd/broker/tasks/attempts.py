@@ -65,8 +65,8 @@ def attempt_fields(
 ) -> dict[str, Any]:
     """The hash fields to write for an attempt that has ended. Without a stack, the earlier one stays."""
     took_s = None if took_s is None else round(took_s, 3)
-    one = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _MAX_ERROR))
-    fields = {Field.ATTEMPTS: orjson.dumps(one)}
+    ended = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _MAX_ERROR))
+    fields = {Field.ATTEMPTS: orjson.dumps(ended)}
     return {**fields, Field.STACK: stack} if stack else fields
 
 
@@ -82,8 +82,8 @@ def read_success(fields: Mapping[str, Any]) -> TaskAttempt | None:
 
 def read_attempts(fields: Mapping[str, Any]) -> tuple[TaskAttempt, ...]:
     """The attempts in a task's hash, oldest first. What is no attempt is left out."""
-    found = [_attempt(one) for one in _objects(fields.get(Field.ATTEMPTS))]
-    crashes = [_crash(one) for one in _objects(fields.get(Field.EVIDENCE))]
+    found = [_attempt(stored) for stored in _objects(fields.get(Field.ATTEMPTS))]
+    crashes = [_crash(stored) for stored in _objects(fields.get(Field.EVIDENCE))]
     return (*crashes, *found)
 
 
@@ -92,20 +92,21 @@ def read_stack(fields: Mapping[str, Any]) -> str:
     if stack := text(fields.get(Field.STACK)):
         return stack
     return next(
-        (str(one["stack"]) for one in reversed(_objects(fields.get(Field.EVIDENCE))) if "stack" in one), ""
+        (str(crash["stack"]) for crash in reversed(_objects(fields.get(Field.EVIDENCE))) if "stack" in crash),
+        "",
     )
 
 
 def read_evidence(fields: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """The worker crashes that count against a task, oldest first, for ``TaskDetails.evidence``."""
-    attempts = [_attempt(one) for one in _objects(fields.get(Field.ATTEMPTS))]
+    attempts = [_attempt(stored) for stored in _objects(fields.get(Field.ATTEMPTS))]
     # Only the newest stack can be matched to its attempt, and an interrupted attempt stores none.
-    with_stack = next((one for one in reversed(attempts) if one.outcome != "interrupted"), None)
+    with_stack = next((attempt for attempt in reversed(attempts) if attempt.outcome != "interrupted"), None)
     stack = text(fields.get(Field.STACK))
     deaths = [
-        crash_evidence(one.at, one.worker, one.error, stack if one is with_stack else "")
-        for one in attempts
-        if one.outcome in ("crashed", "interrupted")
+        crash_evidence(attempt.at, attempt.worker, attempt.error, stack if attempt is with_stack else "")
+        for attempt in attempts
+        if attempt.outcome in ("crashed", "interrupted")
     ]
     crashes = number(fields.get(Field.CRASHES))
     return (*_objects(fields.get(Field.EVIDENCE)), *(deaths[-crashes:] if crashes > 0 else ()))
@@ -116,28 +117,28 @@ def _objects(stored: Any) -> list[dict[str, Any]]:
         known = orjson.loads(stored) if stored else []
     except ValueError:
         return []
-    return [one for one in known if isinstance(one, dict)] if isinstance(known, list) else []
+    return [item for item in known if isinstance(item, dict)] if isinstance(known, list) else []
 
 
-def _attempt(one: Mapping[str, Any]) -> TaskAttempt:
-    attempt, took_s = one.get("attempt"), one.get("took_s")
+def _attempt(stored: Mapping[str, Any]) -> TaskAttempt:
+    attempt, took_s = stored.get("attempt"), stored.get("took_s")
     return TaskAttempt(
         attempt if isinstance(attempt, int) else 0,
-        _seconds(one),
+        _seconds(stored),
         float(took_s) if isinstance(took_s, int | float) else None,
-        str(one.get("worker", "")),
-        str(one.get("outcome", "")),
-        str(one.get("error", "")),
+        str(stored.get("worker", "")),
+        str(stored.get("outcome", "")),
+        str(stored.get("error", "")),
     )
 
 
-def _crash(one: Mapping[str, Any]) -> TaskAttempt:
+def _crash(stored: Mapping[str, Any]) -> TaskAttempt:
     """Up to version 0.1 a task had a list of the crashes of its workers, and of no other attempt."""
     return TaskAttempt(
-        0, _seconds(one), None, str(one.get("worker", "")), "interrupted", str(one.get("cause", ""))
+        0, _seconds(stored), None, str(stored.get("worker", "")), "interrupted", str(stored.get("cause", ""))
     )
 
 
-def _seconds(one: Mapping[str, Any]) -> float:
-    at = one.get("at")
+def _seconds(stored: Mapping[str, Any]) -> float:
+    at = stored.get("at")
     return float(at) if isinstance(at, int | float) else 0.0

@@ -17,10 +17,16 @@ from typing import Final, NamedTuple
 import orjson
 
 from chronosd.broker.keys import SIGNAL_SEPARATOR, Field
+from chronosd.broker.tasks.steps import RACE_MARK, SIGNAL_MARK
 
 NO_VALUE: Final = b"null"
 
-_RECEIPT = re.compile(rb'\[("(?:[^"\\]|\\.)*"),(\d+),(.*)\]\r[\t\r]', re.DOTALL)
+_RECEIPT_MARK: Final = b"\r"
+"""Tells a receipt from a result that is a list. `SIGNAL_MARK` or `RACE_MARK` follows it."""
+
+_RECEIPT = re.compile(
+    rb'\[("(?:[^"\\]|\\.)*"),(\d+),(.*)\]%b[%b%b]' % (_RECEIPT_MARK, SIGNAL_MARK, RACE_MARK), re.DOTALL
+)
 
 
 class SignalValue(NamedTuple):
@@ -43,12 +49,12 @@ class Receipt(NamedTuple):
 
     def encode(self) -> bytes:
         """The caller appends the mark of its sort of step."""
-        return b"[%b,%d,%b]\r" % (orjson.dumps(self.signal), self.position, self.result)
+        return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod
     def of(cls, stored: bytes) -> Receipt | None:
         """From the field of a step; None if that holds anything else."""
-        found = _RECEIPT.fullmatch(stored) if stored[-2:-1] == b"\r" else None
+        found = _RECEIPT.fullmatch(stored) if stored[-2:-1] == _RECEIPT_MARK else None
         try:
             return found and cls(orjson.loads(found[1]), int(found[2]), found[3])
         except ValueError:

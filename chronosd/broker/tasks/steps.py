@@ -171,9 +171,9 @@ class Wait(NamedTuple):
 def store_steps(queue: QueueKeys, stored: Iterable[Stored]) -> Command[NotStored]:
     """Stores fields of running tasks. Idempotent."""
     args: list[Any] = [GROUP, queue.task_prefix]
-    for one in stored:
-        args += (one.entry, one.task_id, len(one.fields))
-        for pair in one.fields.items():
+    for attempt in stored:
+        args += (attempt.entry, attempt.task_id, len(attempt.fields))
+        for pair in attempt.fields.items():
             args += pair
     return call("store_steps", (queue.stream,), args, NotStored._make)
 

@@ -16,7 +16,7 @@ from chronosd.worker.execution import flask_context, forks, sentry
 
 
 class Integrations:
-    """The executor calls these methods in the order of their definition, in the attempt's context.
+    """The executor calls these methods around each attempt.
 
     Args:
         is_in_process: the worker runs in the application's process, where no fork hook detects a child.
@@ -44,7 +44,7 @@ class Integrations:
         flask_context.note_error(error)
 
     def after_handler(self, error: BaseException | None = None) -> None:
-        """The outcome is known. Does not return in a process that the handler has forked."""
+        """The handler has ended. Does not return in a process that the handler has forked."""
         if forks.is_child or (self._host_pid and self._host_pid != os.getpid()):
             forks.exit_child(error)
 
