@@ -18,6 +18,7 @@ from typing import Any
 
 import click
 
+from chronosd.config.command_line import shell_line
 from chronosd.config.durations import span
 from chronosd.wording import escaped, json_text
 
@@ -95,6 +96,11 @@ def shown(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.1f}"
     return escaped(str(value))
+
+
+def pastable(task_id: str) -> str:
+    """An id as one word for a shell if stdout is a terminal: that of a cron task has spaces and stars."""
+    return shell_line([task_id]) if task_id and sys.stdout.isatty() else task_id
 
 
 def shown_lines(text: str) -> str:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, replace
-from itertools import chain, islice
+from itertools import islice
 from textwrap import indent
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,16 @@ import click
 from chronosd.cli.arguments import Named, check_queues, kind_option, limit_option, task_argument
 from chronosd.cli.failure import RUNTIME, explain, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
-from chronosd.cli.output import instant, note, print_fields, print_json, print_table, relative, shown
+from chronosd.cli.output import (
+    instant,
+    note,
+    pastable,
+    print_fields,
+    print_json,
+    print_table,
+    relative,
+    shown,
+)
 from chronosd.cli.task_actions import cancel, rm, run, run_all, signal
 from chronosd.cli.task_errors import errors
 from chronosd.cli.workflow import print_reasons, print_workflow
@@ -27,15 +36,17 @@ from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
-from chronosd.task import State
+from chronosd.task import State, state_named
 from chronosd.tracebacks import fold_libraries
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
     from chronosd.inspector.describe import Fact
     from chronosd.inspector.inspector import GroupStatus, ListedTask, TaskAttempt, TaskDetails, WaitReason
+    from chronosd.inspector.sleepers import Sleeper
 
 
+_LABELS = tuple(state.label for state in State)
 _BRIEF = 60
 _WIDE = 100
 """Characters of the result of a step."""
@@ -50,26 +61,35 @@ for _command in (errors, run, run_all, signal, cancel, rm):
     task.add_command(_command)
 
 
-@task.command("ls", short_help="List the tasks of a queue in a given state.")
-@click.argument("queue", shell_complete=complete_queues)
-@click.argument("state", metavar="STATE", type=click.Choice([state.label for state in State]))
+@task.command("ls", short_help="List tasks, by queue and state.")
+@click.argument("queue", required=False, shell_complete=complete_queues)
+@click.argument("state", metavar="[STATE]", required=False, type=click.Choice(_LABELS))
 @limit_option
 @click.option("--key", metavar="KEY", help="List only tasks with this fairness key.")
 @kind_option
+@click.option(
+    "--waiting/--no-waiting",
+    default=None,
+    help="List only, or leave out, the tasks that sleep or wait for a subtask or a signal.",
+)
 @click.option("--brief", is_flag=True, help="With --json: truncate long arguments.")
 @server_options
 @json_option
 def ls(
-    queue: str,
-    state: str,
+    queue: str | None,
+    state: str | None,
     limit: int,
     key: str | None,
     kind: str | None,
+    waiting: bool | None,
     brief: bool,
     server: Server,
     as_json: bool,
 ) -> None:
-    """Lists the tasks of QUEUE that are in STATE.
+    """Lists the tasks of QUEUE that are in STATE; by default those of all queues, in all states.
+
+    STATE is active, archived, retry, scheduled, pending or completed, and states are listed in that order.
+    The state retry has both failed and waiting tasks.
 
     Pending and active tasks are sorted by age, scheduled and retry tasks by due time, archived tasks by time
     of archiving, and completed tasks by expiry. The list is read in pages, so a task that changes state
@@ -79,42 +99,46 @@ def ls(
 
     \b
     Examples:
+      chronosd task ls
+      chronosd task ls --waiting
       chronosd task ls default archived
       chronosd task ls mail pending --key acme
-      chronosd task ls mail retry --kind email:send
+      chronosd task ls mail retry --kind email:send --no-waiting
       chronosd task ls default pending --limit 1000 --json
     """
-    from chronosd.inspector.describe import options_in
-    from chronosd.inspector.operations import list_tasks
+    from chronosd.inspector import operations
 
-    wanted, levels = State[state.upper()], levels_of(server.config, queue)
-    brief = brief or not as_json
     with server.inspector() as inspector:
-        # one more than is listed shows whether there are more
-        lists = [
-            list_tasks(inspector, level, wanted, limit + 1, brief=brief, key=key, kind=kind)
-            for level in levels
-        ]
-        tasks = list(islice(chain(*lists), limit + 1))
-        if not tasks:
+        if (
+            state is None
+            and queue in _LABELS
+            and queue not in operations.known_queues(inspector, server.config, [])
+        ):
+            queue, state = None, queue
+        if waiting and state not in (None, "retry"):
+            raise click.UsageError(f"waiting tasks are in the state retry, not {state}; leave out STATE")
+        wanted = State.RETRY if waiting else state_named(state) if state else None
+        queues = inspector.queue_names() if queue is None else levels_of(server.config, queue)
+        states = operations.STATES_BY_INTEREST if wanted is None else [wanted]
+        found = operations.tasks_of_queues(
+            inspector,
+            queues,
+            states,
+            limit + 1,
+            brief=brief or not as_json,
+            key=key,
+            kind=kind,
+            sleeping=waiting,
+        )
+        tasks = list(islice(found, limit + 1))  # one more than is listed shows whether there are more
+        tasks, is_more = tasks[:limit], len(tasks) > limit
+        if queue is not None and not tasks:
             check_queues(server, inspector, [queue])
-    tasks, is_more = tasks[:limit], len(tasks) > limit
+        sleepers = {} if as_json else operations.sleepers_among(inspector, tasks)
     if as_json:
         print_json([_listed_as_json(one) for one in tasks])
         return
-    of_active = ["PROGRESS", "OWNER"] if wanted is State.ACTIVE else []
-    used = options_in(tasks)
-    columns = [
-        "ID",
-        "KIND",
-        "RETRIED",
-        _WHEN[wanted],
-        *of_active,
-        *map(str.upper, used),
-        "ARGUMENTS",
-        "ERROR",
-    ]
-    print_table(columns, [_row(one, wanted, used) for one in tasks], details=["OWNER", "ARGUMENTS", "ERROR"])
+    _print_tasks(tasks, sleepers, wanted, with_queues=queue is None, only_waiting=bool(waiting))
     if is_more and sys.stdout.isatty():
         note(f"more tasks exist; pass --limit {10 * limit}, or count them with `{command('queue ls')}`")
 
@@ -170,22 +194,66 @@ _WHEN = {
 }
 
 
-def _row(one: ListedTask, state: State, options: Sequence[str]) -> list[object]:
-    at = {State.PENDING: one.enqueued_at, State.ACTIVE: one.started_at}.get(state, one.at)
-    when = None if at is None else relative(at, time.time())
+def _print_tasks(
+    tasks: Sequence[ListedTask],
+    sleepers: Mapping[tuple[str, str], Sleeper],
+    state: State | None,
+    *,
+    with_queues: bool,
+    only_waiting: bool,
+) -> None:
+    """``state`` is None if the tasks may be in any state."""
+    from chronosd.inspector.describe import options_in
+
+    options = options_in(tasks)
+    columns = [*(["QUEUE"] if with_queues else []), "ID", "KIND"]
+    if only_waiting:
+        columns += ["SINCE", "UNTIL", *map(str.upper, options), "WAITS FOR", "ARGUMENTS"]
+    else:
+        columns += ["STATE", "RETRIED", "ENQUEUED"] if state is None else ["RETRIED", _WHEN[state]]
+        columns += ["PROGRESS", "OWNER"] if state is State.ACTIVE else []
+        columns += [*map(str.upper, options), "ARGUMENTS", "ERROR", *(["WAITS FOR"] if sleepers else [])]
+    rows = []
+    for one in tasks:
+        cells = _cells(one, options)
+        if sleeper := sleepers.get((one.queue, one.id)):
+            cells |= _cells_of_sleeper(sleeper, has_time_column=only_waiting)
+        rows.append([cells.get(name) for name in columns])
+    print_table(columns, rows, details=["OWNER", "ARGUMENTS", "ERROR", "WAITS FOR"])
+
+
+def _cells(one: ListedTask, options: Sequence[str]) -> dict[str, object]:
+    """By column."""
     error = one.problem or one.error or one.last_err
     if one.decision and one.decision != error:
         error = f"({one.decision}) {error}"
-    return [
-        one.id,
-        one.kind or "-",
-        f"{one.retried}/{one.max_retry}" if one.kind else "-",
-        when,
-        *([str(one.progress or "-"), one.consumer] if state is State.ACTIVE else []),
-        *(shortened(str(getattr(one, name)), _BRIEF) or "-" for name in options),
-        shortened(one.args_text, _BRIEF) if one.kind else "-",
-        error or ("(sleeping)" if one.is_sleeping else "-"),
-    ]
+    if one.is_sleeping and not error and not sys.stdout.isatty():
+        error = "(sleeping)"  # scripts look for it
+    return {
+        "QUEUE": one.queue,
+        "ID": pastable(one.id),
+        "KIND": one.kind or "-",
+        "STATE": "waiting" if one.is_sleeping else one.state.label,
+        "RETRIED": f"{one.retried}/{one.max_retry}" if one.kind else "-",
+        _WHEN[one.state]: _from_now(one.at),
+        "ENQUEUED": _from_now(one.enqueued_at),
+        "STARTED": _from_now(one.started_at),
+        "PROGRESS": str(one.progress or "-"),
+        "OWNER": one.consumer,
+        **{name.upper(): shortened(str(getattr(one, name)), _BRIEF) or "-" for name in options},
+        "ARGUMENTS": shortened(one.args_text, _BRIEF) if one.kind else "-",
+        "ERROR": error or "-",
+    }
+
+
+def _cells_of_sleeper(sleeper: Sleeper, *, has_time_column: bool) -> dict[str, object]:
+    since, until = _from_now(sleeper.since), _from_now(sleeper.until)
+    waits_for = sleeper.waits_for if has_time_column or not since else f"{sleeper.waits_for}, since {since}"
+    return {"WAITS FOR": waits_for, "SINCE": since, "UNTIL": until, "DUE": until}
+
+
+def _from_now(at: float | None) -> str | None:
+    return None if at is None else relative(at, time.time())
 
 
 def _listed_as_json(one: ListedTask) -> dict[str, Any]:
@@ -228,6 +296,7 @@ def print_task(
     """Prints the fields, then the attempts that did not succeed and the log, and last the newest stack: the
     place of the error is where one looks first."""
     from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
+    from chronosd.inspector.sleepers import own_sleeps
 
     print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
     print_reasons(reasons)
@@ -244,7 +313,7 @@ def print_task(
         for name, root in found.subtasks.items():
             click.echo(shown(f"  {name}  workflow {root}"))
     open_sleeps = found.open_sleeps
-    if sleeps := {**found.sleeps, **open_sleeps}:
+    if sleeps := own_sleeps(found):
         click.echo("\nSleeps")
         for name, end_at in sleeps.items():
             when = f"until {_since(end_at)}" if name in open_sleeps else _ended(end_at)
@@ -270,6 +339,8 @@ def print_task(
 
 
 def _fact(fact: Fact) -> str:
+    if fact.label == "id":
+        return pastable(fact.text)
     since = None if fact.since is None else f"({relative(fact.since, time.time())})"
     return " ".join(part for part in (instant(fact.at), fact.text, since) if part)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -22,7 +23,7 @@ from chronosd.cli.arguments import (
 )
 from chronosd.cli.failure import OK, RUNTIME, say
 from chronosd.cli.options import Server, complete_queues, json_option, server_options
-from chronosd.cli.output import Progress, instant, note, print_json, print_table, shown
+from chronosd.cli.output import Progress, instant, note, pastable, print_json, print_table, shown
 from chronosd.cli.signal_value import signal_value
 from chronosd.config.command_line import command
 from chronosd.config.durations import is_bare_number
@@ -218,7 +219,10 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
         return
     time = "ARCHIVED" if all(task.state is State.ARCHIVED for task in tasks) else "DUE OR ARCHIVED"
     first = 0 if with_queues else 1
-    rows = [[one.queue, one.id, one.kind, instant(one.at), (one.error or one.last_err)[:60]] for one in tasks]
+    rows = [
+        [one.queue, pastable(one.id), one.kind, instant(one.at), (one.error or one.last_err)[:60]]
+        for one in tasks
+    ]
     print_table(
         ["QUEUE", "ID", "KIND", time, "ERROR"][first:], [row[first:] for row in rows], details=["ERROR"]
     )
@@ -248,6 +252,9 @@ def signal(
     is sent, and otherwise true; a note says which, unless stdin is a terminal. Input that the calling script
     shares is never consumed.
 
+    The task drops a value of the wrong type, and goes on waiting. On a terminal, the command waits up to 2 s
+    to report that; otherwise `task show` does.
+
     \b
     Examples:
       chronosd task signal 5b1c3c9e-... approval true
@@ -255,16 +262,20 @@ def signal(
       ./decide refund-7 | chronosd task signal refund-7 review -
 
     Exit codes: 0 sent; 1 no such task, or it has finished, has stopped waiting or already has this signal;
-    2 invalid value; 3 Redis is unreachable.
+    2 invalid or rejected value; 3 Redis is unreachable.
     """
     from chronosd.inspector.operations import find_task
+    from chronosd.inspector.signals import watch_for_rejection
 
     decoded = signal_value(value)
     with server.inspector() as inspector:
         found = find_task(inspector, server.config, task_id, queue)
         is_sent = inspector.signal(found.id, name, decoded, queue=found.queue, append=append)
-    task = f"task {shown(found.id)} in queue {found.queue}"
-    awaited = [*dict.fromkeys(wait.signal for wait in found.waits if wait.kind == "signal")]
+        task = f"task {shown(found.id)} in queue {found.queue}"
+        awaited = [*dict.fromkeys(wait.signal for wait in found.waits if wait.kind == "signal")]
+        is_watched = is_sent and name in awaited and sys.stdout.isatty() and not as_json
+        if is_watched and (rejection := watch_for_rejection(inspector, found.queue, found.id, name)):
+            raise InvalidTask(f"{task} has rejected the value, and goes on waiting: {shown(rejection)}")
     if is_sent and awaited and name not in awaited:
         note(f"the task is waiting for another signal: {', '.join(map(shown, awaited))}")
     if as_json:

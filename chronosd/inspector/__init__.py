@@ -14,6 +14,9 @@ print. The engine never imports this package.
     selection      does the same across queues
     reasons        groups dead letters by their errors
     waiting        explains why tasks wait
+    sleepers       says what a sleeping task waits for, and since when
+    timeline       lists the steps, subtasks and waits of a task in their order
+    signals        tells whether a task has rejected the value of a signal
     group_status   shows which members of a group have failed
     workflows      outlines a chain or group, and explains what blocks it
     hosts          lists the daemons of all hosts, and sends them orders

@@ -1,7 +1,8 @@
 """Selects the tasks of a queue: by conditions, by a snapshot, or in a search that is limited in time.
 
-The server selects pending tasks by key and kind, from the index if it can. For all other conditions a search
-reads the tasks page by page. It ends after a fraction of a second, and returns the position to continue from.
+The server selects pending tasks by key and kind, from the index if it can. It also passes over runs of failed
+or of sleeping tasks in the retry set. For all other conditions a search reads the tasks page by page. It ends
+after a fraction of a second, and returns the position to continue from.
 
 A snapshot records which tasks a queue has, so that a bulk action spares tasks that arrive before it is
 confirmed. A timestamp would not be enough: Redis does not store when a task entered the retry set, nor when
@@ -22,6 +23,7 @@ from chronosd.broker.admin.facts import ListedTask, describe_briefly
 from chronosd.broker.admin.inspect import KeyAndKind, RowPage, describe_in_full, queue_stats, read_page
 from chronosd.broker.commands import (
     BATCH,
+    BATCH_BYTES,
     Command,
     Operation,
     call,
@@ -247,6 +249,11 @@ def search_tasks(
     size = limit + 1 if matching == Matching() else _PAGE
     found: list[ListedTask] = []
     while True:
+        if state is State.RETRY and matching.sleeping is not None:
+            skipped = yield from send(skip_retries(queue, int(place or 0), sleeping=not matching.sleeping))
+            place, seen = str(int(place or 0) + skipped), seen + skipped
+            if skipped == BATCH and time.monotonic() < until:
+                continue
         page = yield from _read(queue, state, place, size, matching.key_and_kind, brief=brief)
         for row, msg, length in page.rows:
             takes_time = length > (0 if msg is None else _SHORT_BYTES)
@@ -265,6 +272,12 @@ def search_tasks(
             return FoundTasks(tuple(found), "", seen, total)
         if time.monotonic() >= until:
             return FoundTasks(tuple(found), f"{place}_{seen}", seen, total)
+
+
+def skip_retries(queue: QueueKeys, rank: int, *, sleeping: bool) -> Command[int]:
+    """How many sleeping, or failed, tasks follow in a row from a rank of the retry set; up to `BATCH`."""
+    args = [rank, BATCH, queue.task_prefix, BATCH_BYTES, "1" if sleeping else ""]
+    return call("skip_retries", (queue.retry,), args, int)
 
 
 def _matches(queue: QueueKeys, task: ListedTask, matching: Matching) -> Operation[bool]:

@@ -14,6 +14,7 @@ from chronosd.config.command_line import command
 from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.inspector import Inspector, KeyList
+from chronosd.inspector.operations import sleepers_among
 from chronosd.inspector.waiting import limits_in_words
 from chronosd.task import State, state_named
 from chronosd.web.console.listing import for_page, number_in
@@ -33,6 +34,7 @@ _ORDERS = {
 }
 _SHOWN = 50
 _KEYS = 10
+_SLEEPING = {"yes": True, "no": False}
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
@@ -40,6 +42,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     queue, asked = decode(request.path_params["queue"]), request.query_params
     kind, text, since, after = (asked.get(name, "").strip() for name in ("kind", "text", "since", "after"))
     key = asked.get("key", "")  # not stripped: a key may end with a space
+    sleeping = asked.get("sleeping", "") if asked.get("state") == "retry" else ""
     since_at = datetime.fromisoformat(since).timestamp() if since else None
     earlier = number_in(asked, "found") % _SHOWN  # by the requests that have begun to fill this page
 
@@ -58,12 +61,14 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
             after=after,
             limit=_SHOWN - earlier,
             brief=True,
+            sleeping=_SLEEPING.get(sleeping),
         )
         keys = KeyList(queue)
         with suppress(BrokerRefused):  # the tasks can be listed even if the index is damaged
             keys = inspector.queue_keys(queue, _KEYS)
         return {
             "keys": keys,
+            "sleepers": sleepers_among(inspector, found.tasks),
             "details": details,
             "counts": counts,
             "state": state,
@@ -73,6 +78,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     answer = await sources.ask(read)
     state, found = answer["state"], answer["found"]
     given = {"state": state.label, "kind": kind, "key": key, "text": text, "since": since}
+    given["sleeping"] = sleeping if sleeping in _SLEEPING else ""
     chosen = {name: value for name, value in given.items() if value}
     config = sources.config.all_queues.get(queue)
     workers = [one for one in answer["details"].consumers if not (one.is_recoverer or one.is_stale)]
@@ -90,7 +96,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "is_filtered": bool(kind or key or text or since),
         "after": after,
         "tab_query": urlencode({name: value for name, value in chosen.items() if name in ("kind", "key")}),
-        "order": _ORDERS[state],
+        "order": "" if sleeping == "yes" else _ORDERS[state],
+        "filter_query": urlencode({name: value for name, value in chosen.items() if name != "sleeping"}),
         "next": f"?{urlencode(following)}" if found.next else "",
         "first": f"?{urlencode(chosen)}",
         "kinds": sorted(sources.config.handlers),

@@ -13,6 +13,8 @@ from chronosd.config.command_line import command
 from chronosd.errors import BrokerError
 from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
 from chronosd.inspector.inspector import TaskDetails, WaitReason
+from chronosd.inspector.operations import timeline_of
+from chronosd.inspector.sleepers import ends_at
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
 from chronosd.web.console.listing import for_page
@@ -33,13 +35,12 @@ _TIMES = {
     State.COMPLETED: "Kept until",
 }
 
-_MAX_STEPS = 500
-
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """Everything that is known of the task."""
     queue, task_id = decode(request.path_params["queue"]), decode(request.path_params["task"])
     task = await sources.ask(lambda inspector: inspector.show_task(queue, task_id, brief=True))
+    timeline = await sources.ask(lambda inspector: timeline_of(inspector, task))
     reasons: Sequence[WaitReason] = ()
     group = None
     with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
@@ -48,7 +49,6 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     state = State.ACTIVE if task.entry else task.state
     message = task.message
     error = task.error or (message.last_err if message else "") or task.problem
-    steps = [name for name in task.steps if name not in task.sleeps]
     return {
         "task": replace(
             task,
@@ -68,26 +68,29 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "log": log_rows(task.log) if task.log else [],
         "args": pretty(task.args) if message and not task.problem else "",
         "result": pretty(task.result) if message and message.result else "",
-        "steps": [(name, task.step_text(name, pretty=True)) for name in steps[:_MAX_STEPS]],
-        "more_steps": max(len(steps) - _MAX_STEPS, 0),
-        "reasons": [one for one in reasons if one.code != "not-due"],  # the heading has the time
+        "timeline": timeline,
+        "reasons": [reason for reason in reasons if not _is_shown_elsewhere(reason, task)],
         "buttons": buttons_for(queue, key=task.key),
         "is_sleeping": task.is_sleeping,
-        "sleeps": {**task.sleeps, **task.open_sleeps},
-        "open_sleeps": task.open_sleeps,
+        "ends_at": ends_at(task) if task.is_sleeping else None,
         "step_errors": errors_in_words(task),
         "group": group and replace(group, failed=tuple(map(for_page, group.failed))),
         "cursor": "" if task.cursor is None else pretty(task.cursor),
         "workflow_id": workflow_of(task.id),
         "place": [fact for fact in facts_of(task) if fact.label in ("chain", "group")],
-        "times": [
-            (_TIMES[place], at) for place, at in task.places.items() if place in _TIMES and not task.waits_for
-        ],
+        "times": [(_TIMES[place], at) for place, at in task.places.items() if place in _TIMES],
         "can_restart": task.has_steps or task.cursor is not None,
         "details": list(_details(task)),
         "is_cancelled": task.is_cancelled,
         "show_command": command("task show", queue, task_id),
     }
+
+
+def _is_shown_elsewhere(reason: WaitReason, task: TaskDetails) -> bool:
+    """The heading has the time, and the list of steps has the waits, but no remedy for a lost child."""
+    if reason.code == "subtask":
+        return command("task run", task.queue, task.id) not in reason.remedy
+    return reason.code in ("not-due", "signal", "sleep")
 
 
 def _without_error(stack: str, error: str) -> str:

@@ -92,7 +92,7 @@ def test_a_sleep_is_shown_as_a_sleep(
     )
     text = page(bench_url, namespace, "/tasks/q/a")
     assert "Sleeping</span> until " in text
-    assert "<dt>cool off<dd>until " in text
+    assert re.search(r">cool off</span> <small>sleep</small>.*\n.*waiting</span> <small>until ", text)
     assert str(int(task.sleeps["cool off"])) not in text
     inspector.run_task("a", "q")
     assert "cool off  ended early" in shown(bench_url, namespace, "q", "a")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import pytest
@@ -79,8 +80,8 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
     assert f"task signal {parent.id} reject" in printed
     assert "next deadline" in printed
     assert "Sleeps\n  nap  until " in printed
-    assert html.count("Open the subtask") == 2
-    assert "<dt>nap<dd>until " in html
+    assert html.count(">child</a>") == 2
+    assert re.search(r">nap</span> <small>sleep</small>.*\n.*waiting</span> <small>until ", html)
     assert " at the latest" in html
     assert timeout_of(parent).endswith(
         f"it is waiting for its child, the workflow {first!r} and for its child, the workflow {second!r}"
@@ -172,6 +173,6 @@ def test_doctor_and_the_console_know_the_options_of_a_race(flow, inspector, benc
     assert flow.fetch() == []
     assert "deadlock" in {finding.code for finding in inspector.examine().findings}
     html = page(bench_url, namespace, f"/tasks/default/{parents[0].id}")
-    assert ("race[done]" in html, "&lt;script&gt;" in html, MARKUP in html) == (True, True, False)
-    assert "n the race" in html
+    assert (">done</span>" in html, "&lt;script&gt;" in html, MARKUP in html) == (True, True, False)
+    assert "<small>race: " in html
     assert f"the signal {MARKUP!r}" in timeout_of(parents[0])

@@ -238,7 +238,7 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     has(inspector, "retry", retry=5)
     page = tab()
     log_in(page, shop, "queues/retry?state=retry")
-    assert page.get_by_role("cell", name="sleeping").count() == 2
+    assert page.get_by_role("cell", name="Waits for sleep 'trial'").count() == 2
     press(page, "Delete all…")
     page.get_by_text("Sleeping tasks are kept.").wait_for()
     inspector.run_task(later.id, "retry")

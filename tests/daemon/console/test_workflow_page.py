@@ -83,9 +83,8 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
 
     first, page = waiting_child(), tab(width=390)
     log_in(page, running, f"find?q={parent.id}")
-    page.get_by_role("link", name="Open the subtask").click()
     page.get_by_role("link", name="wait:approve").click()
-    expect(page.locator(".reason")).to_contain_text("waits for the signal 'first'")
+    expect(page.locator("#steps li")).to_contain_text("first signal")
     client.cancel(first)
     wait_until(lambda: client.status(parent).done)
     page.get_by_role("link", name="Open the workflow").click()
@@ -107,6 +106,7 @@ def test_a_sleeping_task_is_cancelled_and_resumed(
     page = tab(width=390)
     log_in(page, running, f"tasks/default/{task.id}")
     page.get_by_role("button", name="Cancel").click()
+    expect(page.locator(".ask")).to_contain_text("first runs its clean-up")
     page.get_by_role("button", name="Cancel this task").click()
     expect(page.locator(".notice")).to_contain_text("1 task cancelled, and archived with its steps")
     page.get_by_role("button", name="Run again").click()

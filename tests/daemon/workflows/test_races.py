@@ -253,7 +253,7 @@ def test_views_name_the_options_of_a_race_and_the_command_appends(daemon, client
     ]
     text = running.run_command("task", "show", task.id).stdout
     assert "in the race 'race', the task waits for its subtask 'race[blocked]'" in " ".join(text.split())
-    assert f"task signal {task.id} approve true --queue default --append" in text
+    assert f"task signal {task.id} approve JSON --queue default --append" in text
 
     chat = asleep(client, jobs.chat.bind())
     for value in ("1", "2"):

@@ -1,0 +1,22 @@
+-- Purpose  Counts the tasks in a row of the retry set that a search for sleeping or for failed tasks need not read.
+--          Changes nothing.
+-- KEYS     1 retry (zset)
+-- ARGV     1 the rank at which to begin  2 the most to count  3 task key prefix
+--          4 budget (message bytes that it may read)  5 '1' to count sleeping tasks, '' to count failed ones
+-- Returns  their number; it stops at any task whose message is missing, unusual or beyond the budget
+local first, most, prefix, budget = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
+local counts_sleepers = ARGV[5] == '1'
+
+local function is_counted(msg)
+  if string.find(msg, ',"last_err":"[^"]') then return not counts_sleepers end -- in a string, quotes are escaped
+  return counts_sleepers and string.find(msg, ',"max_retry":', 1, true) and not string.find(msg, '"last_err"', 1, true)
+end
+
+local ids = redis.call('ZRANGE', KEYS[1], first, first + most - 1)
+for i, id in ipairs(ids) do
+  local size = redis.pcall('HSTRLEN', prefix .. id, 'msg')
+  if type(size) ~= 'number' or size == 0 or size > budget then return i - 1 end
+  budget = budget - size
+  if not is_counted(redis.call('HGET', prefix .. id, 'msg')) then return i - 1 end
+end
+return #ids

@@ -1,0 +1,166 @@
+"""The steps, subtasks and waits of one task as a list, in the order of its handler's calls.
+
+That order is known up to the task's last sleep (`chronosd.broker.workflows.journal`). Other calls follow by
+name, the finished ones first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+from chronosd.broker.admin.facts import TaskDetails
+from chronosd.broker.commands import Operation, send
+from chronosd.broker.keys import Field, Namespace
+from chronosd.broker.tasks.steps import Wait, is_result_field
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
+from chronosd.broker.workflows.reader import find_record, read_record
+from chronosd.broker.workflows.status import WorkflowPart
+from chronosd.errors import BrokerError
+from chronosd.handlers.step_sorts import CHILD_MARK, RACE_MARK, SIGNAL_MARK
+from chronosd.inspector.sleepers import own_sleeps, read_steps, stopping_subtask, waiting_since
+from chronosd.wording import counted
+
+Sort = Literal["step", "sleep", "subtask", "signal", "race"]
+Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
+"""``open``: it has no outcome, but the task does not sleep in it now."""
+
+_MARKS: Final[Mapping[bytes, Sort]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
+
+_MAX_ENTRIES: Final = 500
+"""Of the finished calls, and again of the others."""
+_MAX_CHILDREN: Final = 30
+"""Each takes a few round trips to read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Child:
+    """The workflow of a subtask that has no result yet."""
+
+    id: str
+    state: str = ""
+    """That of its only task, which may be ``sleeping``, or else of the workflow; empty if it was not read."""
+    kinds: str = ""
+    progress: str = ""
+    """Such as ``2 of 3 tasks succeeded``; empty for a single task."""
+    task: WorkflowPart | None = None
+    """Its only task, if that is stored."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One call of the handler, or one option of a race."""
+
+    name: str
+    sort: Sort
+    status: Status
+    result: str = ""
+    """As JSON, as far as it was read."""
+    error: str = ""
+    """The failure of a subtask, or why the last value of a signal was rejected."""
+    until: float | None = None
+    """Unix seconds: the end of a sleep, or when a wait times out."""
+    signal: str = ""
+    child: Child | None = None
+    options: tuple[Entry, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The calls of a task."""
+
+    entries: tuple[Entry, ...] = ()
+    unlisted: int = 0
+    is_ordered: bool = False
+    """Whether the order of all entries is known."""
+    waiting_since: float | None = None
+
+
+def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline]:
+    """Reads the order of a task's calls, and the states of its children. Raises BrokerError."""
+    if not (task.steps or task.waits or task.subtasks):
+        return Timeline()
+    fields = yield from send(read_steps(namespace.queue(task.queue), task.id))
+    stored = {name.removeprefix(Field.STEP): raw for name, raw in fields.items() if is_result_field(name)}
+    waits = {name: wait for name, raw in stored.items() if (wait := Wait.of(raw))}
+    children = {}
+    for name in sorted(task.subtasks, key=_naturally)[:_MAX_CHILDREN]:
+        with suppress(BrokerError):  # it may be damaged, or on a node that is down
+            children[name] = yield from _read_child(namespace, task.subtasks[name], task.queue)
+    entries = [*_finished(task, stored), *_unfinished(task, waits, children)]
+    places = {name: place for place, name in enumerate(Journal.of(fields.get(JOURNAL_NOTE)).calls)}
+    entries.sort(key=lambda e: (places.get(e.name, len(places)), e.status != "done", _naturally(e.name)))
+    done = [entry.name for entry in entries if entry.status == "done"]
+    others = [entry.name for entry in entries if entry.status != "done"]
+    unlisted = {*done[_MAX_ENTRIES:], *others[_MAX_ENTRIES:]}
+    listed = tuple(entry for entry in entries if entry.name not in unlisted)
+    is_ordered = all(entry.name in places for entry in listed)
+    return Timeline(listed, len(unlisted), is_ordered, waiting_since(task, fields))
+
+
+def _naturally(name: str) -> str:
+    """Sorts ``page 9`` before ``page 10``."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
+
+
+def _finished(task: TaskDetails, stored: Mapping[str, bytes]) -> Iterator[Entry]:
+    """Also the sleeps: the present one may be stored as done."""
+    open_sleeps = task.open_sleeps
+    for name, end_at in own_sleeps(task).items():
+        status: Status = "done" if name not in open_sleeps else "waiting" if task.is_sleeping else "open"
+        yield Entry(name, "sleep", status, until=end_at)
+    for name in task.steps.keys() - task.sleeps.keys():
+        sorts = (sort for mark, sort in _MARKS.items() if stored.get(name, b"").endswith(mark))
+        yield Entry(name, next(sorts, "step"), "done", task.step_text(name))
+
+
+def _unfinished(task: TaskDetails, waits: Mapping[str, Wait], children: Mapping[str, Child]) -> list[Entry]:
+    awaited = {wait.name for wait in task.waits} if task.is_sleeping else set()
+    stopping = {stopping_subtask(name, task.subtasks) for name in awaited}
+    by_race: dict[str, list[Entry]] = {}
+    for name, wait in waits.items():
+        if wait.has_event and name not in task.steps:
+            status = _status(wait, is_awaited=name in awaited, is_stopping=name in stopping)
+            entry = Entry(name, "signal", status, until=wait.until or None, signal=wait.signal or name)
+            if wait.child:
+                child = children.get(name, Child(wait.child))
+                entry = replace(entry, sort="subtask", signal="", child=child, error=wait.error)
+            else:
+                entry = replace(entry, error=task.rejected_signals.get(entry.signal, ""))
+            by_race.setdefault(wait.race, []).append(entry)
+    entries = by_race.pop("", [])
+    return entries + [_race(name, options) for name, options in by_race.items() if name not in task.steps]
+
+
+def _status(wait: Wait, *, is_awaited: bool, is_stopping: bool) -> Status:
+    if wait.failed_id:
+        return "failed"
+    if is_stopping or (wait.is_abandoned and is_awaited):
+        return "stopping"
+    return "waiting" if is_awaited else "cancelled" if wait.is_abandoned else "open"
+
+
+def _race(name: str, options: list[Entry]) -> Entry:
+    statuses = {option.status for option in options}
+    urgent: tuple[Status, ...] = ("waiting", "stopping", "failed", "open")
+    status = next((status for status in urgent if status in statuses), options[0].status)
+    options.sort(key=lambda option: _naturally(option.name))
+    named = [replace(option, name=option.name[len(name) + 1 : -1], until=None) for option in options]
+    return Entry(name, "race", status, until=options[0].until, options=tuple(named))
+
+
+def _read_child(namespace: Namespace, root: str, near: str) -> Operation[Child]:
+    if (record := (yield from find_record(namespace, root, [near]))) is None:
+        return Child(root, "not stored")
+    kinds = ", ".join(dict.fromkeys(planned.kind for planned in record.tasks))
+    is_single = len(record.tasks) == 1
+    reading = yield from read_record(namespace, record, is_brief=not is_single)
+    if not is_single:
+        progress = f"{reading.progress.done:,} of {counted(len(reading.labels), 'task')} succeeded"
+        return Child(root, reading.state, kinds, progress)
+    (task,) = reading.workflow().tasks
+    state = "sleeping" if task.state == "retry" and not task.error else task.state
+    return Child(root, state, kinds, task=task if task.is_stored else None)
