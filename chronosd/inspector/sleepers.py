@@ -6,7 +6,7 @@ after a provisional sleep. The time at which a wait ends is in its step.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from chronosd.broker.admin.facts import ListedTask, OpenWait, TaskDetails
@@ -19,6 +19,9 @@ from chronosd.wording import shortened
 
 _STOPPING: Final = " (stopping)"
 """Follows the name of a cancelled subtask in the timer after which its parent checks that all has stopped."""
+
+_SORTS: Final = ("signal", "subtask", "sleep")
+"""Signals are named first, because an operator may have to send them."""
 
 _MAX_NAMED: Final = 3
 _READ_AT_ONCE: Final = 50
@@ -88,7 +91,8 @@ def own_sleeps(task: TaskDetails) -> dict[str, float]:
 
 
 def _in_words(task: TaskDetails) -> str:
-    names: Sequence[str] = [*dict.fromkeys(_named(wait, task) for wait in task.waits)] or ["sleep"]
+    waits = sorted(task.waits, key=lambda wait: (_SORTS.index(wait.kind), wait.name))
+    names = [*dict.fromkeys(_named(wait, task) for wait in waits)] or ["sleep"]
     is_race = all(wait.race for wait in task.waits) and len({wait.race for wait in task.waits}) == 1
     rest = f" and {len(names) - _MAX_NAMED:,} more" if names[_MAX_NAMED:] else ""
     return (" or " if is_race else ", ").join(names[:_MAX_NAMED]) + rest

@@ -26,7 +26,7 @@ from chronosd.wording import counted
 
 Sort = Literal["step", "sleep", "subtask", "signal", "race"]
 Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
-"""``open``: it has no outcome, but the task does not sleep in it now."""
+"""``open``: it has no outcome, and the task is awake or has ended."""
 
 _MARKS: Final[Mapping[bytes, Sort]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
 
@@ -123,7 +123,7 @@ def _unfinished(task: TaskDetails, waits: Mapping[str, Wait], children: Mapping[
     by_race: dict[str, list[Entry]] = {}
     for name, wait in waits.items():
         if wait.has_event and name not in task.steps:
-            status = _status(wait, is_awaited=name in awaited, is_stopping=name in stopping)
+            status = _status(wait, task, is_awaited=name in awaited, is_stopping=name in stopping)
             entry = Entry(name, "signal", status, until=wait.until or None, signal=wait.signal or name)
             if wait.child:
                 child = children.get(name, Child(wait.child))
@@ -135,12 +135,14 @@ def _unfinished(task: TaskDetails, waits: Mapping[str, Wait], children: Mapping[
     return entries + [_race(name, options) for name, options in by_race.items() if name not in task.steps]
 
 
-def _status(wait: Wait, *, is_awaited: bool, is_stopping: bool) -> Status:
+def _status(wait: Wait, task: TaskDetails, *, is_awaited: bool, is_stopping: bool) -> Status:
     if wait.failed_id:
         return "failed"
     if is_stopping or (wait.is_abandoned and is_awaited):
         return "stopping"
-    return "waiting" if is_awaited else "cancelled" if wait.is_abandoned else "open"
+    if is_awaited:
+        return "waiting"
+    return "cancelled" if wait.is_abandoned or task.is_sleeping else "open"
 
 
 def _race(name: str, options: list[Entry]) -> Entry:

@@ -114,7 +114,7 @@ def test_listings_of_steps_decode_no_long_result(
 def test_a_page_lists_only_some_of_many_steps(bench: Bench, bench_url: str, namespace: str) -> None:
     sleep(bench, {f"step:turn {number}": b"1" for number in range(600)}, 60)
     text = page(bench_url, namespace, "/tasks/q/a")
-    assert (text.count("<dt>turn "), "And 100 more" in text) == (500, True)
+    assert (text.count(">turn "), "And 100 more" in text) == (500, True)
 
 
 def test_a_sleep_that_ends_early_is_shown_until_its_real_end(bench: Bench, inspector: Inspector) -> None:

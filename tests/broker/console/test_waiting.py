@@ -64,21 +64,31 @@ def sleep(parent, fields, delay_s):
     assert parent.flow.run(finish.retry(parent.queue, [retried])) == []
 
 
-@pytest.mark.parametrize("few_sleep", [True, False], ids=["sleepers", "retries"])
-def test_three_tasks_are_found_behind_100000_of_the_other_sort(flow, bench_url, namespace, say, few_sleep):
+@pytest.fixture
+def fill(flow):
+    """Writes retries with numbers as ids. Deletes them again, because the check after a test reads each."""
     queue = flow.queue("default")
     flow.client.enqueue("registers the queue")
-    fill = """
-        for i = ARGV[3], ARGV[4] do
-          redis.call('HSET', ARGV[1] .. i, 'msg', ARGV[2], 'state', 4)
-          redis.call('ZADD', KEYS[1], 4e9 + i, i)
-        end
-    """
-    for first, last, sleeps in ((1, 100_000, not few_sleep), (100_001, 100_003, few_sleep)):
-        message = Message("a", "k", "default", b'{"last_err":"x"}', last_err="" if sleeps else "boom")
+
+    def for_each(first, last, lua, *args):
         for start in range(first, last + 1, 10_000):
-            args = (queue.task_prefix, encode(message, State.RETRY), start, min(start + 9999, last))
-            flow.redis.eval(fill, 1, queue.retry, *args)
+            script = f"for i = ARGV[1], ARGV[2] do {lua} end"
+            flow.redis.eval(script, 1, queue.retry, start, min(start + 9999, last), queue.task_prefix, *args)
+
+    def write(first, last, *, sleeps):
+        message = Message("a", "k", "default", b"{}", last_err="" if sleeps else "boom")
+        lua = "redis.call('HSET', ARGV[3] .. i, 'msg', ARGV[4]) redis.call('ZADD', KEYS[1], 4e9 + i, i)"
+        for_each(first, last, lua, encode(message, State.RETRY))
+
+    yield write
+    for_each(1, flow.redis.zcard(queue.retry), "redis.call('DEL', ARGV[3] .. i)")
+    flow.redis.unlink(queue.retry)
+
+
+@pytest.mark.parametrize("few_sleep", [True, False], ids=["sleepers", "retries"])
+def test_three_tasks_are_found_behind_100000_of_the_other_sort(fill, bench_url, namespace, say, few_sleep):
+    fill(1, 100_000, sleeps=not few_sleep)
+    fill(100_001, 100_003, sleeps=few_sleep)
     few = ["100001", "100002", "100003"]
 
     listed = json.loads(say("ls", "default", "retry", "--waiting" if few_sleep else "--no-waiting", "--json"))
@@ -118,7 +128,7 @@ def test_lists_say_what_a_task_waits_for_and_since_when(parent, say, read):
     children = parent.children(1)
     store(parent, Journal().fields_after(["child 0"], time.time() - 7230))
     parent.sleep_in(children | {"approve": Wait()})
-    waits_for = "subtask 'child 0', signal 'approve'"
+    waits_for = "signal 'approve', subtask 'child 0'"
     assert re.search(rf"parent +2h[^\n]* ago +- +{waits_for}", say("ls", "--waiting"))
     assert re.search(rf"parent +0/25 +- .*{waits_for}, since 2h", say("ls", "default", "retry"))
     for path in ("/waiting", "/queues/default?state=retry&sleeping=yes"):

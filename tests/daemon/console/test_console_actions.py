@@ -245,6 +245,7 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     has(inspector, "retry", retry=6)
     press(page, "Delete 3 tasks")
     says(page, "(?<!of )3 tasks of retry deleted")
+    page.locator(".choice").get_by_role("link", name="Waiting").click()
     press(page, "Delete sleeping…")
     press(page, "Delete 2 sleeping tasks")
     says(page, "(?<!of )2 tasks of retry deleted")

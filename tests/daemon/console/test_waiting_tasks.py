@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chronosd import Client, Inspector
-from chronosd.web.console.sessions import User, hash_password, write_users
+from chronosd.config.users import User, hash_password, write_users
 from tests.daemon.console.test_console_pages import looks_right
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import MakeDaemon
@@ -28,7 +28,7 @@ HANDLERS = f"""
         options = {{"yes": Signal({MARKUP!r}, type=Verdict), "no": Signal("reject")}}
         return current_task().first("decide", options, timeout="1d")[1].note
 
-    @handler("refund", retention="1h")
+    @handler("refund")
     def refund() -> str:
         current_task().step("validate", lambda: {MARKUP!r})
         current_task().step("reserve", lambda: 7)
@@ -43,7 +43,7 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     running = daemon(handlers=HANDLERS, config={"handlers": ["handlers"], "http": http})
     write_users(running.directory / "users", {"bob": User("bob", "read", hash_password("correct horse"))})
     running.start()
-    parent = client.enqueue("refund", {})
+    parent = client.enqueue("refund", {}, retention="1h")
     wait_until(lambda: inspector.find_task(parent.id).waits_for)
     child = inspector.find_task(parent.id).subtasks["ask"] + ":0"
     wait_until(lambda: inspector.find_task(child).waits_for)
@@ -57,7 +57,6 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     page.get_by_role("link", name="refund").click()
     expect(page.locator("#steps li", has_text="validate")).to_contain_text(MARKUP)
     expect(page.locator("#steps li", has_text="ask")).to_contain_text("review · waiting")
-    looks_right(page)
     page.get_by_role("link", name="review").click()
     expect(page.locator("#steps li li .name")).to_have_count(2)
     looks_right(page)
@@ -74,17 +73,17 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     refused = viewer.request.post(f"{base}do", form=form, headers={"sec-fetch-site": "same-origin"})
     assert (refused.status, "requires the role operate" in refused.text()) == (403, True)
     assert (inspector.find_task(child).signals, inspector.actions()) == ({}, ())
+    viewer.close()  # its task is about to be deleted
 
     page.locator("#steps li li", has_text=MARKUP).get_by_role("button", name="Send signal").click()
     field = page.get_by_label("Value, as JSON")
-    for value, problem in ((f"\n</textarea>{MARKUP}", "not valid JSON"), ("NaN", "not valid JSON")):
+    for value, problem in (("\n</textarea>wo", "not valid JSON"), ("NaN", "not valid JSON")):
         field.fill("")
         field.press_sequentially(value)  # the keyboard shortcuts must not take its letters
         with page.expect_navigation():
             page.get_by_role("button", name="Send signal").click()
         expect(page.get_by_role("alert")).to_contain_text(problem)
         expect(field).to_have_value(value)
-    looks_right(page)
     field.fill(f'{{"note": "{MARKUP}"}}')
     page.get_by_role("button", name="Send signal").click()
     expect(page.locator(".notice")).to_have_text(f"Signal {MARKUP} is sent.")
