@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any, NoReturn
 
-from chronosd.broker.admin.facts import OpenWait
 from chronosd.errors import InvalidTask
-from chronosd.inspector.inspector import Inspector, TaskDetails
+from chronosd.inspector.inspector import Inspector, OpenWait, TaskDetails
 from chronosd.web.console.forms import Form
 from chronosd.wording import shortened
 
