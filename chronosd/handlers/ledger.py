@@ -7,6 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Hashable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import NoReturn, Protocol
 
@@ -21,6 +22,7 @@ from chronosd.broker.tasks.steps import (
     read_turn,
     turn_fields,
 )
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep
 from chronosd.handlers.clean_up import CleanUp, is_handling_cancellation
 from chronosd.handlers.order import Order, StoredTurn, Turn
@@ -98,6 +100,8 @@ class Ledger:
         self.suspension = Suspension(EarlyWakes(fields, self.fields), self.clean_up)
         self.unawaited = Unawaited()
         self.used: set[str] = set()
+        self._calls: list[str] = []
+        self._stored_journal = fields.get(JOURNAL_NOTE)
         self.names_size = sum(len(name) for name in results if is_result_field(name))
         self._results_size = sum(len(raw) for name, raw in results.items() if is_result_field(name))
         self._notes = {name for name in fields.keys() - results.keys() if is_note_field(name)}
@@ -222,6 +226,8 @@ class Ledger:
         if stored is not None and not is_usable(name, sort, stored):
             del self.waits[field]
         self.used.add(name)
+        if not self.suspension.is_frozen:
+            self._calls.append(name)
         if sort in ("step", "run", "first"):
             self.store_soon(self.errors.note_reaction(place))
         return self.errors.begin(name, self.suspension.enclosing_field())
@@ -326,6 +332,9 @@ class Ledger:
         outcome = self.suspension.outcome
         if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
             self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
+        if isinstance(outcome, Sleeping):
+            journal = Journal.of(self._stored_journal).fields_after(self._calls, time.time())
+            outcome = replace(outcome, notes={**outcome.notes, **journal})
         return outcome
 
     def store_soon(self, fields: Mapping[str, bytes]) -> None:

@@ -55,6 +55,8 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     expect(page.locator("tbody tr", has_text="review")).to_contain_text(f"signal '{MARKUP}'")
     looks_right(page)
     page.get_by_role("link", name="refund").click()
+    expect(page.locator("#steps .name")).to_have_text(["validate", "reserve", "ask"])
+    expect(page.locator(".head")).to_contain_text("Waiting since")
     expect(page.locator("#steps li", has_text="validate")).to_contain_text(MARKUP)
     expect(page.locator("#steps li", has_text="ask")).to_contain_text("review · waiting")
     page.get_by_role("link", name="review").click()

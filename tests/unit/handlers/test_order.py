@@ -11,6 +11,7 @@ import uvloop
 
 from chronosd import current_task
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.handlers import order
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
 from chronosd.handlers.suspension import Suspension
@@ -297,6 +298,7 @@ def test_only_concurrent_calls_store_turns_and_version_0_5_takes_them_for_forgot
     assert isinstance(attempts.one(), Sleeping)
     notes = {name: raw for name, raw in attempts.fields.items() if is_note_field(name)}
     del notes[ASLEEP_NOTE]
+    assert Journal.of(notes.pop(JOURNAL_NOTE)).calls == ("before", "a", "b", "after", "nap")
     assert notes == {"step:\x1f!1/1 a": FORGOTTEN, "step:\x1f!2/1 b": FORGOTTEN}
 
 
