@@ -20,7 +20,16 @@ from chronosd.cli.options import (
     redis_option,
 )
 from chronosd.cli.outbox import outbox_line
-from chronosd.cli.output import note, print_fields, print_json, print_table, relative, shown, shown_lines
+from chronosd.cli.output import (
+    note,
+    pastable,
+    print_fields,
+    print_json,
+    print_table,
+    relative,
+    shown,
+    shown_lines,
+)
 from chronosd.config.command_line import command
 from chronosd.config.cpus import usable_cpus
 from chronosd.config.durations import span
@@ -355,7 +364,7 @@ def stacks(task_id: str, config_file: str | None, pool: str | None, as_json: boo
     for worker in workers:
         click.echo(f"worker {worker['index']} (pid {worker['pid']}, {worker['phase']})")
         for task in worker["tasks"]:
-            name = f"{task['kind']} {task['id']}" if task["id"] else f"entry {task['entry']}"
+            name = f"{task['kind']} {pastable(task['id'])}" if task["id"] else f"entry {task['entry']}"
             since = f" for {span(task['seconds'])}" if task.get("seconds") else ""
             click.echo(f"  {task['state']} {shown(name)} in queue {task['queue']}{since}")
         click.echo(shown_lines(worker["stack"]) or "  no stack: the worker is still loading its handlers")

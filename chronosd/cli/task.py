@@ -134,7 +134,8 @@ def ls(
         tasks, is_more = tasks[:limit], len(tasks) > limit
         if queue is not None and not tasks:
             check_queues(server, inspector, [queue])
-        sleepers = {} if as_json else operations.sleepers_among(inspector, tasks)
+        shows_waits = not as_json and (waiting or sys.stdout.isatty())  # scripts expect ERROR to come last
+        sleepers = operations.sleepers_among(inspector, tasks) if shows_waits else {}
     if as_json:
         print_json([_listed_as_json(one) for one in tasks])
         return
@@ -216,7 +217,7 @@ def _print_tasks(
     rows = []
     for one in tasks:
         cells = _cells(one, options)
-        if sleeper := sleepers.get((one.queue, one.id)):
+        if one.is_sleeping and (sleeper := sleepers.get((one.queue, one.id))):
             cells |= _cells_of_sleeper(sleeper, has_time_column=only_waiting)
         rows.append([cells.get(name) for name in columns])
     print_table(columns, rows, details=["OWNER", "ARGUMENTS", "ERROR", "WAITS FOR"])

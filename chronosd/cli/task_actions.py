@@ -253,7 +253,7 @@ def signal(
     shares is never consumed.
 
     The task drops a value of the wrong type, and goes on waiting. On a terminal, the command waits up to 2 s
-    to report that; otherwise `task show` does.
+    to warn of that. `task show` reports it too.
 
     \b
     Examples:
@@ -262,7 +262,7 @@ def signal(
       ./decide refund-7 | chronosd task signal refund-7 review -
 
     Exit codes: 0 sent; 1 no such task, or it has finished, has stopped waiting or already has this signal;
-    2 invalid or rejected value; 3 Redis is unreachable.
+    2 invalid value; 3 Redis is unreachable.
     """
     from chronosd.inspector.operations import find_task
     from chronosd.inspector.signals import watch_for_rejection
@@ -275,7 +275,8 @@ def signal(
         awaited = [*dict.fromkeys(wait.signal for wait in found.waits if wait.kind == "signal")]
         is_watched = is_sent and name in awaited and sys.stdout.isatty() and not as_json
         if is_watched and (rejection := watch_for_rejection(inspector, found.queue, found.id, name)):
-            raise InvalidTask(f"{task} has rejected the value, and goes on waiting: {shown(rejection)}")
+            note(f"warning: {task} has rejected the value, and goes on waiting: {rejection}")
+            return OK  # as on a pipe, or if the worker is slower
     if is_sent and awaited and name not in awaited:
         note(f"the task is waiting for another signal: {', '.join(map(shown, awaited))}")
     if as_json:

@@ -227,7 +227,7 @@ class Ledger:
             del self.waits[field]
         self.used.add(name)
         if not self.suspension.is_frozen:
-            self._calls.append(name)
+            self._calls.append(field.removeprefix(Field.STEP))  # a plain string, also for an enum
         if sort in ("step", "run", "first"):
             self.store_soon(self.errors.note_reaction(place))
         return self.errors.begin(name, self.suspension.enclosing_field())
@@ -333,7 +333,9 @@ class Ledger:
         if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
             self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
         if isinstance(outcome, Sleeping):
-            journal = Journal.of(self._stored_journal).fields_after(self._calls, time.time())
+            waits = {field.removeprefix(Field.STEP): wait for field, wait in list(self.waits.items())}
+            children = {name: wait.child for name, wait in waits.items() if wait.child}
+            journal = Journal.of(self._stored_journal).fields_after(self._calls, children, time.time())
             outcome = replace(outcome, notes={**outcome.notes, **journal})
         return outcome
 

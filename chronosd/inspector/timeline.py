@@ -7,9 +7,11 @@ name, the finished ones first.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Final, Literal
 
 from chronosd.broker.admin.facts import TaskDetails
@@ -33,12 +35,15 @@ _MARKS: Final[Mapping[bytes, Sort]] = {RACE_MARK: "race", CHILD_MARK: "subtask",
 _MAX_ENTRIES: Final = 500
 """Of the finished calls, and again of the others."""
 _MAX_CHILDREN: Final = 30
-"""Each takes a few round trips to read."""
+"""Each takes a few round trips to read. Those without a result come first, then the latest others."""
+_FEW_CHILDREN: Final = 5
+_CHILDREN_S: Final = 0.5
+"""After this time and the first few children it reads no more, so that a distant Redis fails no page."""
 
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """The workflow of a subtask that has no result yet."""
+    """The workflow of a subtask."""
 
     id: str
     state: str = ""
@@ -86,12 +91,17 @@ def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline
     fields = yield from send(read_steps(namespace.queue(task.queue), task.id))
     stored = {name.removeprefix(Field.STEP): raw for name, raw in fields.items() if is_result_field(name)}
     waits = {name: wait for name, raw in stored.items() if (wait := Wait.of(raw))}
-    children = {}
-    for name in sorted(task.subtasks, key=_naturally)[:_MAX_CHILDREN]:
+    calls = Journal.of(fields.get(JOURNAL_NOTE)).calls
+    roots = {name: task.subtasks[name] for name in sorted(task.subtasks, key=_naturally)}
+    roots |= _succeeded_children(task, calls)
+    children, until = {}, time.monotonic() + _CHILDREN_S
+    for count, (name, root) in enumerate(islice(roots.items(), _MAX_CHILDREN)):
+        if count >= _FEW_CHILDREN and time.monotonic() >= until:
+            break
         with suppress(BrokerError):  # it may be damaged, or on a node that is down
-            children[name] = yield from _read_child(namespace, task.subtasks[name], task.queue)
-    entries = [*_finished(task, stored), *_unfinished(task, waits, children)]
-    places = {name: place for place, name in enumerate(Journal.of(fields.get(JOURNAL_NOTE)).calls)}
+            children[name] = yield from _read_child(namespace, root, task.queue)
+    entries = [*_finished(task, stored, children), *_unfinished(task, waits, children)]
+    places = {name: place for place, name in enumerate(calls)}
     entries.sort(key=lambda e: (places.get(e.name, len(places)), e.status != "done", _naturally(e.name)))
     done = [entry.name for entry in entries if entry.status == "done"]
     others = [entry.name for entry in entries if entry.status != "done"]
@@ -106,7 +116,21 @@ def _naturally(name: str) -> str:
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
 
 
-def _finished(task: TaskDetails, stored: Mapping[str, bytes]) -> Iterator[Entry]:
+def _succeeded_children(task: TaskDetails, calls: Mapping[str, str]) -> dict[str, str]:
+    """Their ids by the name of the call, the latest first. A race has the child that has won it."""
+    roots = {}
+    for name in reversed([name for name in calls if name in task.steps]):
+        match task.steps[name]:
+            case [str(winner), _] if not calls[name]:
+                roots[name] = calls.get(f"{name}[{winner}]", "")
+            case _:
+                roots[name] = calls[name]
+    return {name: root for name, root in roots.items() if root}
+
+
+def _finished(
+    task: TaskDetails, stored: Mapping[str, bytes], children: Mapping[str, Child]
+) -> Iterator[Entry]:
     """Also the sleeps: the present one may be stored as done."""
     open_sleeps = task.open_sleeps
     for name, end_at in own_sleeps(task).items():
@@ -114,7 +138,9 @@ def _finished(task: TaskDetails, stored: Mapping[str, bytes]) -> Iterator[Entry]
         yield Entry(name, "sleep", status, until=end_at)
     for name in task.steps.keys() - task.sleeps.keys():
         sorts = (sort for mark, sort in _MARKS.items() if stored.get(name, b"").endswith(mark))
-        yield Entry(name, next(sorts, "step"), "done", task.step_text(name))
+        entry, child = Entry(name, next(sorts, "step"), "done", task.step_text(name)), children.get(name)
+        is_linked = entry.sort != "step" and child and child.state != "not stored"
+        yield replace(entry, child=child) if is_linked else entry
 
 
 def _unfinished(task: TaskDetails, waits: Mapping[str, Wait], children: Mapping[str, Child]) -> list[Entry]:
@@ -164,5 +190,5 @@ def _read_child(namespace: Namespace, root: str, near: str) -> Operation[Child]:
         progress = f"{reading.progress.done:,} of {counted(len(reading.labels), 'task')} succeeded"
         return Child(root, reading.state, kinds, progress)
     (task,) = reading.workflow().tasks
-    state = "sleeping" if task.state == "retry" and not task.error else task.state
+    state = "sleeping" if task.is_sleeping else task.state
     return Child(root, state, kinds, task=task if task.is_stored else None)

@@ -12,10 +12,14 @@ from chronosd.web.console.app import build
 from tests.support.visitor import Answer, Visitor
 
 
-def visitor(url: str, namespace: str) -> Visitor:
+def console_spec(url: str, namespace: str) -> ConsoleSpec:
     text = f"redis: {url}\nnamespace: {namespace}\nqueues: [mail]\nhandlers: {{k: m:f}}\n"
     config = parse(text, source="chronos.yaml", base=Path("/"), env={})
-    return Visitor(build(Page(), ConsoleSpec(config, url, b"", b"")))
+    return ConsoleSpec(config, url, b"", b"")
+
+
+def visitor(url: str, namespace: str) -> Visitor:
+    return Visitor(build(Page(), console_spec(url, namespace)))
 
 
 async def get(browser: Visitor, path: str, **headers: str) -> Answer:

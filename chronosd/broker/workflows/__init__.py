@@ -12,7 +12,7 @@ task, and the state is read from those keys. Scripts add notes on what a missing
     found            derives its state from them
     operations       shows or cancels a workflow, with or without a record
     waiting          wakes a task when its child has ended, or a signal has arrived
-    journal          notes the order of a task's calls, and since when it waits
+    journal          notes a task's calls and children in their order, and since when it waits
     orphans          cancels a child whose parent has ended or restarted
     decisions        tells which dead letters a rerun must leave alone
     checks           the schedule on which daemons check records

@@ -1,11 +1,14 @@
-"""A note for operators that each sleep stores: the order of the task's calls, and since when it waits.
+"""A note for operators that each sleep stores: the task's calls, their children, and since when it waits.
 
-A hash keeps no order, and the score of a sleeping task tells only when it is due. No replay reads the note.
+A hash keeps no order, a child's result replaces its id, and the score of a sleeping task tells only when it
+is due. No replay reads the note.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, takewhile
+from types import MappingProxyType
 from typing import Final, NamedTuple, Self
 
 import orjson
@@ -14,15 +17,18 @@ from chronosd.broker.tasks.steps import note_field
 
 JOURNAL_NOTE: Final = note_field("journal")
 
-MAX_CALLS: Final = 500
-"""Each sleep writes the whole note, so it lists only the first calls."""
+MAX_BYTES: Final = 32 * 1024
+"""Each sleep writes the whole note, and version 0.5 counts it towards its 512 KiB for the errors of steps."""
+
+_CHILD_BYTES: Final = 40
+"""The room for an id and its punctuation, which each call reserves."""
 
 
 class Journal(NamedTuple):
     """The note as of the task's last sleep; empty if chronosd 0.5 or an earlier version has stored that."""
 
-    calls: tuple[str, ...] = ()
-    """The names of its steps and waits, in the order in which they were first called."""
+    calls: Mapping[str, str] = MappingProxyType({})
+    """Its steps and waits in the order of their first calls: each name with its child's id, if any."""
     last: str = ""
     """The last call before that sleep."""
     since: float | None = None
@@ -33,18 +39,28 @@ class Journal(NamedTuple):
         """From the field of a task's hash; empty if that holds anything else."""
         try:
             note = orjson.loads(stored or b"")
-            return cls(tuple(map(str, note["calls"])), str(note["last"]), float(note["since"]))
-        except (ValueError, TypeError, KeyError):
+            calls = {name: str(child) for name, child in note["calls"].items()}
+            return cls(calls, str(note["last"]), float(note["since"]))
+        except (ValueError, TypeError, KeyError, AttributeError):
             return cls()
 
-    def fields_after(self, calls: Sequence[str], now: float) -> dict[str, bytes]:
-        """What to store with the sleep of an attempt that has made these calls; nothing if none is new."""
-        known = tuple(dict.fromkeys([*self.calls, *calls]))[:MAX_CALLS]
-        if not calls or (known, calls[-1]) == (self.calls, self.last):
+    def fields_after(self, calls: Sequence[str], children: Mapping[str, str], now: float) -> dict[str, bytes]:
+        """What to store with a sleep; nothing if the note would stay the same.
+
+        Args:
+            calls: the calls of the attempt.
+            children: the ids of its children, by the name of the call or of a race's option.
+        """
+        if not calls:
             return {}
-        return {JOURNAL_NOTE: orjson.dumps(Journal(known, calls[-1], round(now, 3))._asdict()) + b"\n"}
+        known = dict.fromkeys([*self.calls, *calls], "") | {**self.calls, **children}
+        sizes = accumulate(len(orjson.dumps(name)) + _CHILD_BYTES for name in known)
+        fitting = takewhile(lambda size: size <= MAX_BYTES, sizes)
+        listed = dict(call for call, _ in zip(known.items(), fitting, strict=False))
+        since = self.since if calls[-1] == self.last else round(now, 3)
+        journal = Journal(listed, calls[-1], since)
+        return {} if journal == self else {JOURNAL_NOTE: orjson.dumps(journal._asdict()) + b"\n"}
 
     def waiting_since(self, names: Sequence[str]) -> float | None:
         """`since` for a task in these waits; None if an earlier version has continued the task meanwhile."""
-        is_current = len(self.calls) == MAX_CALLS or any(name in self.calls for name in names)
-        return self.since if is_current else None
+        return self.since if any(name == self.last or name in self.calls for name in names) else None

@@ -74,6 +74,11 @@ class WorkflowPart:
         """Whether it is the callback of a group."""
         return position_of(self.id)[1]
 
+    @property
+    def is_sleeping(self) -> bool:
+        """Whether it is in the state retry because it sleeps or waits, and not because it has failed."""
+        return self.state == "retry" and not self.error
+
 
 @dataclass(frozen=True, slots=True)
 class Workflow:

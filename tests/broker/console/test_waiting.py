@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import json
 import re
@@ -9,6 +10,7 @@ import shlex
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
 
 import pytest
 
@@ -16,16 +18,19 @@ from chronosd import Chain, Group, Signal, State
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.steps import Wait, sleep_until
-from chronosd.broker.workflows.journal import JOURNAL_NOTE, MAX_CALLS, Journal
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, MAX_BYTES, Journal
+from chronosd.broker.workflows.record import new_workflow_id
 from chronosd.cli.main import main
 from chronosd.errors import InvalidTask
 from chronosd.inspector import signals as watching
 from chronosd.inspector.operations import timeline_of
-from chronosd.web.console import signals
+from chronosd.ipc.page import Page
+from chronosd.web.console import actions, signals
 from chronosd.web.console.forms import Form
+from chronosd.web.console.sources import Sources
 from tests.broker.workflows.test_several_waits import Gatherer
 from tests.broker.workflows.test_wait_views import store
-from tests.support.views import page, shown
+from tests.support.views import console_spec, get, get_complete, page, shown, visitor
 from tests.support.waiting import LONG_S, wait_until
 
 CRON_ID = "report:0 3 * * *:1772355600"
@@ -43,11 +48,11 @@ def parent(flow):
 
 @pytest.fixture
 def say(bench_url, namespace, capsys, monkeypatch):
-    def run(*words, code=0, on_terminal=False):
+    def run(*words, group="task", code=0, on_terminal=False):
         with monkeypatch.context() as patch:
             patch.setenv("COLUMNS", "300")
             patch.setattr(sys.stdout, "isatty", lambda: on_terminal)
-            assert main(["task", *words, "--redis", bench_url, "--namespace", namespace]) == code
+            assert main([group, *words, "--redis", bench_url, "--namespace", namespace]) == code
         return "".join(capsys.readouterr())
 
     return run
@@ -95,14 +100,15 @@ def test_three_tasks_are_found_behind_100000_of_the_other_sort(fill, bench_url, 
     assert [task["id"] for task in listed] == few
     assert json.loads(say("ls", "default", "retry", "--json"))[0]["id"] == "1"
 
-    path, query = ("/waiting", "") if few_sleep else ("/queues/default", "?state=retry&sleeping=no")
-    found = []
-    while query is not None:
-        text = page(bench_url, namespace, path + query)
-        found += re.findall(r'href="[./]*tasks/default/(\d+)"', text)
-        link = re.search(r'href="([^"]*)" rel="next" data-continue', text)
-        query = link and html.unescape(link[1])
-    assert found == few
+    async def search(path, query):
+        browser = visitor(bench_url, namespace)
+        texts = [(await get_complete(browser, path + query)).text]
+        while link := re.search(r'href="([^"]*)" rel="next" data-continue', texts[-1]):
+            texts.append((await get(browser, path + html.unescape(link[1]))).text)
+        return re.findall(r'href="[./]*tasks/default/(\d+)"', "".join(texts))
+
+    start = ("/waiting", "") if few_sleep else ("/queues/default", "?state=retry&sleeping=no")
+    assert asyncio.run(search(*start)) == few
 
 
 def test_a_search_without_time_ends_and_goes_on_where_it_was(flow, inspector):
@@ -126,13 +132,15 @@ def test_a_search_without_time_ends_and_goes_on_where_it_was(flow, inspector):
 
 def test_lists_say_what_a_task_waits_for_and_since_when(parent, say, read):
     children = parent.children(1)
-    store(parent, Journal().fields_after(["child 0"], time.time() - 7230))
+    store(parent, Journal().fields_after(["child 0"], {}, time.time() - 3.5 * 86_400))
     parent.sleep_in(children | {"approve": Wait()})
     waits_for = "signal 'approve', subtask 'child 0'"
-    assert re.search(rf"parent +2h[^\n]* ago +- +{waits_for}", say("ls", "--waiting"))
-    assert re.search(rf"parent +0/25 +- .*{waits_for}, since 2h", say("ls", "default", "retry"))
+    assert re.search(rf"parent +3d[^\n]* ago +- +{waits_for}", say("ls", "--waiting"))
+    listed = say("ls", "default", "retry", on_terminal=True)
+    assert re.search(rf"parent +0/25 +- .*{waits_for}, since 3d", listed)
+    assert re.search(r" ERROR\n.* \(sleeping\)\n$", say("ls", "default", "retry")), "as in 0.5, for scripts"
     for path in ("/waiting", "/queues/default?state=retry&sleeping=yes"):
-        assert f"{waits_for}120m ago" in read(path).replace("2h", "120m")
+        assert f"{waits_for}3d" in read(path)
     assert f"Waits for {waits_for}, since " in read("/queues/default?state=retry")
     assert "0 of 26" not in read("/queues/default?state=retry")
     assert waits_for not in read("/queues/default?state=retry&sleeping=no")
@@ -158,6 +166,8 @@ def test_an_id_is_quoted_only_on_a_terminal(flow, say):
     row = say("ls", "default", "pending", on_terminal=True).splitlines()[1]
     assert f"'{CRON_ID}'" in say("show", shlex.split(row)[0], on_terminal=True)
     assert say("ls", "default", "pending").splitlines()[1].startswith(CRON_ID)
+    say("rm", CRON_ID, "--yes")
+    assert f"'{CRON_ID}'" in say(group="actions", on_terminal=True)
 
 
 def test_steps_children_and_waits_are_listed_in_their_order(parent, inspector, bench_url, namespace):
@@ -167,7 +177,7 @@ def test_steps_children_and_waits_are_listed_in_their_order(parent, inspector, b
     race = parent.attempt(lambda task: task.first("a race", options))
     results = {"step:z": b"1", "step:y": b'"%b"\t ' % (b"x" * 5000), "step:x": b"true\t"}
     unordered = {"step:page 10": b"1", "step:page 9": b"1"}
-    journal = Journal().fields_after(["z", "child 0", "y", "x", "a race"], 1.0)
+    journal = Journal().fields_after(["z", "child 0", "y", "x", "a race"], {}, 1.0)
     store(parent, results | unordered | journal)
     parent.sleep_in(waits | {race.name: race.wait, **race.others})
 
@@ -190,25 +200,31 @@ def test_steps_children_and_waits_are_listed_in_their_order(parent, inspector, b
 
 
 def test_the_journal_keeps_its_time_until_a_new_call_and_its_order_for_ever():
-    def after(journal, calls, now):
-        return Journal.of(journal.fields_after(calls, now)[JOURNAL_NOTE])
+    def after(journal, calls, now, **children):
+        return Journal.of(journal.fields_after(calls, children, now)[JOURNAL_NOTE])
 
-    first = after(Journal(), ["outer", "inner", "wait"], 1.0)
-    assert first.fields_after(["outer", "wait"], 2.0) == {}, "a replay skips the steps within a step"
+    first = after(Journal(), ["outer", "inner", "wait"], 1.0, wait="child")
+    assert first.fields_after(["outer", "wait"], {}, 2.0) == {}, "a replay skips the steps within a step"
     second = after(first, ["outer", "wait", "next"], 3.0)
-    assert (second.calls, second.waiting_since(["next"])) == (("outer", "inner", "wait", "next"), 3.0)
+    assert [*second.calls.items()] == [("outer", ""), ("inner", ""), ("wait", "child"), ("next", "")]
+    assert second.waiting_since(["next"]) == 3.0
     assert second.waiting_since(["reached by an earlier version"]) is None
-    many = [str(i) for i in range(2 * MAX_CALLS)]
-    full = after(after(Journal(), many[:-1], 4.0), many, 5.0)
-    assert (len(full.calls), full.waiting_since(many[-1:])) == (MAX_CALLS, 5.0)
-    assert {Journal.of(damaged) for damaged in (None, b"{", b"7", b'{"calls":7}')} == {Journal()}
+    assert all(Journal.of(damaged) == Journal() for damaged in (None, b"{", b"7", b'{"calls":7}'))
+
+
+@pytest.mark.parametrize("name", ["page", "顧客" * 90], ids=["short", "long"])
+def test_the_journal_leaves_version_0_5_its_room_for_errors(name):
+    children = {f"{name} {i}": str(uuid4()) for i in range(2000)}
+    stored = Journal().fields_after([*children], children, 5.0)[JOURNAL_NOTE]
+    assert MAX_BYTES - 1024 < len(stored) < MAX_BYTES + 1024
+    assert Journal.of(stored).waiting_since([f"{name} 1999"]) == 5.0
 
 
 def test_an_early_wake_is_not_given_as_the_end_of_a_sleep(parent, bench_url, namespace, say):
     sleep(parent, {"step:nap": Wait(until=4102444800, is_timer=True).encode()}, 3600)
     printed = shown(bench_url, namespace, parent.id)
     assert re.search(r"wakes +2100-01-01T00:00:00Z", printed)
-    assert not re.search(r"in (1h|59m)", printed + say("ls", "default", "retry"))
+    assert not re.search(r"in (1h|59m)", printed + say("ls", "default", "retry", on_terminal=True))
 
 
 def test_the_wait_for_a_stopping_grandchild_is_no_sleep(parent, bench_url, namespace, say, read):
@@ -234,7 +250,9 @@ def test_the_suggested_command_has_no_value_of_its_own(parent, inspector, say):
     assert inspector.find_task(parent.id).signals == {}
 
 
-def test_a_terminal_is_told_that_the_task_has_rejected_the_value(flow, parent, say, monkeypatch):
+@pytest.fixture
+def rejecting(flow, parent, monkeypatch):
+    """The id of a task that waits for the integer ``count``, and is run once more when it wakes."""
     monkeypatch.setattr(watching, "WATCH_S", LONG_S)
 
     def handler(task):
@@ -248,9 +266,50 @@ def test_a_terminal_is_told_that_the_task_has_rejected_the_value(flow, parent, s
     parent.sleep(parent.attempt(handler))
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(work)
-        printed = say("signal", parent.id, "count", '"seven"', code=2, on_terminal=True)
+        yield parent.id
         worker.result()
-    assert "has rejected the value, and goes on waiting" in printed
+
+
+def test_a_terminal_is_warned_that_the_task_has_rejected_the_value(rejecting, say):
+    printed = say("signal", rejecting, "count", '"seven"', on_terminal=True)
+    assert ("has rejected the value, and goes on waiting" in printed, "sent" in printed) == (True, False)
+
+
+def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, bench_url, namespace):
+    form = Form((("queue", "default"), ("task", rejecting), ("name", "count"), ("value", '"seven"')))
+    order = actions.Order(Sources(Page(), console_spec(bench_url, namespace)), "anna", form, {})
+    with pytest.raises(InvalidTask, match=r"has rejected the value, and goes on waiting: .* not a valid int"):
+        asyncio.run(actions._ACTIONS["signal"](order))
+
+
+def test_a_child_that_has_succeeded_is_linked_while_it_is_stored(flow, parent, inspector):
+    won = parent.children(1)["child 0"].child
+    flow.succeed(flow.fetch("children")[0], b"7", "children")
+    children = {"gone": new_workflow_id(is_child=True), "race[a]": won}
+    results = {"step:child 0": b"7\t ", "step:gone": b"7\t ", "step:race": b'["a",7]\r'}
+    store(
+        parent, results | Journal().fields_after(["child 0", "gone", "race"], {"child 0": won, **children}, 1)
+    )
+    entries = timeline_of(inspector, inspector.show_task("default", parent.id, brief=True)).entries
+    assert [entry.child and entry.child.id for entry in entries] == [won, None, won]
+
+
+def test_with_a_slow_redis_further_children_have_only_a_link(parent, inspector, monkeypatch):
+    monkeypatch.setattr("chronosd.inspector.timeline._CHILDREN_S", 0)
+    parent.sleep_in(parent.children(7))
+    entries = timeline_of(inspector, inspector.show_task("default", parent.id, brief=True)).entries
+    assert [entry.child.state for entry in entries] == ["pending"] * 5 + [""] * 2
+
+
+def test_a_workflow_tells_its_sleeping_task_from_a_failed_one(flow, parent, say):
+    root = flow.chain(Chain().then("first").then("second"))
+    run = flow.take(f"{root}:0")
+    retried = finish.Retried(
+        run.entry, f"{root}:0", flow.message(f"{root}:0"), 3600, {"step:nap": sleep_until(4e9)}
+    )
+    assert flow.run(finish.retry(parent.queue, [retried])) == []
+    assert "retry (sleeping)" in say("show", root, group="workflow", on_terminal=True)
+    assert "(sleeping)" not in say("show", root, group="workflow")
 
 
 def test_a_form_sends_one_value_to_the_task_that_it_was_made_for(parent, inspector):

@@ -23,7 +23,7 @@ HANDLERS = f"""
     class Verdict:
         note: str
 
-    @handler("review")
+    @handler("review", retention="1h")  # else its page may be gone when the browser returns to it
     def review() -> str:
         options = {{"yes": Signal({MARKUP!r}, type=Verdict), "no": Signal("reject")}}
         return current_task().first("decide", options, timeout="1d")[1].note
@@ -50,7 +50,7 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
 
     page = tab()
     base = log_in(page, running)
-    page.get_by_role("link", name="Waiting").click()
+    page.get_by_role("link", name="Waiting", exact=True).click()
     expect(page.locator("tbody tr", has_text="refund")).to_contain_text("subtask 'ask'")
     expect(page.locator("tbody tr", has_text="review")).to_contain_text(f"signal '{MARKUP}'")
     looks_right(page)
@@ -75,9 +75,12 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     refused = viewer.request.post(f"{base}do", form=form, headers={"sec-fetch-site": "same-origin"})
     assert (refused.status, "requires the role operate" in refused.text()) == (403, True)
     assert (inspector.find_task(child).signals, inspector.actions()) == ({}, ())
-    viewer.close()  # its task is about to be deleted
 
-    page.locator("#steps li li", has_text=MARKUP).get_by_role("button", name="Send signal").click()
+    send = page.locator("#steps li li", has_text=MARKUP).get_by_role("button", name="Send signal")
+    client.signal(child, MARKUP, 7)
+    expect(page.locator("#steps")).to_contain_text("The last value was rejected")
+    wait_until(lambda: inspector.find_task(child).is_sleeping)
+    send.click()
     field = page.get_by_label("Value, as JSON")
     for value, problem in (("\n</textarea>wo", "not valid JSON"), ("NaN", "not valid JSON")):
         field.fill("")
@@ -92,6 +95,7 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
 
     page.goto(f"{base}tasks/default/{parent.id}")
     expect(page.locator(".head")).to_contain_text("Completed")
+    expect(page.locator("#steps li", has_text="ask")).to_contain_text("review · completed")
     assert client.result(parent) == MARKUP
     assert [(one.action, one.user, one.source, one.task) for one in inspector.actions()] == [
         ("task signal", "anna", "console", child)
