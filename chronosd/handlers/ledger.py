@@ -333,11 +333,14 @@ class Ledger:
         if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
             self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
         if isinstance(outcome, Sleeping):
-            waits = {field.removeprefix(Field.STEP): wait for field, wait in list(self.waits.items())}
-            children = {name: wait.child for name, wait in waits.items() if wait.child}
-            journal = Journal.of(self._stored_journal).fields_after(self._calls, children, time.time())
-            outcome = replace(outcome, notes={**outcome.notes, **journal})
+            outcome = replace(outcome, notes={**outcome.notes, **self._journal_fields(outcome)})
         return outcome
+
+    def _journal_fields(self, sleep: Sleeping) -> dict[str, bytes]:
+        current = {sleep.name: sleep.wait or Wait(is_timer=True), **sleep.others}
+        fields = {Field.STEP + name: wait for name, wait in current.items()}
+        waits = {field.removeprefix(Field.STEP): wait for field, wait in (fields | self.waits).items()}
+        return Journal.of(self._stored_journal).fields_after(self._calls, waits, time.time())
 
     def store_soon(self, fields: Mapping[str, bytes]) -> None:
         """Stores fields no later than the next step, or the end of the attempt."""

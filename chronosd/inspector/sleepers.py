@@ -13,6 +13,7 @@ from chronosd.broker.admin.facts import ListedTask, OpenWait, TaskDetails
 from chronosd.broker.commands import Command, Operation, by_name, call, in_parts, send_all
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import Message, encode
+from chronosd.broker.tasks.steps import CLOCKS_S
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.task import State
 from chronosd.wording import shortened
@@ -38,9 +39,9 @@ class Sleeper(NamedTuple):
     """When its first sleep ends or its first wait times out; None for never."""
 
 
-def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
-    """The fields of a task's steps and waits, with only the end of each result."""
-    return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
+def read_waits(queue: QueueKeys, task: ListedTask) -> Command[dict[str, bytes]]:
+    """The fields of a sleeping task's waits, and its journal."""
+    return call("read_waits", (queue.task(task.id),), [JOURNAL_NOTE, (task.at or 0.0) - CLOCKS_S], by_name)
 
 
 def read_sleepers(
@@ -49,7 +50,7 @@ def read_sleepers(
     """Describes those of the tasks that sleep, by queue and id. Raises BrokerError."""
     found = {}
     for part in in_parts([task for task in tasks if task.is_sleeping], _READ_AT_ONCE):
-        replies = yield from send_all([read_steps(namespace.queue(task.queue), task.id) for task in part])
+        replies = yield from send_all([read_waits(namespace.queue(task.queue), task) for task in part])
         for task, fields in zip(part, replies, strict=True):
             found[task.queue, task.id] = _sleeper(task, fields)
     return found
@@ -64,7 +65,7 @@ def _sleeper(listed: ListedTask, fields: Mapping[str, bytes]) -> Sleeper:
 
 
 def waiting_since(task: TaskDetails, fields: Mapping[str, bytes]) -> float | None:
-    """When a sleeping task began to wait. ``fields`` is the reply of `read_steps`."""
+    """When a sleeping task began to wait. ``fields`` includes its journal."""
     children = task.subtasks
     names = [wait.race or stopping_subtask(wait.name, children) or wait.name for wait in task.waits]
     return Journal.of(fields.get(JOURNAL_NOTE)).waiting_since(names) if task.is_sleeping else None

@@ -15,15 +15,15 @@ from itertools import islice
 from typing import Final, Literal
 
 from chronosd.broker.admin.facts import TaskDetails
-from chronosd.broker.commands import Operation, send
-from chronosd.broker.keys import Field, Namespace
+from chronosd.broker.commands import Command, Operation, by_name, call, send
+from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.steps import Wait, is_result_field
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.status import WorkflowPart
 from chronosd.errors import BrokerError
 from chronosd.handlers.step_sorts import CHILD_MARK, RACE_MARK, SIGNAL_MARK
-from chronosd.inspector.sleepers import own_sleeps, read_steps, stopping_subtask, waiting_since
+from chronosd.inspector.sleepers import own_sleeps, stopping_subtask, waiting_since
 from chronosd.wording import counted
 
 Sort = Literal["step", "sleep", "subtask", "signal", "race"]
@@ -82,6 +82,11 @@ class Timeline:
     is_ordered: bool = False
     """Whether the order of all entries is known."""
     waiting_since: float | None = None
+
+
+def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
+    """A task's journal, and the fields of its steps and waits with only the end of each result."""
+    return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
 
 
 def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline]:

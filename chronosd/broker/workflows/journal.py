@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self
 
 import orjson
 
-from chronosd.broker.tasks.steps import note_field
+from chronosd.broker.tasks.steps import Wait, note_field
 
 JOURNAL_NOTE: Final = note_field("journal")
 
@@ -22,6 +22,8 @@ MAX_BYTES: Final = 32 * 1024
 
 _CHILD_BYTES: Final = 40
 """The room for an id and its punctuation, which each call reserves."""
+
+_MAX_WAITS: Final = 20
 
 
 class Journal(NamedTuple):
@@ -33,6 +35,8 @@ class Journal(NamedTuple):
     """The last call before that sleep."""
     since: float | None = None
     """Unix seconds: when it first slept after that call."""
+    waits: tuple[str, ...] = ()
+    """The names of all its waits, so that lua/read_waits.lua need not search; empty if there are many."""
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
@@ -40,25 +44,26 @@ class Journal(NamedTuple):
         try:
             note = orjson.loads(stored or b"")
             calls = {name: str(child) for name, child in note["calls"].items()}
-            return cls(calls, str(note["last"]), float(note["since"]))
+            return cls(calls, str(note["last"]), float(note["since"]), tuple(note["waits"]))
         except (ValueError, TypeError, KeyError, AttributeError):
             return cls()
 
-    def fields_after(self, calls: Sequence[str], children: Mapping[str, str], now: float) -> dict[str, bytes]:
+    def fields_after(self, calls: Sequence[str], waits: Mapping[str, Wait], now: float) -> dict[str, bytes]:
         """What to store with a sleep; nothing if the note would stay the same.
 
         Args:
             calls: the calls of the attempt.
-            children: the ids of its children, by the name of the call or of a race's option.
+            waits: those without a result, by name. The first is the one in which it sleeps.
         """
         if not calls:
             return {}
+        children = {name: wait.child for name, wait in waits.items() if wait.child}
         known = dict.fromkeys([*self.calls, *calls], "") | {**self.calls, **children}
         sizes = accumulate(len(orjson.dumps(name)) + _CHILD_BYTES for name in known)
         fitting = takewhile(lambda size: size <= MAX_BYTES, sizes)
         listed = dict(call for call, _ in zip(known.items(), fitting, strict=False))
         since = self.since if calls[-1] == self.last else round(now, 3)
-        journal = Journal(listed, calls[-1], since)
+        journal = Journal(listed, calls[-1], since, tuple(waits) if len(waits) <= _MAX_WAITS else ())
         return {} if journal == self else {JOURNAL_NOTE: orjson.dumps(journal._asdict()) + b"\n"}
 
     def waiting_since(self, names: Sequence[str]) -> float | None:

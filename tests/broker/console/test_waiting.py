@@ -147,6 +147,18 @@ def test_lists_say_what_a_task_waits_for_and_since_when(parent, say, read):
     assert "Waiting since " in read(f"/tasks/default/{parent.id}")
 
 
+@pytest.mark.parametrize(
+    ("named", "listed"),
+    [(["b"], "sleep 'b'"), (["done"], "sleep 'a', sleep 'b'"), ([], "sleep 'a', sleep 'b'")],
+)
+def test_a_list_searches_the_steps_only_if_the_journal_has_no_present_wait(parent, say, named, listed):
+    timer = Wait(until=4e9, is_timer=True)
+    journal = Journal().fields_after(["done"], dict.fromkeys(named, timer), 1.0)
+    steps = {"step:done": sleep_until(1e9), "step:a": timer.encode(), "step:b": timer.encode()}
+    sleep(parent, steps | journal, 3600)
+    assert re.search(rf"  {listed} +{{}}$", say("ls", "--waiting"))
+
+
 def test_a_bare_ls_lists_all_queues_and_states(flow, parent, say):
     parent.sleep_in({"approve": Wait()})
     flow.client.enqueue("report", queue="mail", task_id=CRON_ID)
@@ -200,11 +212,13 @@ def test_steps_children_and_waits_are_listed_in_their_order(parent, inspector, b
 
 
 def test_the_journal_keeps_its_time_until_a_new_call_and_its_order_for_ever():
-    def after(journal, calls, now, **children):
-        return Journal.of(journal.fields_after(calls, children, now)[JOURNAL_NOTE])
+    def after(journal, calls, now, **waits):
+        return Journal.of(journal.fields_after(calls, waits, now)[JOURNAL_NOTE])
 
-    first = after(Journal(), ["outer", "inner", "wait"], 1.0, wait="child")
-    assert first.fields_after(["outer", "wait"], {}, 2.0) == {}, "a replay skips the steps within a step"
+    first = after(Journal(), ["outer", "inner", "wait"], 1.0, wait=Wait("child"))
+    assert not first.fields_after(["outer", "wait"], {"wait": Wait("child")}, 2.0), (
+        "a replay skips inner steps"
+    )
     second = after(first, ["outer", "wait", "next"], 3.0)
     assert [*second.calls.items()] == [("outer", ""), ("inner", ""), ("wait", "child"), ("next", "")]
     assert second.waiting_since(["next"]) == 3.0
@@ -214,7 +228,7 @@ def test_the_journal_keeps_its_time_until_a_new_call_and_its_order_for_ever():
 
 @pytest.mark.parametrize("name", ["page", "顧客" * 90], ids=["short", "long"])
 def test_the_journal_leaves_version_0_5_its_room_for_errors(name):
-    children = {f"{name} {i}": str(uuid4()) for i in range(2000)}
+    children = {f"{name} {i}": Wait(str(uuid4())) for i in range(2000)}
     stored = Journal().fields_after([*children], children, 5.0)[JOURNAL_NOTE]
     assert MAX_BYTES - 1024 < len(stored) < MAX_BYTES + 1024
     assert Journal.of(stored).waiting_since([f"{name} 1999"]) == 5.0
@@ -285,11 +299,9 @@ def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, ben
 def test_a_child_that_has_succeeded_is_linked_while_it_is_stored(flow, parent, inspector):
     won = parent.children(1)["child 0"].child
     flow.succeed(flow.fetch("children")[0], b"7", "children")
-    children = {"gone": new_workflow_id(is_child=True), "race[a]": won}
+    children = {"child 0": Wait(won), "gone": Wait(new_workflow_id(is_child=True)), "race[a]": Wait(won)}
     results = {"step:child 0": b"7\t ", "step:gone": b"7\t ", "step:race": b'["a",7]\r'}
-    store(
-        parent, results | Journal().fields_after(["child 0", "gone", "race"], {"child 0": won, **children}, 1)
-    )
+    store(parent, results | Journal().fields_after(["child 0", "gone", "race"], children, 1))
     entries = timeline_of(inspector, inspector.show_task("default", parent.id, brief=True)).entries
     assert [entry.child and entry.child.id for entry in entries] == [won, None, won]
 

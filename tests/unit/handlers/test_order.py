@@ -298,7 +298,8 @@ def test_only_concurrent_calls_store_turns_and_version_0_5_takes_them_for_forgot
     assert isinstance(attempts.one(), Sleeping)
     notes = {name: raw for name, raw in attempts.fields.items() if is_note_field(name)}
     del notes[ASLEEP_NOTE]
-    assert [*Journal.of(notes.pop(JOURNAL_NOTE)).calls] == ["before", "a", "b", "after", "nap"]
+    journal = Journal.of(notes.pop(JOURNAL_NOTE))
+    assert ([*journal.calls], journal.waits) == (["before", "a", "b", "after", "nap"], ("nap",))
     assert notes == {"step:\x1f!1/1 a": FORGOTTEN, "step:\x1f!2/1 b": FORGOTTEN}
 
 
