@@ -37,8 +37,9 @@ HANDLERS = f"""
 
 
 def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
-    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+    daemon: MakeDaemon, client: Client, inspector: Inspector, tab: Tab
 ) -> None:
+    """``tab`` comes last, so that its pages stop polling before the daemon stops."""
     http = {"listen": "127.0.0.1:0", "console": True, "users_file": "users"}
     running = daemon(handlers=HANDLERS, config={"handlers": ["handlers"], "http": http})
     write_users(running.directory / "users", {"bob": User("bob", "read", hash_password("correct horse"))})
