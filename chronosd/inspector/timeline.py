@@ -17,12 +17,11 @@ from typing import Final, Literal
 from chronosd.broker.admin.facts import TaskDetails
 from chronosd.broker.commands import Command, Operation, by_name, call, send
 from chronosd.broker.keys import Field, Namespace, QueueKeys
-from chronosd.broker.tasks.steps import Wait, is_result_field
+from chronosd.broker.tasks.steps import CHILD_MARK, RACE_MARK, SIGNAL_MARK, Wait, is_result_field
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.status import WorkflowPart
 from chronosd.errors import BrokerError
-from chronosd.handlers.step_sorts import CHILD_MARK, RACE_MARK, SIGNAL_MARK
 from chronosd.inspector.sleepers import own_sleeps, stopping_subtask, waiting_since
 from chronosd.wording import counted
 
