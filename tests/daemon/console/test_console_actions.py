@@ -238,13 +238,14 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     has(inspector, "retry", retry=5)
     page = tab()
     log_in(page, shop, "queues/retry?state=retry")
-    assert page.get_by_role("cell", name="sleeping").count() == 2
+    assert page.get_by_role("cell", name="Waits for sleep 'trial'").count() == 2
     press(page, "Delete all…")
     page.get_by_text("Sleeping tasks are kept.").wait_for()
     inspector.run_task(later.id, "retry")
     has(inspector, "retry", retry=6)
     press(page, "Delete 3 tasks")
     says(page, "(?<!of )3 tasks of retry deleted")
+    page.locator(".choice").get_by_role("link", name="Waiting").click()
     press(page, "Delete sleeping…")
     press(page, "Delete 2 sleeping tasks")
     says(page, "(?<!of )2 tasks of retry deleted")
