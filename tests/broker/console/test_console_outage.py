@@ -38,6 +38,12 @@ def test_pages_show_the_last_numbers_while_redis_is_away(proxy: Proxy, namespace
     asyncio.run(visit())
 
 
+def test_the_list_of_waiting_tasks_is_not_empty_because_redis_is_away(proxy: Proxy, namespace: str) -> None:
+    proxy.mode = "mute"
+    answer = asyncio.run(get(visitor(proxy.url, namespace), "/waiting"))
+    assert answer.status == 503
+
+
 def test_a_page_that_has_not_changed_is_not_sent_again(redis_url: str, namespace: str) -> None:
     browser = visitor(redis_url, namespace)
 
