@@ -128,7 +128,7 @@ def list_users(group_config: str | None, config_file: str | None) -> None:
       chronosd console users
     """
     known = _read(_path(read_config(config_file or group_config, "http")))
-    rows = [[one.name, one.role, "password" if one.has_password else "proxy"] for one in known.values()]
+    rows = [[user.name, user.role, "password" if user.has_password else "proxy"] for user in known.values()]
     print_table(["NAME", "ROLE", "LOGIN"], rows)
 
 

@@ -90,7 +90,7 @@ def status(config_file: str | None, pool: str | None, as_json: bool) -> None:
             ),
             ("last reload", None if last is None else reload_line(last)),
             ("outbox", outbox_line(answer["outbox"])),
-            *(("template", _template_line(one)) for one in answer["templates"]),
+            *(("template", _template_line(template)) for template in answer["templates"]),
         ]
     )
     for problem in (last or {}).get("problems", [])[:20]:
@@ -110,12 +110,12 @@ def _print_pools(pools: dict[str, dict[str, Any]]) -> None:
         [
             [
                 name,
-                f"{one['ready']} of {one['target']}",
-                one["concurrency"],
-                one["active"],
-                ", ".join(one["queues"]),
+                f"{pool['ready']} of {pool['target']}",
+                pool["concurrency"],
+                pool["active"],
+                ", ".join(pool["queues"]),
             ]
-            for name, one in pools.items()
+            for name, pool in pools.items()
         ],
         right=["WORKERS", "CONCURRENCY", "RUNNING"],
     )

@@ -76,7 +76,7 @@ def doctor(deep: bool, each: bool, server: Server, as_json: bool) -> int:
     try:
         with server.inspector() as inspector:
             found = inspector.examine(deep=deep, expected=expected)
-            is_partial = any(one.code == "redis-unavailable" for one in found.findings)
+            is_partial = any(finding.code == "redis-unavailable" for finding in found.findings)
             code = UNREACHABLE if is_partial else OK
             findings = daemons.findings((lambda _: {}) if is_partial else inspector.name_entries)
     except BrokerUnavailable as error:
@@ -161,7 +161,7 @@ def _print_problem(problem: Problem) -> None:
 
 
 def _print(found: Examination, answer: Mapping[str, Any] | None, *, each: bool) -> None:
-    listed = [Problem((one,)) for one in found.findings] if each else problems(found.findings)
+    listed = [Problem((finding,)) for finding in found.findings] if each else problems(found.findings)
     for problem in listed:
         _print_problem(problem)
     checked = ["server not checked"]

@@ -137,7 +137,7 @@ def ls(
         shows_waits = not as_json and (waiting or sys.stdout.isatty())  # scripts expect ERROR to come last
         sleepers = operations.sleepers_among(inspector, tasks) if shows_waits else {}
     if as_json:
-        print_json([_listed_as_json(one) for one in tasks])
+        print_json([_listed_as_json(listed) for listed in tasks])
         return
     _print_tasks(tasks, sleepers, wanted, with_queues=queue is None, only_waiting=bool(waiting))
     if is_more and sys.stdout.isatty():
@@ -215,34 +215,34 @@ def _print_tasks(
         columns += ["PROGRESS", "OWNER"] if state is State.ACTIVE else []
         columns += [*map(str.upper, options), "ARGUMENTS", "ERROR", *(["WAITS FOR"] if sleepers else [])]
     rows = []
-    for one in tasks:
-        cells = _cells(one, options)
-        if one.is_sleeping and (sleeper := sleepers.get((one.queue, one.id))):
+    for listed in tasks:
+        cells = _cells(listed, options)
+        if listed.is_sleeping and (sleeper := sleepers.get((listed.queue, listed.id))):
             cells |= _cells_of_sleeper(sleeper, has_time_column=only_waiting)
         rows.append([cells.get(name) for name in columns])
     print_table(columns, rows, details=["OWNER", "ARGUMENTS", "ERROR", "WAITS FOR"])
 
 
-def _cells(one: ListedTask, options: Sequence[str]) -> dict[str, object]:
+def _cells(listed: ListedTask, options: Sequence[str]) -> dict[str, object]:
     """By column."""
-    error = one.problem or one.error or one.last_err
-    if one.decision and one.decision != error:
-        error = f"({one.decision}) {error}"
-    if one.is_sleeping and not error and not sys.stdout.isatty():
+    error = listed.problem or listed.error or listed.last_err
+    if listed.decision and listed.decision != error:
+        error = f"({listed.decision}) {error}"
+    if listed.is_sleeping and not error and not sys.stdout.isatty():
         error = "(sleeping)"  # scripts look for it
     return {
-        "QUEUE": one.queue,
-        "ID": pastable(one.id),
-        "KIND": one.kind or "-",
-        "STATE": "waiting" if one.is_sleeping else one.state.label,
-        "RETRIED": f"{one.retried}/{one.max_retry}" if one.kind else "-",
-        _WHEN[one.state]: _from_now(one.at),
-        "ENQUEUED": _from_now(one.enqueued_at),
-        "STARTED": _from_now(one.started_at),
-        "PROGRESS": str(one.progress or "-"),
-        "OWNER": one.consumer,
-        **{name.upper(): shortened(str(getattr(one, name)), _BRIEF) or "-" for name in options},
-        "ARGUMENTS": shortened(one.args_text, _BRIEF) if one.kind else "-",
+        "QUEUE": listed.queue,
+        "ID": pastable(listed.id),
+        "KIND": listed.kind or "-",
+        "STATE": "waiting" if listed.is_sleeping else listed.state.label,
+        "RETRIED": f"{listed.retried}/{listed.max_retry}" if listed.kind else "-",
+        _WHEN[listed.state]: _from_now(listed.at),
+        "ENQUEUED": _from_now(listed.enqueued_at),
+        "STARTED": _from_now(listed.started_at),
+        "PROGRESS": str(listed.progress or "-"),
+        "OWNER": listed.consumer,
+        **{name.upper(): shortened(str(getattr(listed, name)), _BRIEF) or "-" for name in options},
+        "ARGUMENTS": shortened(listed.args_text, _BRIEF) if listed.kind else "-",
         "ERROR": error or "-",
     }
 
@@ -257,9 +257,9 @@ def _from_now(at: float | None) -> str | None:
     return None if at is None else relative(at, time.time())
 
 
-def _listed_as_json(one: ListedTask) -> dict[str, Any]:
+def _listed_as_json(listed: ListedTask) -> dict[str, Any]:
     """A task of a listing."""
-    return {**asdict(one), "state": one.state.label}
+    return {**asdict(listed), "state": listed.state.label}
 
 
 def _details_as_json(
@@ -286,8 +286,8 @@ def _details_as_json(
         "timeout_s": found.timeout_s,
         "raw": found.raw.decode("utf-8", "backslashreplace"),
         "workflow_id": workflow_of(found.id) or None,
-        "waiting": [asdict(one) for one in reasons],
-        "group": group and {**asdict(group), "failed": [_listed_as_json(one) for one in group.failed]},
+        "waiting": [asdict(reason) for reason in reasons],
+        "group": group and {**asdict(group), "failed": [_listed_as_json(listed) for listed in group.failed]},
     }
 
 
@@ -328,8 +328,8 @@ def print_task(
             )
     if found.attempts:
         click.echo("\nUnsuccessful attempts, newest first")
-        for one in reversed(found.attempts):
-            click.echo(f"  {shown(_attempt(one))}\n      {shown(one.error)}")
+        for attempt in reversed(found.attempts):
+            click.echo(f"  {shown(_attempt(attempt))}\n      {shown(attempt.error)}")
     _print_stack("Stack of an earlier, different error", found.earlier_stack)
     if found.log is not None:
         click.echo(f"\nLog of attempt {found.log.attempt}")
@@ -354,11 +354,11 @@ def _ended(end_at: float) -> str:
     return f"ended {_since(end_at)}" if end_at <= time.time() else f"ended early; set until {instant(end_at)}"
 
 
-def _attempt(one: TaskAttempt) -> str:
-    number = f"{one.attempt:>2}" if one.attempt else " -"
-    after = "" if one.took_s is None else f" after {span(one.took_s)}"
-    return f"{number}  {instant(one.at) or '-'}  {one.outcome}{after}" + (
-        f" on {one.worker}" if one.worker else ""
+def _attempt(attempt: TaskAttempt) -> str:
+    number = f"{attempt.attempt:>2}" if attempt.attempt else " -"
+    after = "" if attempt.took_s is None else f" after {span(attempt.took_s)}"
+    return f"{number}  {instant(attempt.at) or '-'}  {attempt.outcome}{after}" + (
+        f" on {attempt.worker}" if attempt.worker else ""
     )
 
 

@@ -220,8 +220,14 @@ def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool
     time = "ARCHIVED" if all(task.state is State.ARCHIVED for task in tasks) else "DUE OR ARCHIVED"
     first = 0 if with_queues else 1
     rows = [
-        [one.queue, pastable(one.id), one.kind, instant(one.at), (one.error or one.last_err)[:60]]
-        for one in tasks
+        [
+            listed.queue,
+            pastable(listed.id),
+            listed.kind,
+            instant(listed.at),
+            (listed.error or listed.last_err)[:60],
+        ]
+        for listed in tasks
     ]
     print_table(
         ["QUEUE", "ID", "KIND", time, "ERROR"][first:], [row[first:] for row in rows], details=["ERROR"]

@@ -61,36 +61,41 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
         ).values()
         now = inspector.server_time()
     progress.end()
-    reasons = sorted((one for part in joined.values() for one in part.all), key=lambda one: -one.count)
-    seen, total = sum(one.seen for one in read), sum(one.total for one in read)
-    unread = sum(one.unread for one in read)
+    reasons = sorted(
+        (reason for part in joined.values() for reason in part.all), key=lambda reason: -reason.count
+    )
+    seen, total = sum(scan.seen for scan in read), sum(scan.total for scan in read)
+    unread = sum(scan.unread for scan in read)
     causes = causes_of(reasons)
     if as_json:
-        facts = {"reasons": [_facts(one, now) for one in reasons], "causes": list(map(_cause_facts, causes))}
+        facts = {
+            "reasons": [_facts(reason, now) for reason in reasons],
+            "causes": list(map(_cause_facts, causes)),
+        }
         print_json({"read": seen, "archived": total, "unread": unread, **facts})
         return
     if queue is not None:
-        causes = [Cause(one.pattern, (one,)) for one in reasons]
+        causes = [Cause(reason.pattern, (reason,)) for reason in reasons]
     for cause in causes[:_MAX_LISTED]:
         _print(cause, now, is_partial=unread > 0)
     if more := causes[_MAX_LISTED:]:
-        tasks = counted(sum(one.count for one in more), "task")
+        tasks = counted(sum(cause.count for cause in more), "task")
         click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
     left_out = f"; the counts omit {counted(unread, 'older task')}" if unread else ""
     note(f"read {seen} of {counted(total, 'archived task')}{left_out}")
 
 
-def _facts(one: Reason, now: float) -> dict[str, Any]:
+def _facts(reason: Reason, now: float) -> dict[str, Any]:
     return {
-        "queue": one.queue,
-        "kind": one.kind,
-        "error": one.error,
-        "reason": one.name,
-        "count": one.count,
-        "decisions": one.decisions,
-        "last_24h": one.count_since(now - _DAY_S),
-        "newest_at": one.times[-1],
-        "sample": one.sample,
+        "queue": reason.queue,
+        "kind": reason.kind,
+        "error": reason.error,
+        "reason": reason.name,
+        "count": reason.count,
+        "decisions": reason.decisions,
+        "last_24h": reason.count_since(now - _DAY_S),
+        "newest_at": reason.times[-1],
+        "sample": reason.sample,
     }
 
 
@@ -100,17 +105,17 @@ def _cause_facts(cause: Cause) -> dict[str, Any]:
         "reason": cause.name,
         "count": cause.count,
         "decisions": cause.decisions,
-        "queues": sorted({one.queue for one in cause.reasons}),
-        "kinds": sorted({one.kind for one in cause.reasons}),
+        "queues": sorted({reason.queue for reason in cause.reasons}),
+        "kinds": sorted({reason.kind for reason in cause.reasons}),
     }
 
 
 def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
-    newest = max(cause.reasons, key=lambda one: one.times[-1])
-    queues, kinds = {one.queue for one in cause.reasons}, {one.kind for one in cause.reasons}
+    newest = max(cause.reasons, key=lambda reason: reason.times[-1])
+    queues, kinds = {reason.queue for reason in cause.reasons}, {reason.kind for reason in cause.reasons}
     where = f"queue {newest.queue}" if len(queues) == 1 else counted(len(queues), "queue")
     what = f"kind {shown(newest.kind) or '-'}" if len(kinds) == 1 else counted(len(kinds), "kind")
-    recent = sum(one.count_since(now - _DAY_S) for one in cause.reasons)
+    recent = sum(reason.count_since(now - _DAY_S) for reason in cause.reasons)
     click.echo(
         f"{where}, {what}: {'at least ' if is_partial else ''}{counted(cause.count, 'task')},"
         f" {recent} in the last 24h, newest {relative(newest.times[-1], now)}"
@@ -119,7 +124,9 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
     if decisions := cause.decisions:
         click.echo(f"  {counted(decisions, 'task', 'is')} cancelled or handled, and left out of bulk reruns")
     click.echo(f"  show one:  {command('task show', newest.queue, newest.sample)}")
-    if failures := [sample for one in cause.reasons for sample in one.samples if sample.decision is None]:
+    if failures := [
+        sample for reason in cause.reasons for sample in reason.samples if sample.decision is None
+    ]:
         failure = max(reversed(failures), key=lambda sample: sample.at)
         click.echo(f"  run one:   {command('task run', failure.queue, failure.id)}")
     if cause.name:
