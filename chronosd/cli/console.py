@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from chronosd.cli.options import config_option, pool_option, read_config
-from chronosd.cli.output import note, print_table
+from chronosd.cli.toolkit.options import config_option, pool_option, read_config
+from chronosd.cli.toolkit.output import note, print_table
 from chronosd.config import paths, users
 from chronosd.errors import ChronosError, ConfigError
 from chronosd.ipc.control_client import ControlClient, Refused

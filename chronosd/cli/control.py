@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
-from chronosd.cli.arguments import confirmed_on_terminal, yes_option
-from chronosd.cli.failure import OK, RUNTIME, say
-from chronosd.cli.options import (
+from chronosd.cli.outbox import outbox_line
+from chronosd.cli.toolkit.arguments import confirmed_on_terminal, yes_option
+from chronosd.cli.toolkit.failure import OK, RUNTIME, say
+from chronosd.cli.toolkit.options import (
     complete_pools,
     config_option,
     find_server,
@@ -19,8 +20,7 @@ from chronosd.cli.options import (
     pool_option,
     redis_option,
 )
-from chronosd.cli.outbox import outbox_line
-from chronosd.cli.output import (
+from chronosd.cli.toolkit.output import (
     note,
     pastable,
     print_fields,

@@ -7,8 +7,8 @@ from dataclasses import asdict
 import click
 
 from chronosd.broker.admin.daemons import Daemon
-from chronosd.cli.options import Server, json_option, server_options
-from chronosd.cli.output import note, print_json, print_table, relative
+from chronosd.cli.toolkit.options import Server, json_option, server_options
+from chronosd.cli.toolkit.output import note, print_json, print_table, relative
 from chronosd.config.durations import span
 
 _COLUMNS = ["HOST", "DAEMON", "STATE", "WORKERS", "VERSION", "UPTIME", "RELOAD", "PER MIN", "FAILED"]

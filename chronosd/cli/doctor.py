@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from chronosd.cli.failure import CONFIG, OK, RUNTIME, UNREACHABLE, explain
-from chronosd.cli.options import Server, json_option, server_options
-from chronosd.cli.output import print_json, shown
-from chronosd.cli.wrap import wrapped
+from chronosd.cli.toolkit.failure import CONFIG, OK, RUNTIME, UNREACHABLE, explain
+from chronosd.cli.toolkit.options import Server, json_option, server_options
+from chronosd.cli.toolkit.output import print_json, shown
+from chronosd.cli.toolkit.wrap import wrapped
 from chronosd.compat import doctor_with_old_keys
 from chronosd.config.command_line import command
 from chronosd.config.shell_text import as_command

@@ -11,7 +11,7 @@ from importlib.resources import files
 
 import click
 
-from chronosd.cli.output import note
+from chronosd.cli.toolkit.output import note
 
 _LINK = re.compile(r"\[([^\]]+)\]\([\w-]+\.md(?:#[\w-]+)?\)")
 """A link from page to page: its text is the name that ``chronosd help`` takes."""
@@ -155,7 +155,7 @@ def _without_links(page: str) -> str:
 
 def _show_page(page: str) -> None:
     """Shows it with colours and a pager on a terminal, else as plain text."""
-    from chronosd.cli.markdown import render
+    from chronosd.cli.toolkit.markdown import render
 
     text = render(_LINK.sub(r"**\1**", page))
     if sys.stdout.isatty():

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from chronosd.cli.output import relative
-from chronosd.client.outbox_table import DDL
+from chronosd.cli.toolkit.output import relative
+from chronosd.client.outbox.table import DDL
 from chronosd.config.durations import span
 
 

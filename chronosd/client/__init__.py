@@ -4,23 +4,20 @@
 ``core``, which holds their ``settings`` and connections. An enqueue call takes three steps:
 
 1. ``options`` merges the call's options with the defaults, and ``draft`` validates them and encodes the
-   message. ``workflow_drafts`` does the same for the chains and groups that ``workflows`` builds.
-   ``catalog`` finds the defaults for a name, and ``declared_workflows`` for those in a workflow.
+   message. ``catalog`` finds the defaults for a kind that is given by name.
 2. ``delivery`` batches the drafts, resends them after a lost reply, and turns replies into results or errors.
 3. ``sender`` makes those requests on blocking connections. ``batching`` makes them for an ``AsyncClient``,
    whose concurrent calls share round trips.
 
 ``reporting`` calls the application's hooks around the last two steps.
 
-``results`` polls for a task's status, progress and result, at the pace that ``polling`` sets, and
-``workflow_results`` derives those of a workflow. ``subtasks`` lets a task wait for ``children``, ``signals``
-and ``races``; ``wait_requests`` makes their requests, which are in ``waiting``.
+``results`` polls for a task's status, progress and result, at the pace that ``polling`` sets. ``schedules``
+stores schedules. ``stand_in`` redirects the clients of an application to a temporary server while its tests
+run. Three features have a package each::
 
-``outbox`` writes tasks to a table (``outbox_table``) in the application's transaction, and sends them after
-the commit, which ``transactions`` and ``sqlalchemy_commits`` detect. ``relay`` sends the rows that remain.
-``outbox_drivers`` runs the SQL.
-
-``stand_in`` redirects the clients of an application to a temporary server while its tests run.
+    workflows/   chains and groups
+    waits/       a task's waits for children and signals
+    outbox/      enqueueing within a database transaction
 
 Redis commands and connections are in :mod:`chronosd.broker`, and operators' actions in
 :mod:`chronosd.inspector`, for which ``inspector`` is an alias.

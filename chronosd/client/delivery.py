@@ -13,8 +13,8 @@ from chronosd.broker.tasks.enqueue import EnqueueReply, Holder, Merged, enqueue,
 from chronosd.broker.tasks.once import RESEND_S, insist
 from chronosd.broker.tasks.outbox import enqueue_from_outbox
 from chronosd.client.draft import Draft, Drafter, TaskInfo, conflict, duplicate
-from chronosd.client.workflow_drafts import GroupPlan
 from chronosd.client.workflows import GroupInfo
+from chronosd.client.workflows.drafts import GroupPlan
 from chronosd.errors import (
     BrokerError,
     BrokerRefused,

@@ -195,7 +195,7 @@ class Function(Generic[P, R, V]):
         if transaction is None:
             info = clients.sync.enqueue(call)
         else:
-            from chronosd.client.transactions import enqueue_in  # imports the outbox
+            from chronosd.client.outbox.transactions import enqueue_in  # imports the outbox
 
             info = enqueue_in(clients.sync, transaction, call)
         return Enqueued(info, clients, self._arguments.result_type)
@@ -210,7 +210,7 @@ class Function(Generic[P, R, V]):
         if transaction is None:
             info = await clients.aio.enqueue(call)
         else:
-            from chronosd.client.transactions import aenqueue_in
+            from chronosd.client.outbox.transactions import aenqueue_in
 
             info = await aenqueue_in(clients.aio, transaction, call)
         return Enqueued(info, clients, self._arguments.result_type)

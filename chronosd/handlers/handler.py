@@ -11,6 +11,7 @@ from typing import Any
 
 from chronosd.errors import HandlerError, InvalidPayload, RetryIn
 from chronosd.handlers.defaults import without_marked
+from chronosd.handlers.durable.steps import outcome_of_error
 from chronosd.handlers.kind import Declaration, declaration_of
 from chronosd.handlers.outcome import Failed, Outcome, Rejected, UnknownArguments
 from chronosd.handlers.policy import AttemptPolicy, ExceptionTypes, matches
@@ -23,7 +24,6 @@ from chronosd.handlers.signature import (
     type_name,
     validator,
 )
-from chronosd.handlers.steps import outcome_of_error
 from chronosd.task import Task
 
 Middleware = Callable[[Task[Any], Callable[[Task[Any]], Any]], Any]

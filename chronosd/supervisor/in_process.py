@@ -14,7 +14,7 @@ import chronosd
 from chronosd.broker.admin.daemons import Daemon
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.config.schema import Config
-from chronosd.handlers.credentials import password_of
+from chronosd.handlers.loading.credentials import password_of
 from chronosd.log import get_logger
 from chronosd.supervisor.core import Core
 from chronosd.supervisor.maintenance.maintenance import Maintenance

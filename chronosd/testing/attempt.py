@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from chronosd.functions.default_client import ClientPair, test_clients
-from chronosd.handlers.load import Handler
+from chronosd.handlers.durable.steps import Steps, cause_of, outcome_of_error
+from chronosd.handlers.loading.load import Handler
 from chronosd.handlers.outcome import (
     SUCCEEDED,
     Failed,
@@ -23,7 +24,6 @@ from chronosd.handlers.outcome import (
     from_result,
     result_limit,
 )
-from chronosd.handlers.steps import Steps, cause_of, outcome_of_error
 from chronosd.task import Task, running_task
 
 _log = logging.getLogger("chronosd.worker")

@@ -9,8 +9,8 @@ from typing import Any
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import is_error_field
+from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import Outcome, Sleeping
-from chronosd.handlers.steps import Steps
 from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
 from chronosd.values.payload import encode_args
 
@@ -40,7 +40,7 @@ class _Life:
     is_verified: bool = True
 
     def store_from_thread(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.ledger.Store`."""
+        """See `chronosd.handlers.durable.ledger.Store`."""
         self.fields[name] = value
         self.stored.append(name.partition(" ")[2] if is_error_field(name) else name.removeprefix(Field.STEP))
         if len(self.stored) == self.kill_after:
@@ -48,11 +48,11 @@ class _Life:
             raise _Killed
 
     async def store(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.ledger.Store`."""
+        """See `chronosd.handlers.durable.ledger.Store`."""
         self.store_from_thread(name, value)
 
     def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
-        """See `chronosd.handlers.ledger.Store`."""
+        """See `chronosd.handlers.durable.ledger.Store`."""
         self.fields.update(fields)
 
     def run(self, attempt: Attempt) -> Outcome:

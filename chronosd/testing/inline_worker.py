@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from chronosd.config.schema import Config
-from chronosd.handlers.load import Handler, Lifespan, Registry, load
+from chronosd.handlers.durable.steps import Steps
+from chronosd.handlers.loading.load import Handler, Lifespan, Registry, load
 from chronosd.handlers.outcome import Outcome
-from chronosd.handlers.steps import Steps
 from chronosd.task import Task
 from chronosd.testing.attempt import AttemptOptions, attempt, in_thread
 from chronosd.wording import did_you_mean

@@ -73,7 +73,7 @@ class Recorded:
 
 
 class RecordedStore:
-    """Stores the steps and progress of an attempt in its record; see `chronosd.handlers.ledger.Store`."""
+    """Stores steps and progress in a record; see `chronosd.handlers.durable.ledger.Store`."""
 
     is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 

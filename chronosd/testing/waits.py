@@ -16,9 +16,9 @@ from chronosd.broker.tasks.steps import CANCELLED_NOTE, FORGOTTEN, Wait, awaited
 from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
-from chronosd.client.waiting import Waits
+from chronosd.client.waits.operations import Waits
 from chronosd.errors import TaskNotFound
-from chronosd.handlers.clean_up import has_clean_up
+from chronosd.handlers.durable.clean_up import has_clean_up
 from chronosd.handlers.outcome import Sleeping
 from chronosd.task import FINAL_SETS, Task
 from chronosd.testing.recorded import Recorded, state_of

@@ -8,7 +8,7 @@ from chronosd.broker.tasks.options import KEY_OPTIONS, STORED_OPTIONS, Declared,
 from chronosd.config.schema import Config
 from chronosd.errors import InvalidTask
 from chronosd.handlers.kind import Kind, declarations
-from chronosd.handlers.load import Registry
+from chronosd.handlers.loading.load import Registry
 from chronosd.handlers.schedules import schedule_warnings
 from chronosd.log import get_logger
 

@@ -26,7 +26,7 @@ import psutil
 
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.bench.report import percentile
-from chronosd.cli.private_daemon import home, private_daemon
+from chronosd.cli.toolkit.private_daemon import home, private_daemon
 from chronosd.client.client import Client
 
 HANDLERS = """

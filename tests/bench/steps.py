@@ -29,7 +29,7 @@ from pathlib import Path
 import psutil
 
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.cli.private_daemon import home, private_daemon
+from chronosd.cli.toolkit.private_daemon import home, private_daemon
 from chronosd.client.client import Client
 
 HANDLERS = """

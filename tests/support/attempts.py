@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 
 from chronosd import Task
+from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.handler import make_handler
 from chronosd.handlers.outcome import Sleeping
-from chronosd.handlers.steps import Steps
 from chronosd.testing.attempt import attempt
 
 

@@ -12,7 +12,7 @@ from chronosd.broker.commands import redis_command
 from chronosd.broker.tasks.schedule import Schedule, schedules_of
 from chronosd.config.load import load as load_config
 from chronosd.handlers.kind import declarations
-from chronosd.handlers.load import load
+from chronosd.handlers.loading.load import load
 from chronosd.inspector.inspector import ScheduleInfo
 from chronosd.inspector.operations import list_tasks
 from chronosd.supervisor.maintenance.scheduler import Scheduler

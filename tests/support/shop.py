@@ -21,7 +21,7 @@ from functools import partial
 from multiprocessing.sharedctypes import RawValue
 
 from chronosd.client.client import Client
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
 from chronosd.contrib.outbox import Outbox
 from chronosd.errors import BrokerUnavailable
 from tests.support.databases import connect

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from chronosd.cli.task import show
+from chronosd.cli.task.command import show
 from chronosd.config.load import parse
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build

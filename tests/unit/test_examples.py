@@ -15,7 +15,7 @@ import pytest
 
 from chronosd import InvalidTask, connect
 from chronosd.config.load import load as load_config
-from chronosd.handlers.load import load as load_handlers
+from chronosd.handlers.loading.load import load as load_handlers
 from chronosd.handlers.outcome import Failed, Postponed, Rejected, Succeeded
 from chronosd.testing import RecordingClient, assert_idempotent, make_task, run
 from handlers_example import (

@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 import pytest
 
 from chronosd import BrokerUnavailable, Client, ResultTimeout
-from chronosd.cli.output import print_json
+from chronosd.cli.toolkit.output import print_json
 from chronosd.config.load import parse
 from chronosd.config.pitfalls import pitfalls
 from chronosd.testing import RecordingClient

@@ -22,7 +22,7 @@ import pytest
 import structlog
 
 from chronosd import log
-from chronosd.logsink import MAX_LINE, Sink
+from chronosd.log.sink import MAX_LINE, Sink
 from chronosd.task import Task, running_task
 from tests.support.waiting import LONG_S, PROMPT_S
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import chronosd
-from chronosd import logterminal
-from chronosd.logsink import Sink
+from chronosd.log import terminal as logterminal
+from chronosd.log.sink import Sink
 
 TASK = {"task_id": "42", "kind": "mail", "queue": "default", "attempt": 2, "took_ms": 12.0}
 
@@ -61,7 +61,9 @@ def test_a_replaced_worker_is_mentioned_if_it_crashes(signal, is_shown):
 
 def test_every_event_that_it_names_is_logged_somewhere():
     """A renamed event would silently lose its sentence."""
-    files = [file for file in Path(chronosd.__file__).parent.rglob("*.py") if file.name != "logterminal.py"]
+    files = [
+        file for file in Path(chronosd.__file__).parent.rglob("*.py") if not file.match("log/terminal.py")
+    ]
     source = "".join(file.read_text() for file in files)
     assert [
         event
@@ -123,7 +125,7 @@ def test_a_slow_terminal_gets_one_second_of_waiting_per_interval(monkeypatch):
             waits_ms.append(timeout_ms)
             return self._poller.poll(timeout_ms)
 
-    monkeypatch.setattr("chronosd.logsink._poll", Poller)
+    monkeypatch.setattr("chronosd.log.sink._poll", Poller)
     sink = Sink(theirs, wait_every_s=3600)
     try:
         while sink.write(b"x" * 1000):  # until the terminal is full

@@ -30,8 +30,8 @@ from chronosd.client.draft import Drafter
 from chronosd.config.load import load as load_config
 from chronosd.errors import Interrupted, Sleep
 from chronosd.handlers import spans
-from chronosd.handlers.load import Handler, load
-from chronosd.handlers.steps import Steps
+from chronosd.handlers.durable.steps import Steps
+from chronosd.handlers.loading.load import Handler, load
 from chronosd.task import running_task
 from chronosd.worker.execution.run import Cancelled
 

@@ -13,9 +13,9 @@ from urllib.request import urlopen
 import jinja2
 import pytest
 
-from chronosd import logterminal
 from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
+from chronosd.log import terminal
 from chronosd.tracebacks import fit_traceback, fold_libraries
 from tests.support.daemon import ROOT
 from tests.support.waiting import LONG_S
@@ -164,7 +164,7 @@ def failed_download() -> Exception:
 
 def test_the_log_on_a_terminal_folds_the_libraries_of_chained_errors():
     line = {"level": "warning", "event": "no", "stack": stack_of(failed_download())}
-    text = logterminal.render(line)
+    text = terminal.render(line)
     assert re.search(r'urlopen\("file:.*\n    \[\d calls omitted: urllib\]\n  urllib.error.URLError', text)
     assert "FileNotFoundError" in text
     assert len(re.findall(r'File ".*/urllib/', text)) <= 1, "a single call is not folded"

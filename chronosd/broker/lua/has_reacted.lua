@@ -7,6 +7,6 @@ for f = 1, #fields, 2 do
   local value = fields[f + 1] -- see Wait and error_field in tasks/steps.py
   local is_child = string.find(fields[f], '^step:[^\31]') and string.find(value, '^{"child":"')
   if is_child and string.sub(value, -1) == '\n' and string.find(value, '"failed_id":', 1, true) then return 1 end
-  if value == '{"acted":true}\n' then return 1 end -- _ACTED_ON in handlers/step_errors.py
+  if value == '{"acted":true}\n' then return 1 end -- _ACTED_ON in handlers/durable/step_errors.py
 end
 return 0

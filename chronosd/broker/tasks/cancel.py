@@ -8,7 +8,7 @@ second time, so that a supervisor finds them without reading every task.
 A task that ran has perhaps done half its work, so it is archived with the error ``cancelled`` (deleted if it
 asked for no dead letter), and an operator can run it again. The same holds for a waiting task that has stored
 steps, as every sleeping task has; if that task has a clean-up, it is first woken to run it (see
-:mod:`chronosd.handlers.clean_up`). A run that succeeds before it could be stopped has succeeded.
+:mod:`chronosd.handlers.durable.clean_up`). A run that succeeds before it could be stopped has succeeded.
 
 chronos-go knows no marks: if one of its servers recovers a task of ours, the task runs again.
 

@@ -38,7 +38,7 @@ makes."""
 
 ASLEEP_NOTE: Final = _NOTE + "asleep"
 CANCELLED_NOTE: Final = _NOTE + "cancelled"
-"""See `chronosd.handlers.clean_up`."""
+"""See `chronosd.handlers.durable.clean_up`."""
 
 _TURN = re.compile(re.escape(_NOTE) + r"(\d{1,15})/(\S+) (.+)", re.DOTALL)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from chronosd.cli.options import json_option
+from chronosd.cli.toolkit.options import json_option
 from chronosd.linux import require_linux
 
 # repeated here, because the help must not import the measurements

@@ -19,7 +19,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import consume
 from chronosd.cli.bench.handlers import KINDS, VARIABLE, Tally
-from chronosd.cli.private_daemon import last_line, private_daemon
+from chronosd.cli.toolkit.private_daemon import last_line, private_daemon
 from chronosd.client.client import Client
 from chronosd.errors import ChronosError
 

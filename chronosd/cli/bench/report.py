@@ -14,7 +14,7 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from chronosd.cli.output import print_table
+from chronosd.cli.toolkit.output import print_table
 
 CEILING = "ceiling"
 

@@ -20,7 +20,7 @@ from chronosd.broker.embedded.binary import find_binary
 from chronosd.cli.bench import latency, rates
 from chronosd.cli.bench.lab import FULL, QUICK, Lab, Load
 from chronosd.cli.bench.report import Figure, Report, progress, show
-from chronosd.cli.output import print_json
+from chronosd.cli.toolkit.output import print_json
 from chronosd.config.durations import span
 
 

@@ -16,7 +16,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from chronosd.cli.demo.plan import KilledWorker, Ledger
-from chronosd.cli.output import print_table
+from chronosd.cli.toolkit.output import print_table
 from chronosd.config.durations import span
 from chronosd.wording import counted
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from chronosd.cli.arguments import duration
-from chronosd.cli.failure import OK, UNREACHABLE, say
-from chronosd.cli.options import Server, json_option, pool_option, server_options
-from chronosd.cli.output import print_json
+from chronosd.cli.toolkit.arguments import duration
+from chronosd.cli.toolkit.failure import OK, UNREACHABLE, say
+from chronosd.cli.toolkit.options import Server, json_option, pool_option, server_options
+from chronosd.cli.toolkit.output import print_json
 from chronosd.config.durations import span
 from chronosd.errors import InvalidTask
 from chronosd.ipc.control_client import ControlClient

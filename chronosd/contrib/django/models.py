@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.db import models
 
-from chronosd.client.outbox_table import TABLE
+from chronosd.client.outbox.table import TABLE
 
 
 class OutboxTask(models.Model):  # type: ignore[misc] # Django has no types

@@ -11,8 +11,8 @@ from django.apps import apps
 from django.core.checks import Warning
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from chronosd.client.outbox_table import TABLE
-from chronosd.client.relay import Connect, NoOutbox
+from chronosd.client.outbox.relay import Connect, NoOutbox
+from chronosd.client.outbox.table import TABLE
 
 
 def has_app() -> bool:

@@ -20,8 +20,8 @@ from chronosd.broker.embedded.url import is_embedded, state_dir
 from chronosd.config import paths, releases
 from chronosd.config.schema import Config
 from chronosd.handlers import kept_source
-from chronosd.handlers.credentials import provider_of
-from chronosd.handlers.imports import prepend_path
+from chronosd.handlers.loading.credentials import provider_of
+from chronosd.handlers.loading.imports import prepend_path
 from chronosd.log import get_logger
 from chronosd.supervisor.processes import launch
 from chronosd.supervisor.processes.libraries import Libraries

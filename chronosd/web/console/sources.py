@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError, BrokerUnavailable
-from chronosd.handlers.credentials import password_of
+from chronosd.handlers.loading.credentials import password_of
 from chronosd.inspector.doctor.daemon import Entry, status_findings
 from chronosd.inspector.doctor.diagnosis import LocalDaemons
 from chronosd.inspector.doctor.hosts import check_hosts

@@ -8,7 +8,8 @@ from typing import Any
 from chronosd.broker.tasks.steps import ASLEEP_NOTE
 from chronosd.config.durations import format_duration
 from chronosd.errors import Interrupted
-from chronosd.handlers.clean_up import has_clean_up
+from chronosd.handlers.durable.clean_up import has_clean_up
+from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import (
     CANCELLED,
     CLEANS_UP,
@@ -22,7 +23,6 @@ from chronosd.handlers.outcome import (
     safe_str,
     stack_of,
 )
-from chronosd.handlers.steps import Steps
 from chronosd.task import Task
 from chronosd.worker.execution import termination
 from chronosd.worker.execution.run import Cancelled, Run

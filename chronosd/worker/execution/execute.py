@@ -41,6 +41,7 @@ from weakref import WeakSet
 from chronosd import log, trace
 from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.broker.tasks.workflow import is_followed
+from chronosd.handlers.durable.steps import Steps, cause_of
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.handlers.interrupts import is_interrupt
 from chronosd.handlers.outcome import (
@@ -57,7 +58,6 @@ from chronosd.handlers.outcome import (
     from_result,
     result_limit,
 )
-from chronosd.handlers.steps import Steps, cause_of
 from chronosd.ipc.board import MAX_THREADS, Board, Cell
 from chronosd.task import Task, running_task
 from chronosd.worker.execution import attempt_log, cancellation, termination

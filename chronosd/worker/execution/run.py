@@ -12,8 +12,8 @@ from typing import Any
 from weakref import ref
 
 from chronosd.broker.message import Message
-from chronosd.handlers.load import Handler
-from chronosd.handlers.steps import Steps
+from chronosd.handlers.durable.steps import Steps
+from chronosd.handlers.loading.load import Handler
 from chronosd.trace import trace_id
 
 HeldLine = tuple[float, str, str, str, ref[LogRecord] | None]

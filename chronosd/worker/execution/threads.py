@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from types import FunctionType
 
 from chronosd import log
-from chronosd.handlers import green_threads
+from chronosd.handlers.loading import green_threads
 from chronosd.handlers.outcome import Outcome
 from chronosd.worker.execution.run import Run
 

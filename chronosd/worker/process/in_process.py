@@ -20,7 +20,7 @@ from weakref import WeakSet
 from chronosd import log
 from chronosd.broker.tasks.decide import SPIN_ADVICE
 from chronosd.client.client import Client
-from chronosd.handlers.load import Registry
+from chronosd.handlers.loading.load import Registry
 from chronosd.handlers.outcome import Outcome, describe
 from chronosd.ipc.board import Cell
 from chronosd.ipc.link import MemoryLink, WorkerSpec

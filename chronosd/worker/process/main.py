@@ -19,10 +19,11 @@ from chronosd.config.pools import pool_of
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError, HandlerImportError
 from chronosd.functions.default_client import use_worker_client
-from chronosd.handlers import kept_source, load, spans
-from chronosd.handlers.credentials import check_credentials
-from chronosd.handlers.green_threads import check_threads
-from chronosd.handlers.load import Registry
+from chronosd.handlers import kept_source, spans
+from chronosd.handlers.loading import load
+from chronosd.handlers.loading.credentials import check_credentials
+from chronosd.handlers.loading.green_threads import check_threads
+from chronosd.handlers.loading.load import Registry
 from chronosd.handlers.outcome import Sleeping, describe, from_exception
 from chronosd.ipc.board import Cell, WorkerStatus
 from chronosd.ipc.link import WorkerSpec

@@ -22,9 +22,9 @@ from chronosd import log
 from chronosd.broker.connection.runners import async_runner
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError, HandlerImportError
-from chronosd.handlers import inherited
-from chronosd.handlers.credentials import check_credentials
-from chronosd.handlers.load import Registry
+from chronosd.handlers.loading import inherited
+from chronosd.handlers.loading.credentials import check_credentials
+from chronosd.handlers.loading.load import Registry
 from chronosd.ipc.link import WorkerEnd, WorkerSpec
 from chronosd.worker.auto.startup import memory_to_start
 from chronosd.worker.execution import forks

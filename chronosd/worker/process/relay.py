@@ -1,4 +1,4 @@
-"""Sends the tasks that applications have written into their databases: see :mod:`chronosd.client.relay`.
+"""Sends the tasks in the outbox of an application: see :mod:`chronosd.client.outbox.relay`.
 
 The first worker of the daemon does this, in a thread beside its handlers, because the supervisor runs no code
 of the application. If that worker dies, its successor continues. Daemons on other hosts may do the same at
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from chronosd import framework, log
 from chronosd.client.client import Client
-from chronosd.client.relay import Connect, Relay
+from chronosd.client.outbox.relay import Connect, Relay
 from chronosd.handlers.outcome import describe
 from chronosd.ipc.messages import OutboxReport
 

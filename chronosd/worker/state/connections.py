@@ -11,7 +11,7 @@ from functools import partial
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.runners import async_runner
 from chronosd.config.schema import Config
-from chronosd.handlers.credentials import password_of
+from chronosd.handlers.loading.credentials import password_of
 from chronosd.worker.steps import Storing
 
 CYCLE_TIMEOUT_S = 5.0

@@ -12,7 +12,7 @@ from chronosd.broker.commands import Confirm
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.config.schema import Config
-from chronosd.handlers.load import Handler
+from chronosd.handlers.loading.load import Handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import Tally
 from chronosd.worker.auto.governor import Governor

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from chronosd import Inspector
 from chronosd.broker.admin import inspect
 from chronosd.broker.commands import Operation
-from chronosd.cli.task import ls
+from chronosd.cli.task.command import ls
 from chronosd.task import State
 from tests.support.bench import Bench
 from tests.support.task_states import every_state, put_in

@@ -46,7 +46,7 @@ def test_a_document_is_one_task_and_json_lines_are_one_each(enqueue, text, store
 
 
 def test_lines_are_enqueued_in_order_with_the_options_and_with_progress(enqueue, monkeypatch):
-    monkeypatch.setattr("chronosd.cli.output._REPORT_S", -1)
+    monkeypatch.setattr("chronosd.cli.toolkit.output._REPORT_S", -1)
     done = enqueue(LINES, "--max-retry", "3", "--json")
     assert done.stored == [{"n": n} for n in range(1200)]
     assert [task["max_retry"] for task in json.loads(done.out)] == [3] * 1200

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Wait
-from chronosd.cli.task_actions import signal
+from chronosd.cli.task.actions import signal
 from chronosd.errors import InvalidTask
 from tests.broker.workflows.test_several_waits import Gatherer
 from tests.support.terminal import Terminal

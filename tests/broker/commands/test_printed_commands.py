@@ -15,7 +15,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.main import main
-from chronosd.cli.options import find_server
+from chronosd.cli.toolkit.options import find_server
 from tests.support.bench import Bench
 from tests.support.terminal import Terminal
 from tests.support.waiting import LONG_S

@@ -8,8 +8,8 @@ from contextlib import closing, suppress
 import pytest
 
 from chronosd import AsyncClient, BrokerError, Chain, Client, EnqueueError, Group, hooks
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from chronosd.testing import AsyncRecordingClient, RecordingClient
 

@@ -24,8 +24,8 @@ from chronosd import (
 )
 from chronosd.broker.tasks import finish
 from chronosd.cli.main import main
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from chronosd.testing import RecordingClient
 from tests.support.application import own_application  # noqa: F401 - a fixture

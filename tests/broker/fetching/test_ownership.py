@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosd.broker.message import decode
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker.execution.execute import Executor

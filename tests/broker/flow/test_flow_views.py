@@ -24,7 +24,7 @@ from chronosd.broker.tasks.index import store_key_limits
 from chronosd.broker.tasks.limits import Limit
 from chronosd.broker.tasks.options import Flow
 from chronosd.cli.queue import keys as keys_command
-from chronosd.cli.task import show as show_command
+from chronosd.cli.task.command import show as show_command
 from chronosd.config.load import parse
 from chronosd.inspector.doctor import queues
 from chronosd.task import State

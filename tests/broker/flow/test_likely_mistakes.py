@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from chronosd import RetryIn
 from chronosd.broker.tasks.options import warn_of_unix_time
-from chronosd.cli.task_actions import run_all
+from chronosd.cli.task.actions import run_all
 from chronosd.testing import run
 
 RESET = "1798353033"

@@ -25,8 +25,8 @@ from chronosd import (
     State,
 )
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from chronosd.testing import AsyncRecordingClient, RecordingClient
 from tests.support.bench import Bench

@@ -15,7 +15,7 @@ import pytest
 
 from chronosd import ChronosError, DuplicateTask, InvalidTask, log
 from chronosd.broker.commands import redis_command
-from chronosd.handlers.check import check_imports
+from chronosd.handlers.loading.check import check_imports
 from chronosd.inspector.operations import run_schedule
 from chronosd.supervisor.maintenance.scheduler import LATE_S
 from tests.support.application import own_application as own_application

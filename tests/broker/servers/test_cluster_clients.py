@@ -14,8 +14,8 @@ from chronosd import AsyncClient, BrokerUnavailable, Client, DuplicateTask, Insp
 from chronosd.broker.commands import BATCH
 from chronosd.cli.main import main
 from chronosd.client.draft import TaskInfo
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.support.cluster import Cluster
 from tests.support.processes import paused

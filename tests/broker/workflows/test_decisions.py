@@ -10,7 +10,7 @@ from chronosd import Chain, Group, Task
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.workflows.failed_members import report_failures
-from chronosd.handlers.steps import Steps
+from chronosd.handlers.durable.steps import Steps
 from chronosd.inspector import reasons
 from chronosd.inspector.operations import read_newest_dead_letters
 from chronosd.ipc.metrics import DEAD_LETTERS

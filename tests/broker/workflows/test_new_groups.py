@@ -11,7 +11,7 @@ import redis as redis_py
 
 from chronosd import AsyncClient, BrokerUnavailable, Chain, Client, Group
 from chronosd.broker.tasks.enqueue import STAGED_S, NewMember, new_group, open_group
-from chronosd.client.workflow_drafts import GroupPlan
+from chronosd.client.workflows.drafts import GroupPlan
 from chronosd.errors import BrokerRefused
 from chronosd.task import State
 from tests.support.flow import Flow, group_of

@@ -15,8 +15,8 @@ from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.steps import read_attempt
 from chronosd.broker.workflows.checks import claim_checks, count_requested_checks, schedule_check
+from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import Rejected, Sleeping, from_exception
-from chronosd.handlers.steps import Steps
 from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
 from chronosd.worker.decide import decide
 

@@ -17,7 +17,7 @@ from tests.support.flow import Flow, chain_of, group_of
 def has_record(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """chronos-go and version 0.3 give a workflow an id for which no record is read."""
     if not request.param:
-        monkeypatch.setattr("chronosd.client.workflow_drafts.new_workflow_id", lambda **_: str(uuid.uuid4()))
+        monkeypatch.setattr("chronosd.client.workflows.drafts.new_workflow_id", lambda **_: str(uuid.uuid4()))
     return request.param
 
 

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from uuid import uuid4
 
 from chronosd import Client, Inspector
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.support.chaos_shop import HOLD, KINDS, PARCELS, PATIENT, SLEEP_S
 from tests.support.daemon import Daemon

@@ -14,7 +14,7 @@ import pytest
 from chronosd import Client
 from chronosd.broker.connection.target import no_answer, parse
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.cli.options import find_server
+from chronosd.cli.toolkit.options import find_server
 from chronosd.client.settings import settings
 from chronosd.config.load import load
 from chronosd.config.passwords import mask

@@ -11,8 +11,8 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from chronosd import Client, Inspector, connect, handler, headers
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.testing import RecordingClient, Succeeded
 from tests.daemon.outbox.test_outbox_drivers import ASYNC, drivers, result, rows, url_of
 from tests.daemon.outbox.test_outbox_drivers import shop as shop

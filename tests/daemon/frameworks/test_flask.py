@@ -15,7 +15,7 @@ async def currency():
     return current_app.config["CURRENCY"]
 """
 TRANSACTIONS = """
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from shop.tasks import currency
 
 db.session.execute(db.text(DDL["sqlite"]))

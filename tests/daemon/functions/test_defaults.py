@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from chronosd import Chain, Client, DuplicateTask, Group, Inspector, State, TaskFailed, connect, handler
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from tests.support.waiting import LONG_S, wait_until
 from tests.unit.functions.conftest import forget_declarations  # noqa: F401 - a fixture
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosd import Client
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.conftest import connect
 from tests.support.daemon import Daemon

@@ -13,8 +13,8 @@ import pytest
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.conftest import connect as connect_redis
 from tests.support.daemon import ROOT
@@ -86,7 +86,7 @@ django.setup()
 from django.core.management import call_command
 from django.db import transaction
 from chronosd import Client
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
 from chronosd.contrib.django import enqueue_on_commit
 from chronosd.contrib.django.outbox import databases
 

@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from chronosd import Inspector
-from chronosd.client.outbox_table import DDL
-from chronosd.client.relay import Relay
+from chronosd.client.outbox.relay import Relay
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.support.databases import database
 from tests.support.waiting import LONG_S, wait_until

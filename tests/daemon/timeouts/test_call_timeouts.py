@@ -11,7 +11,7 @@ import pytest
 
 from chronosd import Chain, Group, InvalidTask, State, TaskFailed
 from chronosd.client.outbox import draft_of_row
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.support import limited_jobs as jobs
 from tests.support.forms import FORMS, client_in_form

@@ -15,7 +15,7 @@ from chronosd import Chain, Signal, SkipRetry, State, TaskFailed, Worker, curren
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import Core
 from chronosd.errors import Interrupted, TaskNotResumable
-from chronosd.handlers import parking
+from chronosd.handlers.durable import parking
 from tests.support.waiting import LONG_S, wait_until
 
 effects: list[str] = []

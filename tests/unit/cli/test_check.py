@@ -11,7 +11,7 @@ import pytest
 from chronosd.cli.check import parts_of
 from chronosd.cli.check_meaning import total_backoff_s
 from chronosd.cli.main import main
-from chronosd.handlers.check import ImportReport
+from chronosd.handlers.loading.check import ImportReport
 
 pytestmark = pytest.mark.integration
 

@@ -4,7 +4,7 @@ import pytest
 
 from chronosd.cli.check_meaning import describe
 from chronosd.config.load import load
-from chronosd.handlers.check import check_imports
+from chronosd.handlers.loading.check import check_imports
 from tests.support.application import own_application as own_application
 from tests.support.config_text import MINIMAL, read
 

@@ -12,8 +12,8 @@ import pytest
 
 from chronosd.cli.commands import COMMANDS, SECTIONS
 from chronosd.cli.control import only_task, reload_line
-from chronosd.cli.failure import explain
 from chronosd.cli.main import main
+from chronosd.cli.toolkit.failure import explain
 from chronosd.errors import BrokerRefused, BrokerUnavailable
 
 NOBODY = "redis://127.0.0.1:1/0"

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from chronosd.cli.arguments import parse_at, since_seconds
+from chronosd.cli.toolkit.arguments import parse_at, since_seconds
 from chronosd.errors import InvalidTask
 
 NINE = datetime(2027, 3, 1, 9, tzinfo=UTC)

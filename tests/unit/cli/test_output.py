@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chronosd.cli import output
+from chronosd.cli.toolkit import output
 from chronosd.wording import json_text
 
 

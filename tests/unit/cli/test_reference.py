@@ -8,9 +8,12 @@ from chronosd import Client, Inspector, State, headers, tracebacks
 from chronosd.broker import message
 from chronosd.broker.keys import MAX_NAME
 from chronosd.broker.tasks import task_log, workflow
-from chronosd.client import draft, workflow_drafts, workflows
+from chronosd.client import draft, workflows
+from chronosd.client.workflows import drafts as workflow_drafts
 from chronosd.config import fields, load
-from chronosd.handlers import frames, ledger, outcome, report, step_errors
+from chronosd.handlers import frames, outcome
+from chronosd.handlers.durable import ledger, step_errors
+from chronosd.handlers.loading import report
 from chronosd.values import payload, payload_checks
 from tests.support.documents import DOCUMENTS, blocks
 from tests.support.reference import DESCRIBED_ELSEWHERE, tables, updated

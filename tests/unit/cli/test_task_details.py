@@ -10,7 +10,7 @@ from chronosd.broker.admin.facts import TaskDetails
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.attempts import success_note
 from chronosd.broker.tasks.task_log import LogLine, encode_log
-from chronosd.cli.task import print_task
+from chronosd.cli.task.command import print_task
 from chronosd.handlers.outcome import stack_of
 from chronosd.task import State
 

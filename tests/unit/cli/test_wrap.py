@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chronosd.cli.wrap import wrapped
+from chronosd.cli.toolkit.wrap import wrapped
 from chronosd.config.shell_text import as_command
 
 

@@ -9,7 +9,7 @@ from chronosd import Task
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import decode
 from chronosd.broker.tasks.dead_letter import DeadLetters
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 
 
 @dataclass(config={"extra": "forbid"})

@@ -17,8 +17,8 @@ from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.finish import Archived
 from chronosd.broker.tasks.workflow import describe, end_group, follow_ups, keep_group_open
 from chronosd.client.draft import Draft, Drafter
-from chronosd.client.workflow_drafts import GroupPlan, draft_chain
 from chronosd.client.workflows import MAX_MEMBERS
+from chronosd.client.workflows.drafts import GroupPlan, draft_chain
 from chronosd.errors import MessageError
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.task import State

@@ -11,8 +11,8 @@ import pytest
 
 import chronosd as package
 from chronosd.cli.commands import COMMANDS, chronosd
-from chronosd.cli.failure import say
-from chronosd.cli.output import note
+from chronosd.cli.toolkit.failure import say
+from chronosd.cli.toolkit.output import note
 from chronosd.config import command_line
 from chronosd.config.command_line import command, replace_unquoted
 from chronosd.inspector.doctor.daemon import status_findings

@@ -12,7 +12,7 @@ from chronosd.broker.tasks.options import Flow
 from chronosd.broker.tasks.schedule import schedules_of
 from chronosd.cli.check import check
 from chronosd.config.load import load as load_config
-from chronosd.handlers.load import load
+from chronosd.handlers.loading.load import load
 from chronosd.worker.declared import declared_options
 from tests.support.application import own_application as own_application
 

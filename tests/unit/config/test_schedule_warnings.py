@@ -7,7 +7,7 @@ import pytest
 
 from chronosd.config.load import load as load_config
 from chronosd.config.schema import ScheduleConfig
-from chronosd.handlers.load import load
+from chronosd.handlers.loading.load import load
 from chronosd.handlers.schedules import schedule_warnings
 from tests.support.application import own_application as own_application
 from tests.support.application import write_files

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from chronosd import BrokerUnavailable, Client, Task, TaskIdConflict, trace
-from chronosd.client.outbox_table import DDL
+from chronosd.client.outbox.table import DDL
 from chronosd.contrib.django import close_connections, close_connections_async, enqueue_on_commit, setup
 from chronosd.errors import InvalidTask
 from chronosd.testing import RecordingClient, Sleeping, Succeeded, run, run_async

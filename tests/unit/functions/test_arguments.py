@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from chronosd import DuplicateTask, InvalidTask, handler
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 from chronosd.testing import Postponed, RecordingClient, Rejected, Succeeded, run
 
 ID = UUID(int=7)

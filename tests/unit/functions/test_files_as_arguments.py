@@ -11,7 +11,7 @@ from pydantic import Base64Bytes, BaseModel, Field, RootModel
 
 from chronosd import Chain, InvalidTask, Kind, handler
 from chronosd.errors import InvalidPayload
-from chronosd.handlers.cursor import cursor_fields, read_cursor
+from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.outcome import Rejected, UnknownArguments, from_exception
 from chronosd.handlers.signature import validator

@@ -10,8 +10,8 @@ from chronosd import ConfigError
 from chronosd.broker.tasks.options import Flow
 from chronosd.broker.tasks.schedule import schedules_of
 from chronosd.config.load import load as load_config
-from chronosd.handlers.check import check_imports
-from chronosd.handlers.load import load
+from chronosd.handlers.loading.check import check_imports
+from chronosd.handlers.loading.load import load
 from chronosd.supervisor.maintenance.dead_workers import policy_of
 from chronosd.testing import RecordingClient
 from chronosd.worker.declared import declared_options

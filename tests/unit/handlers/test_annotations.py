@@ -17,8 +17,8 @@ import chronosd
 from chronosd import testing
 from chronosd.config.load import load as load_config
 from chronosd.errors import InvalidTask
-from chronosd.handlers.check import check_imports
 from chronosd.handlers.kind import declarations
+from chronosd.handlers.loading.check import check_imports
 
 PROLOGUES = {"future": "from __future__ import annotations"}
 if sys.version_info >= (3, 14):

@@ -17,7 +17,7 @@ from chronosd.config.load import load as load_config
 from chronosd.errors import ConfigError, HandlerError, HandlerImportError, InvalidTask
 from chronosd.handlers import kind as kinds
 from chronosd.handlers.kind import Kind
-from chronosd.handlers.load import Registry, load, make_handler
+from chronosd.handlers.loading.load import Registry, load, make_handler
 from chronosd.task import Task
 
 
@@ -237,7 +237,7 @@ def test_python_m_and_the_script_search_the_same_directories(project: Project) -
         sys.modules["__main__"].__spec__ = ModuleSpec("chronosd.__main__", None)  # as -m does
         sys.path[0] = {str(elsewhere)!r}
         from chronosd.config.load import load
-        from chronosd.handlers import load as handlers
+        from chronosd.handlers.loading import load as handlers
         try:
             handlers.load(load({str(file)!r}))
         except Exception as exc:

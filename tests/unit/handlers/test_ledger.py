@@ -4,8 +4,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from chronosd.handlers import ledger
-from chronosd.handlers.taken_signals import TakenSignals
+from chronosd.handlers.durable import ledger
+from chronosd.handlers.durable.taken_signals import TakenSignals
 
 
 def test_two_threads_that_first_use_the_taken_signals_at_once_get_the_same(monkeypatch):

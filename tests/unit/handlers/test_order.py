@@ -12,9 +12,9 @@ import uvloop
 from chronosd import current_task
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
-from chronosd.handlers import order
+from chronosd.handlers.durable import order
+from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
-from chronosd.handlers.suspension import Suspension
 from tests.support.attempts import Attempts
 
 LATE = "ends in another order"
@@ -477,5 +477,5 @@ def test_a_cancelled_step_is_not_called_while_the_replay_waits_for_a_late_branch
         await asyncio.wait([loser])
         await task.sleep("nap", 60)
 
-    monkeypatch.setattr("chronosd.handlers.ledger.GRACE_S", 0.01)
+    monkeypatch.setattr("chronosd.handlers.durable.ledger.GRACE_S", 0.01)
     assert (Attempts(handler).until_awake(), len(calls)) == (Succeeded(), 1)

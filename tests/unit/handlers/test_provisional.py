@@ -10,9 +10,9 @@ import pytest
 
 from chronosd import current_task
 from chronosd.broker.tasks.steps import Wait
-from chronosd.handlers import parking
+from chronosd.handlers.durable import parking
+from chronosd.handlers.durable.provisional import EarlyWakes
 from chronosd.handlers.outcome import Sleeping
-from chronosd.handlers.provisional import EarlyWakes
 from tests.support.attempts import Attempts
 
 DAY = 86400

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd.config.load import load
-from chronosd.handlers.check import check_imports
+from chronosd.handlers.loading.check import check_imports
 from tests.support.application import own_application as own_application
 
 KEPT = "handlers: [renamed, {old: 'renamed:f'}]\n"

@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from chronosd.errors import HandlerError, InvalidPayload
-from chronosd.handlers.load import Handler, make_handler
+from chronosd.handlers.loading.load import Handler, make_handler
 from chronosd.handlers.outcome import Rejected, from_exception
 from chronosd.handlers.signature import args_type, is_async
 from chronosd.task import Task

@@ -19,8 +19,8 @@ import pytest
 import sqlalchemy
 
 from chronosd import RetryIn
+from chronosd.handlers.durable.step_errors import MAX_ERRORS
 from chronosd.handlers.outcome import Failed, Postponed, Sleeping, Succeeded
-from chronosd.handlers.step_errors import MAX_ERRORS
 from chronosd.testing import assert_idempotent
 from tests.support.attempts import Attempts
 

@@ -15,9 +15,9 @@ import pytest
 
 from chronosd import InvalidTask, PayloadTooLarge, SkipRetry, Task
 from chronosd.errors import Sleep
-from chronosd.handlers.ledger import MAX_NAMES, MAX_RESULTS
+from chronosd.handlers.durable.ledger import MAX_NAMES, MAX_RESULTS
+from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import Rejected, Sleeping, from_exception
-from chronosd.handlers.steps import Steps
 from chronosd.testing import run
 from chronosd.values.payload import MAX_RESULT_BYTES
 

@@ -34,9 +34,9 @@ from pydantic_core import core_schema
 from chronosd import InvalidTask, Kind, PayloadTooLarge, SkipRetry, handler
 from chronosd.broker.message import decode
 from chronosd.client.draft import Drafter
+from chronosd.handlers.durable.steps import Steps, fields_of
 from chronosd.handlers.kind import declarations
 from chronosd.handlers.signature import validator
-from chronosd.handlers.steps import Steps, fields_of
 from chronosd.testing import Rejected, Succeeded, make_task, run
 from chronosd.values import round_trip
 

@@ -19,7 +19,7 @@ from pydantic import AfterValidator, AliasPath, BaseModel, ConfigDict, Field, Se
 from typing_extensions import TypedDict
 
 from chronosd import Chain, InvalidTask, Kind, SkipRetry, Task, TaskFailed
-from chronosd.handlers.steps import Steps, fields_of
+from chronosd.handlers.durable.steps import Steps, fields_of
 from chronosd.testing import RecordingClient, make_task
 from chronosd.values import round_trip as values
 

@@ -16,7 +16,7 @@ import pytest
 from chronosd.broker.message import Message
 from chronosd.broker.tasks.finish import Archived, Completed, Discarded
 from chronosd.errors import RetryIn
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.ipc.tally import cells_needed
 from chronosd.task import Task

@@ -15,7 +15,7 @@ from pydantic import AfterValidator
 from chronosd import log
 from chronosd.broker.message import Message
 from chronosd.errors import RetryIn, SkipRetry
-from chronosd.handlers.load import Handler, make_handler
+from chronosd.handlers.loading.load import Handler, make_handler
 from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected, Succeeded
 from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.task import Task

@@ -18,7 +18,7 @@ from chronosd.broker.message import Message
 from chronosd.broker.tasks import finish as ends
 from chronosd.broker.tasks.settle import Settled
 from chronosd.errors import BrokerRefused
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 from chronosd.ipc.board import Board, SlotState
 from chronosd.ipc.metrics import OTHER, PROCESSED, CountedOutcome
 from chronosd.ipc.tally import cells_needed

@@ -15,7 +15,7 @@ from chronosd.broker.message import Message
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.broker.tasks.steps import NotStored
 from chronosd.errors import BrokerRefused
-from chronosd.handlers.load import make_handler
+from chronosd.handlers.loading.load import make_handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import Cycle, compose

@@ -1,4 +1,4 @@
--- Part of other scripts. Reads the notes of a task that is cancelled in a wait: see handlers/clean_up.py.
+-- Part of other scripts. Reads the notes of a task that is cancelled in a wait: see handlers/durable/clean_up.py.
 local ASLEEP_NOTE, CANCELLED_NOTE, EMPTY_NOTE = 'step:\31!asleep', 'step:\31!cancelled', '{}\n'
 local IN_WAIT = '0-0' -- the field `cancel` of a task that was cancelled in a wait; no attempt has this entry
 

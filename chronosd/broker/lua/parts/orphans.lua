@@ -29,7 +29,7 @@ local function orphan_children(key)
   end
 end
 
--- The children of a cancelled task were cancelled with it: see Children in client/children.py.
+-- The children of a cancelled task were cancelled with it: see Children in client/waits/children.py.
 local function undo_cancellation(key)
   redis.call('HDEL', key, CANCELLED_NOTE)
   for _, child in ipairs(open_children(key)) do redis.call('HSET', key, 'step:\31!orphan ' .. child, EMPTY_NOTE) end

@@ -1,0 +1,9 @@
+"""``chronosd task``.
+
+::
+
+    command        the group, with ``ls`` and ``show``
+    actions        the commands that change tasks
+    errors         ``task errors``
+    signal_value   the value of ``task signal``, from its argument or stdin
+"""

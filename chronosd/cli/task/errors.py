@@ -1,0 +1,141 @@
+"""``chronosd task errors``: why tasks were archived, and the commands that run those of one reason again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from chronosd.cli.toolkit.arguments import check_queues, parse_since, since_option
+from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
+from chronosd.cli.toolkit.output import Progress, note, print_json, relative, shown
+from chronosd.config.command_line import command
+from chronosd.inspector.levels import levels_of, named_queue_of
+from chronosd.wording import counted
+
+if TYPE_CHECKING:
+    from chronosd.inspector.inspector import Reason
+    from chronosd.inspector.reasons import Cause
+
+_DAY_S = 86_400.0
+_MAX_LISTED = 20
+
+
+@click.command("errors", short_help="Group archived tasks by their error.")
+@click.argument("queue", required=False, shell_complete=complete_queues)
+@since_option
+@server_options
+@json_option
+def errors(queue: str | None, since: str | None, server: Server, as_json: bool) -> None:
+    """Shows why tasks were archived, in QUEUE or in all queues.
+
+    Tasks with similar errors are counted together; `…` stands for the words that differ. Without QUEUE, an
+    error that several queues or kinds share is listed once. Each error is followed by commands to show or
+    rerun its newest task, and to rerun or delete all its tasks.
+
+    Only the newest 20,000 tasks are read. If there are more, the counts begin with "at least".
+
+    \b
+    Examples:
+      chronosd task errors
+      chronosd task errors mail --since 24h
+    """
+    from chronosd.inspector.operations import read_newest_dead_letters
+    from chronosd.inspector.reasons import Cause, Reasons, causes_of
+
+    progress = Progress("read", is_quiet=as_json)
+    with server.inspector() as inspector:
+        if queue is None:
+            names = {level: named_queue_of(server.config, level) for level in inspector.queue_names()}
+        else:
+            check_queues(server, inspector, [queue])
+            names = dict.fromkeys(levels_of(server.config, queue), queue)
+        # the levels of a queue are counted together, because the printed commands act on all of them
+        joined = {name: Reasons(name) for name in names.values()}
+        read = read_newest_dead_letters(
+            inspector,
+            names,
+            since=parse_since(inspector, since),
+            into={level: joined[name] for level, name in names.items()},
+            on_read=progress.add,
+        ).values()
+        now = inspector.server_time()
+    progress.end()
+    reasons = sorted(
+        (reason for part in joined.values() for reason in part.all), key=lambda reason: -reason.count
+    )
+    seen, total = sum(scan.seen for scan in read), sum(scan.total for scan in read)
+    unread = sum(scan.unread for scan in read)
+    causes = causes_of(reasons)
+    if as_json:
+        facts = {
+            "reasons": [_facts(reason, now) for reason in reasons],
+            "causes": list(map(_cause_facts, causes)),
+        }
+        print_json({"read": seen, "archived": total, "unread": unread, **facts})
+        return
+    if queue is not None:
+        causes = [Cause(reason.pattern, (reason,)) for reason in reasons]
+    for cause in causes[:_MAX_LISTED]:
+        _print(cause, now, is_partial=unread > 0)
+    if more := causes[_MAX_LISTED:]:
+        tasks = counted(sum(cause.count for cause in more), "task")
+        click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
+    left_out = f"; the counts omit {counted(unread, 'older task')}" if unread else ""
+    note(f"read {seen} of {counted(total, 'archived task')}{left_out}")
+
+
+def _facts(reason: Reason, now: float) -> dict[str, Any]:
+    return {
+        "queue": reason.queue,
+        "kind": reason.kind,
+        "error": reason.error,
+        "reason": reason.name,
+        "count": reason.count,
+        "decisions": reason.decisions,
+        "last_24h": reason.count_since(now - _DAY_S),
+        "newest_at": reason.times[-1],
+        "sample": reason.sample,
+    }
+
+
+def _cause_facts(cause: Cause) -> dict[str, Any]:
+    return {
+        "error": cause.error,
+        "reason": cause.name,
+        "count": cause.count,
+        "decisions": cause.decisions,
+        "queues": sorted({reason.queue for reason in cause.reasons}),
+        "kinds": sorted({reason.kind for reason in cause.reasons}),
+    }
+
+
+def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
+    newest = max(cause.reasons, key=lambda reason: reason.times[-1])
+    queues, kinds = {reason.queue for reason in cause.reasons}, {reason.kind for reason in cause.reasons}
+    where = f"queue {newest.queue}" if len(queues) == 1 else counted(len(queues), "queue")
+    what = f"kind {shown(newest.kind) or '-'}" if len(kinds) == 1 else counted(len(kinds), "kind")
+    recent = sum(reason.count_since(now - _DAY_S) for reason in cause.reasons)
+    click.echo(
+        f"{where}, {what}: {'at least ' if is_partial else ''}{counted(cause.count, 'task')},"
+        f" {recent} in the last 24h, newest {relative(newest.times[-1], now)}"
+    )
+    click.echo(f"  {shown(cause.error)}")
+    if decisions := cause.decisions:
+        click.echo(f"  {counted(decisions, 'task', 'is')} cancelled or handled, and left out of bulk reruns")
+    click.echo(f"  show one:  {command('task show', newest.queue, newest.sample)}")
+    if failures := [
+        sample for reason in cause.reasons for sample in reason.samples if sample.decision is None
+    ]:
+        failure = max(reversed(failures), key=lambda sample: sample.at)
+        click.echo(f"  run one:   {command('task run', failure.queue, failure.id)}")
+    if cause.name:
+        queue = queues if len(queues) == 1 else ()
+        selection = {
+            "all_queues": not queue,
+            "reason": newest.name if len(cause.reasons) == 1 else cause.name,
+        }
+        if decisions < cause.count:
+            click.echo(f"  run all:   {command('task run-all', *queue, **selection)}")
+        click.echo(f"  delete:    {command('queue purge', *queue, **selection)}")
+    click.echo()

@@ -1,0 +1,133 @@
+"""Sends the outbox tasks of an SQLAlchemy transaction after its commit.
+
+SQLAlchemy's events do not say whether a row was committed. A connection has no event after its commit. A
+session's ``after_commit`` also fires inside an outer transaction, and when PostgreSQL has turned the COMMIT
+of a failed transaction into a rollback. Neither sees savepoints written in SQL.
+
+So the dialect's ``do_commit`` is wrapped. After a commit with tasks, their rows are read back by primary key,
+and those that exist are sent. Whatever this misses, such as a two-phase commit, the relay sends.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+from weakref import WeakSet, ref
+
+from sqlalchemy import Connection, Dialect, PoolProxiedConnection, column, event, table
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only
+
+from chronosd.client.core import Core
+from chronosd.client.outbox import OutboxRow, OutboxTask
+from chronosd.client.outbox.table import TABLE
+
+_log = logging.getLogger("chronosd.client")
+
+_KEY: Final = "chronosd.outbox"
+"""In a connection's ``info``: its `_Uncommitted`. In a session's: the sends that wait for its end."""
+
+_table = table(TABLE, column("seq"), *map(column, OutboxRow._fields))
+_wrapped: WeakSet[Dialect] = WeakSet()
+
+
+class _Written(NamedTuple):
+    core: Core
+    task: OutboxTask
+
+
+class _Uncommitted(NamedTuple):
+    """The tasks of one transaction. The references are weak, so that a pool gets a leaked connection back."""
+
+    transaction: ref[Any]
+    owner: ref[Session | Connection]
+    by_seq: dict[int, _Written]
+
+
+def write_and_send(transaction: Any, core: Core, task: OutboxTask) -> Awaitable[None] | None:
+    """Writes a task with a session or connection, to be sent after its commit. Await it for an async one."""
+    if callable(transaction):  # a scoped session
+        transaction = transaction()
+    if hasattr(transaction, "run_sync"):
+        writing: Awaitable[None] = transaction.run_sync(_write, _Written(core, task))
+        return writing
+    _write(transaction, _Written(core, task))
+    return None
+
+
+def _write(owner: Session | Connection, written: _Written) -> None:
+    insert, row = _table.insert(), written.task.row._asdict()
+    # with the statement, a session that routes reads to a replica chooses the primary
+    connection = owner.connection({"clause": insert}) if isinstance(owner, Session) else owner
+    if connection.dialect.insert_returning:
+        seq = connection.execute(insert.returning(_table.c.seq), row).scalar_one()
+    else:
+        seq = connection.execute(insert, row).lastrowid
+    _wrap_commit(connection.dialect)
+    transaction, uncommitted = connection.get_transaction(), connection.info.get(_KEY)
+    if uncommitted is None or uncommitted.transaction() is not transaction:
+        uncommitted = connection.info[_KEY] = _Uncommitted(ref(transaction), ref(owner), {})
+    uncommitted.by_seq[seq] = written
+
+
+def _wrap_commit(dialect: Dialect) -> None:
+    if dialect in _wrapped:
+        return
+    commit = dialect.do_commit
+
+    def do_commit(dbapi_connection: PoolProxiedConnection) -> None:
+        is_pooled = isinstance(dbapi_connection, PoolProxiedConnection)
+        uncommitted = dbapi_connection.info.pop(_KEY, None) if is_pooled else None
+        commit(dbapi_connection)
+        if uncommitted is not None:
+            committed = _read_back(dialect, dbapi_connection, uncommitted.by_seq)
+            _when_released(uncommitted.owner(), partial(_send, committed, dialect.is_async))
+
+    dialect.do_commit = do_commit  # type: ignore[method-assign]
+    _wrapped.add(dialect)
+
+
+def _read_back(
+    dialect: Dialect, connection: PoolProxiedConnection, by_seq: Mapping[int, _Written]
+) -> list[_Written]:
+    """The tasks whose rows exist. SQLite gives the number of a row that was rolled back to the next row."""
+    try:
+        try:
+            with closing(connection.cursor()) as cursor:
+                numbers = ", ".join(f"{seq:d}" for seq in by_seq)
+                cursor.execute(f"SELECT task_id, options FROM {TABLE} WHERE seq IN ({numbers})")
+                found = set(map(tuple, cursor.fetchall()))
+        finally:
+            dialect.do_rollback(connection)
+    except Exception as error:  # the transaction is committed, so its request has to succeed
+        _log.warning("could not read the outbox after the commit; a daemon will send its tasks: %s", error)
+        return []
+    return [written for written in by_seq.values() if (written.task.id, written.task.row.options) in found]
+
+
+def _when_released(owner: Session | Connection | None, send: Callable[[], None]) -> None:
+    """A session first commits its other databases, and returns its connections to the pool."""
+    if not isinstance(owner, Session) or not owner.in_transaction():
+        send()
+        return
+    if _KEY not in owner.info:
+        event.listen(owner, "after_transaction_end", _send_waiting)
+    owner.info.setdefault(_KEY, []).append(send)
+
+
+def _send_waiting(session: Session, _: SessionTransaction) -> None:
+    while session.info.get(_KEY):
+        session.info[_KEY].pop(0)()
+
+
+def _send(committed: Sequence[_Written], is_async: bool) -> None:
+    for core, written in groupby(committed, lambda written: written.core):
+        tasks = [entry.task for entry in written]
+        if is_async:
+            await_only(core.asend_committed(tasks))
+        else:
+            core.send_committed(tasks)

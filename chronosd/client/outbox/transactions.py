@@ -1,0 +1,66 @@
+"""``using(transaction=...)``: writes a task into the outbox, and sends it when the transaction has committed.
+
+SQLAlchemy is built in (``sqlalchemy_commits``); an alias goes to Django (`chronosd.framework`). A plain
+driver does not report its commits, so the relay sends those tasks.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosd import framework
+from chronosd.client.async_client import AsyncClient
+from chronosd.client.client import Client
+from chronosd.client.core import BaseClient
+from chronosd.client.draft import NO_ARGS, TaskInfo
+from chronosd.client.outbox import OutboxTask, draft_outbox_task
+from chronosd.client.outbox.drivers import Calls, arun, insert, is_sqlalchemy, refuse_async, run
+from chronosd.client.reporting import areporting, reporting
+from chronosd.errors import InvalidTask
+from chronosd.handlers.kind import Call
+
+
+def enqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
+    """Enqueues a task if and only if the transaction commits.
+
+    Raises InvalidTask, PayloadTooLarge, and what the driver raises; TypeError if ``transaction`` is async or
+    has no transaction, such as an engine.
+    """
+    if isinstance(transaction, str):
+        info: TaskInfo = _project().enqueue_in_transaction(_blocking(client), transaction, call)
+        return info
+    task = draft_outbox_task(client.core.drafter, call, NO_ARGS, {})
+    with reporting([task.draft]):
+        return run(
+            _write(client, transaction, task), refuse_async("`await aenqueue(...)` instead of `enqueue`")
+        )
+
+
+async def aenqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
+    """`enqueue_in` for an async session or connection."""
+    if isinstance(transaction, str):
+        info: TaskInfo = await _project().aenqueue_in_transaction(_blocking(client), transaction, call)
+        return info
+    task = draft_outbox_task(client.core.drafter, call, NO_ARGS, {})
+    async with areporting([task.draft]):
+        return await arun(_write(client, transaction, task))
+
+
+def _project() -> framework.Framework:
+    if (project := framework.current()) is None:
+        raise InvalidTask('transaction: a database alias needs "chronosd.contrib.django" in INSTALLED_APPS')
+    return project
+
+
+def _blocking(client: BaseClient) -> BaseClient:
+    return Client.sharing(client) if isinstance(client, AsyncClient) else client
+
+
+def _write(client: BaseClient, transaction: Any, task: OutboxTask) -> Calls[TaskInfo]:
+    if is_sqlalchemy(transaction):
+        from chronosd.client.outbox.sqlalchemy_commits import write_and_send  # imports SQLAlchemy
+
+        yield write_and_send(transaction, client.core, task)
+    else:
+        yield from insert(transaction, task.row._asdict())
+    return task

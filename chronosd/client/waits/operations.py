@@ -1,0 +1,148 @@
+"""The Redis operations behind `Client.signal` and ``waiter``. A recording client has its own."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from chronosd.broker import server
+from chronosd.broker.admin.inspect import queue_having
+from chronosd.broker.commands import Attempts, Operation, Procedure, checked, redis_command, send
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.once import RESEND_S, insist
+from chronosd.broker.tasks.signal_fields import SignalValue
+from chronosd.broker.tasks.workflow import is_recorded
+from chronosd.broker.workflows.reader import find_record, read_record, read_result
+from chronosd.broker.workflows.reading import Reading
+from chronosd.broker.workflows.record import Record
+from chronosd.broker.workflows.waiting import (
+    MAX_SIGNAL_BYTES,
+    drop_signal,
+    read_end,
+    read_left_children,
+    read_next_signal,
+    read_signal,
+    read_single_result,
+    send_signal,
+)
+from chronosd.client.polling import Poller
+from chronosd.client.settings import ClientSettings
+from chronosd.errors import AmbiguousTask, InvalidTask, PayloadTooLarge, SignalTooLate, TaskNotFound
+from chronosd.handlers.durable.ledger import MAX_RESULTS, MAX_VALUE, check_step_name
+from chronosd.task import Task
+from chronosd.values.round_trip import encode_value
+
+T = TypeVar("T")
+
+
+class Waits:
+    """Sends signals, and reads what a task waits for. Reads are resent until the client's timeout."""
+
+    def __init__(self, settings: ClientSettings) -> None:
+        self._settings, self._namespace = settings, settings.drafter.namespace
+
+    def signal(
+        self, task_id: str, queue: str | None, name: str, value: Any, append: bool = False
+    ) -> Procedure[bool]:
+        """The requests of `chronosd.Client.signal`."""
+        check_step_name("signal", name)
+        try:
+            raw = encode_value(value, "value", MAX_VALUE)
+        except PayloadTooLarge:
+            raise PayloadTooLarge(
+                f"signal {name!r}: the value is larger than {MAX_VALUE // 1024} KiB;"
+                " store the data elsewhere and send its key"
+            ) from None
+        if raw == b"null":
+            raise InvalidTask(f"signal {name!r}: the value must not be None, which stands for a timeout")
+        reply = yield from self.send_signal(task_id, queue, name, raw, append)
+        if reply not in ("stored", "duplicate"):
+            raise _rejection(reply, f"signal {name!r} was not sent", task_id)
+        return reply == "stored"
+
+    def send_signal(
+        self, task_id: str, queue: str | None, name: str, value: bytes, append: bool
+    ) -> Procedure[str]:
+        """Returns a reply of lua/send_signal.lua."""
+        settings = self._settings
+        until = time.monotonic() + min(settings.timeout_s, RESEND_S)
+        try:
+            keys = yield from queue_having(self._namespace, task_id, queue)
+        except AmbiguousTask:
+            raise
+        except TaskNotFound:
+            return "absent"
+        replies = yield from insist(
+            [send_signal(keys, task_id, name, value, append=append)], until, confirm=settings.confirm
+        )
+        return str(checked(replies)[0])
+
+    def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
+        """See `chronosd.broker.workflows.waiting.read_signal`."""
+        queue = self._namespace.queue(task.queue)
+        return self._patiently(send(read_signal(queue, task.id, name, is_last=is_last)))
+
+    def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
+        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        queue = self._namespace.queue(task.queue)
+        return self._patiently(send(read_next_signal(queue, task.id, name, position)))
+
+    def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
+        """See `chronosd.broker.workflows.waiting.drop_signal`."""
+        queue = self._namespace.queue(task.queue)
+        return self._patiently(send(drop_signal(queue, task.id, name, value, position)))
+
+    def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
+        """Deletes the waits of a decided race's options."""
+        return self._patiently(
+            send(redis_command("HDEL", self._namespace.queue(task.queue).task(task.id), *fields))
+        )
+
+    def server_time(self) -> Procedure[float]:
+        return self._patiently(send(server.time()))
+
+    def read_end(self, record: Record) -> Procedure[float | None]:
+        return self._patiently(read_end(self._namespace, record))
+
+    def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
+        return self._patiently(find_record(self._namespace, any_id, near))
+
+    def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
+        """See `chronosd.broker.workflows.waiting.read_single_result`."""
+        return self._patiently(send(read_single_result(self._namespace.queue(task.queue), root)))
+
+    def read_child(self, record: Record) -> Procedure[Reading]:
+        return self._patiently(read_record(self._namespace, record, is_brief=True))
+
+    def read_left_children(self, child: Reading) -> Procedure[list[str]]:
+        """See `chronosd.broker.workflows.waiting.read_left_children`."""
+        return self._patiently(read_left_children(self._namespace, child))
+
+    def read_result(self, child: Reading) -> Procedure[bytes | None]:
+        return self._patiently(read_result(self._namespace, child, MAX_RESULTS))
+
+    def holds_ordered_key(self, task: Task[Any]) -> Procedure[bool]:
+        key = self._namespace.queue(task.queue).task(task.id)
+        return self._patiently(send(redis_command("HEXISTS", key, Field.SLOT, parse=bool)))
+
+    def _patiently(self, reads: Operation[T]) -> Attempts[T]:
+        return Poller(time.monotonic() + self._settings.timeout_s).run(reads)
+
+
+def _rejection(reply: str, start: str, task_id: str) -> Exception:
+    if reply == "absent":
+        later = ", or its workflow has not enqueued it yet" if is_recorded(task_id) else ""
+        if later and ":" not in task_id:
+            later = "; for a workflow, pass the id of one of its tasks"
+        return TaskNotFound(f"{start}: there is no task {task_id!r}; it may have finished{later}")
+    if reply == "full":
+        return PayloadTooLarge(
+            f"{start}: the signals of task {task_id!r} would exceed {MAX_SIGNAL_BYTES >> 20} MiB"
+        )
+    if reply == "timed out":
+        return SignalTooLate(
+            f"{start}: the wait of task {task_id!r} for it has timed out; for a later wait, append it"
+        )
+    remedy = "; run it again first" if reply == "archived" else ""
+    return SignalTooLate(f"{start}: task {task_id!r} has finished, and is {reply}{remedy}")

@@ -1,0 +1,32 @@
+"""Lets a wait, whose code serves sync and async handlers alike, use the operations of its task's client."""
+
+from __future__ import annotations
+
+import time
+from typing import TypeVar
+
+from chronosd.broker.commands import Procedure
+from chronosd.client.core import Core
+from chronosd.handlers.durable.calls import Blocking, Calls
+
+T = TypeVar("T")
+
+
+def request(core: Core, procedure: Procedure[T]) -> Calls[T]:
+    """Makes the requests of an operation. Its errors end the wait, which cannot catch them."""
+    result: T = yield Blocking(core.drive, core.adrive, (procedure,))
+    return result
+
+
+def is_late(core: Core, event_at: float | None, until: float) -> Calls[bool]:
+    """Whether an event came after a deadline, which its task may have slept through.
+
+    Args:
+        event_at: by the server's clock. An event whose time is unknown is not late.
+        until: by this host's clock.
+    """
+    if event_at is None:
+        return False
+    before = time.time()
+    server_now = yield from request(core, core.waits.server_time())
+    return server_now - event_at < before - until

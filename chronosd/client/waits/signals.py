@@ -1,0 +1,134 @@
+"""Reads the values of a task's signals for its waits; see `chronosd.broker.tasks.signal_fields`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
+from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
+from chronosd.client.core import Core
+from chronosd.client.waits.requests import is_late, request
+from chronosd.errors import InvalidPayload, Sleep
+from chronosd.handlers.durable.calls import Calls
+from chronosd.handlers.durable.step_sorts import refuse_change
+from chronosd.handlers.durable.steps import Steps
+from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
+from chronosd.task import Task
+
+_log = logging.getLogger("chronosd.worker")
+
+_MAX_REJECTION: Final = 500
+
+Read = Callable[[bytes], Any]
+"""Validates the JSON of a value. Raises InvalidPayload."""
+
+
+def time_left(wait: Wait) -> float:
+    """The seconds until a wait times out, but no more than a task can sleep."""
+    return min(wait.until - time.time(), MAX_DELAY_S) if wait.until else MAX_DELAY_S
+
+
+class Signals:
+    """The signals of one attempt."""
+
+    def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
+        self._core, self._waits, self._task = core, core.waits, task
+        self._steps, self._ledger = steps.waits, steps.ledger
+
+    def take(self, name: str, unbegun: Wait, read: Read, wait: Wait | None) -> Calls[bytes]:
+        """The result of ``wait_for``: the oldest value that no step has taken, unless it came too late.
+
+        Without ``signal=``, the signal has the step's name, and the timeout rejects a first value as late.
+        Other values stay for the next wait.
+        """
+        is_new, wait = wait is None, (wait or unbegun)._replace(signal=unbegun.signal)
+        signal = wait.signal or name
+        while True:
+            is_over = time_left(wait) <= 0
+            if is_over and not wait.signal:  # first, so that no value is accepted after the last look
+                yield from request(self._core, self._waits.read_signal(self._task, name, is_last=True))
+            try:
+                value = yield from self.peek(name, wait, read)
+            except Sleep as sleep:
+                if is_over:
+                    return NO_VALUE
+                if is_new and wait.until:  # the attempt may fail in another branch
+                    yield from self._steps.store_wait(name, sleep.wait)
+                raise
+            assert value.raw is not None
+            is_plain = not wait.signal and value.position == 1  # its sender has checked the deadline
+            may_be_late = is_over and not (is_new or is_plain)
+            if may_be_late and (yield from is_late(self._core, value.arrived_at, wait.until)):
+                return NO_VALUE
+            if self._ledger.taken.claim(signal, value.position, name):
+                stored = value.raw if is_plain else Receipt(signal, value.position, value.raw).encode()
+                return stored + SIGNAL_MARK
+
+    def verify(self, name: str, stored: bytes) -> Calls[None]:
+        """For a wait without ``signal=``, a result without the mark is a timeout, a signal that release 0.4
+        has read, or of another sort."""
+        is_given = self._ledger.store is None or self._core.is_recording  # by a test
+        if stored.endswith(SIGNAL_MARK) or is_given:
+            return
+        if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
+            refuse_change(name, "wait_for", "another sort of step")
+
+    def watch(self, signal: str) -> None:
+        """Warns if the handler returns while this signal has a value that no step has taken."""
+        if self._ledger.store is not None:
+            self._steps.last_checks[signal] = partial(self._warn_of_untaken, signal)
+
+    def _warn_of_untaken(self, signal: str) -> Calls[None]:
+        taken, position = self._ledger.taken, 1
+        while True:
+            value = yield from self.value_from(signal, taken.first_free(signal, position))
+            position = value.position
+            if value.raw is None:
+                return
+            if taken.first_free(signal, position) == position:
+                break
+        _log.warning(
+            "the task ends without having taken the value %r of a signal, which is lost together with any"
+            " later ones; before it returns, take the remaining values with wait_for(..., timeout=0)",
+            label_of(signal, position),
+        )
+
+    def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
+        """The oldest valid value of a wait's signal that no step has taken; else raises `Sleep`."""
+        taken, signal, position = self._ledger.taken, wait.signal or name, 1
+        while True:
+            asked, releases = taken.first_free(signal, position), taken.releases
+            value = yield from self.value_from(signal, asked)
+            position = value.position
+            if taken.releases != releases:  # an older value may be free again
+                position = 1
+            elif value.raw is None:
+                raise Sleep(name, time_left(wait), wait._replace(position=position if position > 1 else 0))
+            elif taken.first_free(signal, position) == position:
+                if not (error := _rejection(read, value.raw)):
+                    return value
+                wait = yield from self._drop(name, wait._replace(error=error), value)
+
+    def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
+        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        return request(self._core, self._waits.read_next_signal(self._task, signal, position))
+
+    def _drop(self, name: str, wait: Wait, value: SignalValue) -> Calls[Wait]:
+        assert value.raw is not None
+        _log.warning("signal rejected, the task goes on waiting: %s", wait.error)
+        yield from self._steps.store_wait(name, wait)
+        drop = self._waits.drop_signal(self._task, wait.signal or name, value.raw, value.position)
+        yield from request(self._core, drop)
+        return wait
+
+
+def _rejection(read: Read, raw: bytes) -> str:
+    try:
+        read(raw)
+    except InvalidPayload as error:
+        return safe_str(error, _MAX_REJECTION)
+    return ""

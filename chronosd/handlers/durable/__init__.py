@@ -1,0 +1,40 @@
+"""Steps and waits: a handler that is run again continues where its last attempt ended.
+
+Python cannot store a running function, so every attempt calls the handler from its first line. A *step* has a
+name, and its result is stored in the task's hash. A later attempt *replays* the step: it returns the stored
+result, or raises the stored error, and does not call the step's function. A *wait* is a step that can take
+several attempts::
+
+                                    attempt 1                   attempt 2, after the signal
+    task.step("reserve", reserve)   calls reserve, stores 17    replays 17
+    task.wait_for("ok", ...)        stores the open wait, and   stores and returns the signal's value
+                                    ends the attempt
+    task.step("ship", ship)                                     calls ship, stores its result
+
+A wait ends its attempt with an exception, and the task sleeps in the set ``retry`` without a worker. From
+that exception on, the attempt is *frozen*: the handler's ``finally`` blocks run, but their steps do not. The
+asyncio tasks of an async handler are its *branches*. A wait only *parks* its branch, and the attempt ends
+when no branch can go on. Outcomes of concurrent calls are numbered, so that each attempt gets them in the
+same *turns*.
+
+::
+
+    steps           `Task.step`, the cursor and progress; the entry point (``cursor``, ``progress`` encode)
+    waits           `Task.sleep`, and the common part of the waits in :mod:`chronosd.client.waits`
+    ledger          what earlier attempts have stored, and the rules that steps and waits share
+    calls           drives I/O that is written once for sync and async handlers
+
+    order           the turns
+    step_errors     replays errors (``error_codec``, ``stored_stack``), and forgets them for a retry
+    taken_signals   gives each value of a signal to one step
+
+    suspension      ends an attempt at a wait, and freezes it
+    parking         parks waits until all ``branches`` are at rest
+    provisional     ends a sleep early if it may have cut a branch off
+    clean_up        lets a task that is cancelled in a wait run the steps of its ``finally`` blocks
+    abandoned       stops the children of cancelled waits before the handler goes on
+
+    step_sorts      reports a name that has become another sort of step
+    unawaited       reports a missing ``await``
+    transactions    warns of a wait within a database transaction
+"""

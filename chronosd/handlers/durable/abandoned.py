@@ -1,0 +1,84 @@
+"""Stops the children of cancelled waits before the handler goes on.
+
+When a ``TaskGroup`` cancels a branch in ``task.run``, the child keeps running, but a
+compensation must not overtake it. The child is cancelled at the handler's next step or wait, which begins
+once the child has stopped. A handler that fails without another call keeps its children for the retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from chronosd.errors import Sleep
+from chronosd.handlers.durable.branches import Branch
+from chronosd.handlers.durable.calls import Calls, drive_async
+from chronosd.handlers.durable.parking import POLL_S
+
+_TURNS: Final = 8
+"""Turns of the event loop in which a cancellation reaches the branches of nested groups."""
+
+Stop = Callable[[], Calls[list[Sleep]]]
+"""Cancels the children of one wait. Returns the sleeps until the end of those that still run."""
+
+
+class Abandoned:
+    """The cancelled waits of one attempt whose children may still run."""
+
+    def __init__(self) -> None:
+        self._stops: dict[str, Stop] = {}
+        self._waiting: dict[str, tuple[Branch, int]] = {}
+        """The waits for children that are in progress: the branch, and how often it had been cancelled."""
+        self._locks: defaultdict[asyncio.AbstractEventLoop, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def __bool__(self) -> bool:
+        return bool(self._stops)
+
+    def add(self, name: str, stop: Stop | None) -> None:
+        """Records a cancelled wait."""
+        if stop is not None:
+            self._stops[name] = stop
+
+    @contextmanager
+    def watching(self, name: str, stop: Stop | None) -> Iterator[None]:
+        """Surrounds an awaited wait."""
+        if stop is not None and (branch := asyncio.current_task()) is not None:
+            self._waiting[name] = branch, branch.cancelling()
+        try:
+            yield
+        except asyncio.CancelledError:
+            self.add(name, stop)
+            raise
+        finally:
+            self._waiting.pop(name, None)
+
+    async def has_any(self) -> bool:
+        """Whether there are such waits, including those that are being cancelled with the current branch."""
+        own = asyncio.current_task()
+        for _ in range(_TURNS if self._waiting and own is not None and own.cancelling() else 0):
+            await asyncio.sleep(0)
+        while self._is_any_ending(own):  # noqa: ASYNC110 - it first finishes enqueueing its child
+            await asyncio.sleep(POLL_S[0])
+        return bool(self._stops)
+
+    def _is_any_ending(self, own: Branch | None) -> bool:
+        waiting = list(self._waiting.values())
+        return any(branch is not own and branch.cancelling() > before for branch, before in waiting)
+
+    def stop(self) -> Calls[Sleep | None]:
+        """Cancels the children. Returns the sleep until one of them ends, or None if all have stopped."""
+        sleeps: list[Sleep] = []
+        for name, stop in list(self._stops.items()):
+            if running := (yield from stop()):
+                sleeps += running
+            else:
+                self._stops.pop(name, None)
+        return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
+
+    async def stop_async(self) -> Sleep | None:
+        """`stop` for branches. They take turns, so that they do not repeat each other's requests."""
+        async with self._locks[asyncio.get_running_loop()]:
+            return await drive_async(self.stop())

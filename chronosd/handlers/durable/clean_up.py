@@ -1,0 +1,226 @@
+"""Lets a task that is cancelled in a wait run the steps of its ``finally`` blocks.
+
+A sleep unwinds the handler, so such a step is attempted and refused. A note with the sleep records that, and
+holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
+that have no outcome, is cancelled there like a running task, and may then take several attempts to clean up.
+The note names the refused calls, so that a replay which takes another path still makes them, or warns.
+Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
+
+A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
+note. So the clean-up always begins at the right place, and survives the death of its worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Collection, Iterable, Mapping
+from traceback import walk_tb
+from types import FrameType, FunctionType
+from typing import Any, Final
+
+import orjson
+
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
+from chronosd.errors import Interrupted, Sleep
+from chronosd.handlers.durable.branches import Branch, awaiting, errors_in
+
+_CANCELLATIONS: Final = frozenset({"CancelledError", "Interrupted", "get_cancelled_exc_class"})
+_MAX_LINKS: Final = 1000
+
+
+class CleanUp:
+    """Tracks whether an attempt is replaying its last sleep, is cancelled, or is cleaning up.
+
+    Args:
+        stored: all that earlier attempts have stored.
+        results: the results of steps, by field. Later results appear in it.
+    """
+
+    def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
+        asleep, cancelled = _read(stored, ASLEEP_NOTE), _read(stored, CANCELLED_NOTE)
+        self._results = results
+        self.is_cancelled = CANCELLED_NOTE in stored
+        """The task runs only to clean up."""
+        self.is_due = self.is_cancelled
+        """The handler has yet to get its cancellation."""
+        self.is_replaying = bool(asleep) and not self.is_cancelled
+        """It has begun no new work since the sleep."""
+        self.is_needed = False
+        """Since this attempt was frozen, the handler has shown that it has a clean-up."""
+        self._was_needed = bool(asleep.get("cleans_up"))
+        self._refused: dict[str, bool] = {}
+        """The calls refused since the freeze, and whether each was in an ``except`` or ``finally`` block."""
+        self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
+        """The `_refused` calls that were stored with the last sleep."""
+        self._called: set[str] = set()
+        self._has_skipped_wait = False
+        """The replay has reached the clean-up without the cancellation, as when a polling loop has ended."""
+        self._has_begun = "at" in cancelled
+        """Whether some attempt has begun a call of the clean-up."""
+        self._around = set(asleep.get("around", ()))
+        """The steps whose functions contain the waits. A replay has to call them."""
+        # Version 0.5 may have continued the task, and leaves the note as it is.
+        is_stale = "results" in asleep and asleep["results"] < self._count_results()
+        self._stored_places = set(cancelled.get("at", ()))
+        self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_places
+        """The calls that count as unfinished even if they have a result, such as the timer of the sleep."""
+        self._places: set[str] = set()
+        """The calls at which this attempt has got the cancellation."""
+        self._interrupted: dict[str, Any] | None = None
+        self.branches: Collection[Branch] = ()
+        """The branches of an async handler that have got the cancellation."""
+
+    def _count_results(self) -> int:
+        return sum(map(is_result_field, list(self._results)))
+
+    def note_call(self, name: str, *, is_frozen: bool) -> None:
+        """The handler calls a step or wait. A frozen attempt refuses it."""
+        if is_frozen:
+            self.is_needed = True
+            self._refused.setdefault(name, _follow_cancellation([sys.exception()], or_sleep=True))
+        elif self.is_cancelled:
+            self._called.add(name)
+
+    def is_unfinished(self, name: str, has_ended: bool) -> bool:
+        """Whether a call is the wait of the last sleep, or lies beyond it."""
+        if name in self._open and name not in self._places:
+            return True
+        return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
+
+    def stops(self, name: str, branch: Branch | None) -> bool:
+        """Whether an unfinished call of a cancelled task gets the cancellation, instead of cleaning up.
+
+        Args:
+            branch: the branch that makes the call; None in a thread.
+        """
+        is_place = name in self._open and name not in self._places
+        if self._expected.get(name) and not is_place:
+            self._has_skipped_wait |= self.is_due
+            return False
+        if self.is_due or is_place or self._has_swallowed(branch):
+            self._places.add(name)
+            return True
+        return False
+
+    def _has_swallowed(self, branch: Branch | None) -> bool:
+        """Whether the handler has left the blocks that its cancellation led to. It must begin no new work."""
+        if is_handling_cancellation():
+            return False
+        if branch is None:  # a thread of an async handler cannot tell
+            return all(branch.done() for branch in self.branches)
+        if branch in self.branches:
+            return True
+        # A cancellation that was raised without parking has noted no branches.
+        cancelled = self.branches or asyncio.all_tasks() - {branch}
+        starters = awaiting(branch, cancelled) or self.branches
+        return not _follow_cancellation([error for starter in starters for error in errors_in(starter)])
+
+    def has_stopped(self, name: str) -> bool:
+        """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""
+        return self.is_cancelled and (name in self._places or name in self._around)
+
+    def begin_step(self) -> dict[str, bytes]:
+        """The fields to store before a call of the clean-up. They also forbid resuming the task."""
+        if not self.is_cancelled or (self._has_begun and self._places <= self._stored_places):
+            return {}
+        self._has_begun = True
+        self._stored_places |= self._places
+        return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
+
+    def missed_calls(self) -> list[str]:
+        """Once the handler has ended: the calls that seem to belong to the clean-up, and were not made."""
+        made = self._called - self._places
+        names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
+        stopped = self._places - self._open if self._has_skipped_wait else ()
+        return [name for name in (*names, *sorted(stopped)) if name not in made]
+
+    def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
+        """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""
+        if self.is_cancelled:
+            return {}
+        at = [timer] if timer else []
+        note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
+        note["refused"] = [*self._refused.items()]  # orjson takes no enum as a key
+        return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
+
+    def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
+        """The attempt is cancelled in these unfinished calls, or in its replay."""
+        if self.is_replaying:
+            at, around = self._open.union(at), self._around.union(around)
+        if self._interrupted is None and not self.is_cancelled:
+            self._interrupted = {"at": sorted(at), "around": sorted(around)}
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether a cancelled attempt has to be followed by another one, which cleans up."""
+        return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
+
+    def interruption_note(self) -> dict[str, bytes]:
+        """The fields to store once an attempt has ended, if it was cancelled in a wait or in its replay."""
+        if self._interrupted is None:
+            return {}
+        refused = [*(self._expected if self.is_replaying else self._refused).items()]
+        return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
+
+
+class WatchedSleep(Sleep):
+    """A sleep that notices the ``contextmanager`` functions through which it passes.
+
+    Their frames are on no stack, and contextlib removes them from the traceback by assigning to it.
+    """
+
+    clean_up: CleanUp | None = None
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name == "__traceback__" and self.clean_up is not None:
+            self.clean_up.is_needed |= names_cancellation(frame for frame, _ in walk_tb(self.__traceback__))
+        super().__setattr__(name, value)
+
+
+def has_clean_up(stored: Mapping[str, bytes]) -> bool:
+    """Whether cancelling a task with these fields has to run its handler."""
+    return bool(_read(stored, ASLEEP_NOTE).get("cleans_up"))
+
+
+def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
+    """Whether the code around a wait may catch its cancellation. A sleep does not enter such a block."""
+    sources = (
+        (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
+        for part in code
+    )
+    return any(
+        not _CANCELLATIONS.isdisjoint(compiled.co_names)
+        for compiled, module in sources
+        if not str(module.get("__name__")).startswith(("chronosd.", "asyncio.", "anyio."))
+    )
+
+
+def is_cancellation(error: BaseException | None) -> bool:
+    """Whether an exception is one with which a handler is cancelled."""
+    return isinstance(error, asyncio.CancelledError | Interrupted)
+
+
+def is_handling_cancellation() -> bool:
+    """Whether this code runs in an ``except`` or ``finally`` block that a cancellation has led to."""
+    return _follow_cancellation([sys.exception()])
+
+
+def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool = False) -> bool:
+    for count, error in enumerate(errors):  # it grows meanwhile
+        if is_cancellation(error) or (or_sleep and isinstance(error, Sleep)):
+            return True
+        if error is not None and count < _MAX_LINKS:
+            errors += [
+                error.__context__,
+                *(error.exceptions if isinstance(error, BaseExceptionGroup) else ()),
+            ]
+    return False
+
+
+def _read(stored: Mapping[str, bytes], field: str) -> dict[str, Any]:
+    return dict(orjson.loads(stored.get(field, FORGOTTEN)))
+
+
+def _encoded(note: Mapping[str, Any]) -> bytes:
+    return orjson.dumps(note) + b"\n"

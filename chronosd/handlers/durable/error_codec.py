@@ -1,0 +1,431 @@
+"""Converts the exception of a step to JSON values, and rebuilds it for a replay.
+
+A class is looked up among those that are loaded, and its ``__init__`` is not called: nothing that Redis holds
+is imported or run. An attribute that has no JSON, such as ``error.response``, comes back as a `Remnant`.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, NoReturn
+from uuid import UUID
+
+import orjson
+
+from chronosd.handlers.durable.stored_stack import encode_stack, rebuild_stack
+
+_MAX_VALUES = 1000
+_MAX_DEPTH = 10
+_MAX_TEXT = 8192
+_MAX_TEXT_OF_REMNANT = 200
+_ROOM_FOR_TEXT = 56 * 1024
+"""Bytes of all longer strings of one error, as JSON."""
+
+_DYNAMIC, _TEXT = "__getattr__", "__str__"
+"""Among the names of a remnant's other attributes, where version 0.5 ignores them: its class makes up
+attributes, and it is text."""
+
+_KEPT_HEADER = re.compile(r"retry-after|content-type|rate-?limit|request-id")
+"""Other headers of a response may hold credentials, so only their names are stored."""
+
+_SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    int: (hex, lambda text: int(text, 16)),
+    float: (repr, float),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    date: (date.isoformat, date.fromisoformat),
+    time: (time.isoformat, time.fromisoformat),
+    timedelta: (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds)),
+    Decimal: (str, Decimal),
+    UUID: (str, UUID),
+    type(Path()): (str, Path),
+    bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
+}
+_READERS: dict[str, Callable[[Any], Any]] = {kind.__name__: read for kind, (_, read) in _SCALARS.items()}
+_COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+
+
+class Remnant:
+    """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
+
+    It does not answer for what it lacks.
+
+    Args:
+        others: the names of its other public attributes.
+        missing: is called when one of those or its content is used, with a description of that.
+    """
+
+    def __init__(
+        self,
+        kind: str,
+        is_true: bool,
+        attributes: dict[str, Any],
+        others: str,
+        missing: Callable[[str], NoReturn],
+    ) -> None:
+        vars(self).update(attributes)
+        self._kind, self._is_true, self._others, self._missing = kind, is_true, others.split(), missing
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not (name in self._others or _DYNAMIC in self._others):
+            raise AttributeError(name)
+        self._missing(f"{self._kind}.{name}")
+
+    def _use(self, *_: object) -> NoReturn:
+        self._missing(f"the content of a {self._kind}")
+
+    __getitem__ = __iter__ = __contains__ = __call__ = __len__ = __int__ = __float__ = _use
+    __lt__ = __le__ = __gt__ = __ge__ = __add__ = __radd__ = __sub__ = __rsub__ = _use
+
+    def __eq__(self, other: object) -> bool:
+        if other is not self and other is not None:
+            self._use()
+        return other is self
+
+    def __hash__(self) -> int:
+        with suppress(AttributeError):  # while the error is rebuilt, it may become a key
+            self._use()
+        return id(self)
+
+    def __bool__(self) -> bool:
+        return self._is_true
+
+    def __repr__(self) -> str:
+        return f"<{self._kind} of an earlier attempt>"
+
+
+class _LostText(Remnant):
+    """Stands for a string that was too long to store. Even printing it counts as using it."""
+
+    def __repr__(self) -> str:
+        self._use()
+
+    def __format__(self, _: str) -> str:
+        self._use()
+
+
+class _Headers(Remnant):
+    """Stands for the headers of a response. ``values`` has None for each that is not stored."""
+
+    def __init__(self, values: dict[str, str | None], missing: Callable[[str], NoReturn]) -> None:
+        super().__init__("Headers", bool(values), {}, _DYNAMIC, missing)
+        self._values = values
+
+    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # it can answer
+        return name.lower() in self._values
+
+    def __getitem__(self, name: str) -> str:  # type: ignore[override]  # it can answer
+        if (value := self._values[name.lower()]) is None:
+            self._missing(f"the header {name}")
+        return value
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Like that of a dict."""
+        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+
+
+def encode_response(error: BaseException) -> dict[str, Any]:
+    """The headers and text of ``error.response`` from requests or httpx; empty if it has no such response.
+
+    `rebuild_error` finds them under the key "response". Nothing is read from the network.
+    """
+    response: Any = vars(error).get("response")
+    if type(response).__module__.partition(".")[0] not in ("requests", "httpx"):
+        return {}
+    headers = {name.lower(): value for name, value in response.headers.items()}
+    form: dict[str, Any] = {
+        "headers": {name: value if _KEPT_HEADER.search(name) else None for name, value in headers.items()}
+    }
+    content = vars(response).get("_content")  # the public attribute would read a stream
+    if type(content) is bytes and len(content) <= _ROOM_FOR_TEXT and response.text.encode() == content:
+        form["text"] = response.text
+    return form
+
+
+def encode_error(error: BaseException, *, with_details: bool) -> dict[str, Any]:
+    """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
+
+    Args:
+        with_details: include its stack, and long strings as far as there is room.
+    """
+    return _Encoder(with_details).error(error, 0)
+
+
+class _Encoder:
+    def __init__(self, with_details: bool) -> None:
+        self._left = _MAX_VALUES
+        self._open: set[int] = set()
+        self._with_details = with_details
+        self._room = _ROOM_FOR_TEXT if with_details else 0
+        self._hidden: set[str | bytes] = set()
+        """Hidden SQL parameters. The error that SQLAlchemy wraps may hold one, as a UnicodeError does."""
+
+    def error(self, error: BaseException, depth: int) -> dict[str, Any]:
+        self._open.add(id(error))
+        members = {name: value for name, value in _members(error) if value is not None}
+        if isinstance(error, AttributeError):
+            members.pop("obj", None)  # Python attaches it, and it may be the application's settings
+        attributes, text = members | vars(error), str(error)[:_MAX_TEXT]
+        withheld = {}
+        if attributes.get("hide_parameters") and attributes.get("params"):  # SQLAlchemy's StatementError
+            parameters = attributes.pop("params")
+            self._hidden.update(string for string in _strings(parameters) if str(string) not in text)
+            withheld["params"] = _remnant(parameters, {})
+        form: dict[str, Any] = {
+            "classes": [_name_of(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
+            "text": text.encode(errors="backslashreplace").decode(),
+            "attributes": {name: self.value(attribute, depth) for name, attribute in attributes.items()}
+            | withheld,
+        }
+        if isinstance(error, BaseExceptionGroup):
+            form["group"] = [error.message, [self.error(member, depth + 1) for member in error.exceptions]]
+        else:
+            form["args"] = [self.value(argument, depth) for argument in error.args]
+        if self._with_details and (stack := encode_stack(error)):
+            form["stack"] = stack
+        cause = error.__cause__
+        if cause is not None and id(cause) not in self._open and depth < _MAX_DEPTH:
+            form["cause"] = self.error(cause, depth + 1)
+        self._open.discard(id(error))
+        return form
+
+    def value(self, value: Any, depth: int) -> Any:
+        """A JSON scalar, or a list of a tag and its values."""
+        kind = type(value)
+        self._left -= 1
+        if self._is_hidden(value):
+            return _remnant(value, {})
+        if _is_plain(value, _MAX_TEXT):
+            return value
+        if kind in _SCALARS and not (kind is bytes and len(value) > _MAX_TEXT):
+            return [kind.__name__, _SCALARS[kind][0](value)]
+        if kind in (str, bytes) and (text := self._long_text(value)):
+            return text
+        if isinstance(value, Enum):
+            return ["enum", _name_of(kind), self.value(value.value, depth + 1)]
+        if depth < _MAX_DEPTH and id(value) not in self._open:
+            if isinstance(value, BaseException):
+                return ["error", self.error(value, depth + 1)]
+            if kind is dict and len(value) < self._left:
+                return ["dict", [[self.value(part, depth + 1) for part in pair] for pair in value.items()]]
+            if kind in _COLLECTIONS.values() and len(value) < self._left:
+                return [kind.__name__, [self.value(item, depth + 1) for item in value]]
+        attributes = {
+            name: attribute
+            for name, attribute in (
+                *_made_up(value),
+                *_members(value),
+                *getattr(value, "__dict__", {}).items(),
+            )
+            if not name.startswith("_")
+            and _is_plain(attribute, _MAX_TEXT_OF_REMNANT)
+            and not self._is_hidden(attribute)
+        }
+        return _remnant(value, attributes)
+
+    def _is_hidden(self, value: Any) -> bool:
+        return type(value) in (str, bytes) and value in self._hidden
+
+    def _long_text(self, value: str | bytes) -> Any:
+        """The encoded string; None if the error's long strings would exceed their limit."""
+        if len(value) > self._room or (isinstance(value, str) and not _is_plain(value, self._room)):
+            return None
+        form = value if isinstance(value, str) else ["bytes", _SCALARS[bytes][0](value)]
+        if (size := len(orjson.dumps(form))) > self._room:
+            return None
+        self._room -= size
+        return form
+
+
+def _remnant(value: Any, attributes: dict[str, Any]) -> list[Any]:
+    """The form of a `Remnant` that has only these attributes of a value."""
+    others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
+    others += [_DYNAMIC] if hasattr(type(value), "__getattr__") else []
+    others += [_TEXT] if isinstance(value, str | bytes | bytearray) else []
+    return ["remnant", type(value).__qualname__, _is_true(value), attributes, " ".join(others)]
+
+
+def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
+    """The strings among SQL parameters, which are one row or a list of rows."""
+    if type(parameters) in (str, bytes):
+        yield parameters
+    elif levels and isinstance(parameters, Mapping | list | tuple):
+        for item in parameters.values() if isinstance(parameters, Mapping) else parameters:
+            yield from _strings(item, levels - 1)
+
+
+def _is_plain(value: Any, longest: int) -> bool:
+    if type(value) is str:
+        return len(value) <= longest and value == value.encode(errors="replace").decode()
+    return value is None or type(value) is bool or (type(value) in (int, float) and abs(value) < 2**63)
+
+
+def _is_true(value: Any) -> bool:
+    try:
+        return bool(value)
+    except Exception:  # an array, say
+        return True
+
+
+def _members(value: object) -> Iterator[tuple[str, Any]]:
+    """The attributes in ``__slots__`` and in the fields of C types, such as ``OSError.errno``."""
+    for owner in type(value).__mro__:
+        if owner in (BaseException, BaseExceptionGroup):
+            continue
+        for name, member in vars(owner).items():
+            if type(member) is MemberDescriptorType and not name.startswith("__") and hasattr(value, name):
+                yield name, member.__get__(value)
+
+
+def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
+    """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
+    if not hasattr(type(value), "__getattr__"):
+        return
+    for holder in (value, *getattr(value, "__dict__", {}).values()):
+        if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
+            for name, item in list(dict.items(holder)):
+                with suppress(Exception):  # it is the library's code
+                    if _is_plain(item, _MAX_TEXT_OF_REMNANT) and getattr(value, name) is item:
+                        yield name, item
+
+
+def _name_of(kind: type) -> list[str]:
+    return [str(kind.__module__), kind.__qualname__]
+
+
+def rebuild_error(
+    form: dict[str, Any], missing: Callable[[str], NoReturn], warn: Callable[[str], None]
+) -> BaseException:
+    """The exception that `encode_error` was given. Raises any `Exception` if its class cannot be rebuilt.
+
+    Args:
+        missing: see `Remnant`.
+        warn: is given the name of a class that is not loaded. Its base classes stand in for it.
+    """
+    is_built = False
+
+    def lacks(what: str) -> NoReturn:
+        if is_built:
+            missing(what)
+        raise AttributeError(what)
+
+    error = _Decoder(lacks, warn).error(form)
+    if "response" in form and type(response := vars(error).get("response")) is Remnant:
+        vars(response).update(_response_attributes(form["response"], lacks))
+    is_built = True
+    return error
+
+
+def _response_attributes(form: Mapping[str, Any], missing: Callable[[str], NoReturn]) -> dict[str, Any]:
+    attributes: dict[str, Any] = {"headers": _Headers(form["headers"], missing)}
+    if (text := form.get("text")) is not None:
+        attributes |= {"text": text, "content": text.encode()}
+        with suppress(ValueError, RecursionError):  # each library has its own error for that
+            json.loads(text)
+            attributes["json"] = partial(json.loads, text)
+    return attributes
+
+
+class _Decoder:
+    def __init__(self, missing: Callable[[str], NoReturn], warn: Callable[[str], None]) -> None:
+        self._missing, self._warn = missing, warn
+
+    def error(self, form: dict[str, Any]) -> BaseException:
+        kind, text = self._class(form["classes"]), form["text"]
+        error = self._instance(kind, form)
+        # `re` and `json` would reject a stand-in with a TypeError, so reading the attribute counts as its use
+        lost = {name: attribute for name, attribute in vars(error).items() if type(attribute) is _LostText}
+        overrides: dict[str, Any] = {name: property(text._use) for name, text in lost.items()}
+        if overrides:
+            error = self._instance(kind := _subclass(form["classes"][0], [kind], **overrides), form)
+        if not _prints_as(error, text):
+            error = self._instance(_subclass(form["classes"][0], [kind], __str__=lambda _: text), form)
+        return BaseException.with_traceback(error, rebuild_stack(form.get("stack", ())))
+
+    def _instance(self, kind: type[BaseException], form: dict[str, Any]) -> BaseException:
+        makers = (vars(base).get("__new__") for base in kind.__mro__)
+        new = next(maker for maker in makers if isinstance(maker, BuiltinFunctionType))
+        if "group" in form:
+            message, errors = form["group"]
+            error: BaseException = new(kind, message, [*map(self.error, errors)])
+        else:
+            error = new(kind)
+            object.__setattr__(error, "args", tuple(map(self.value, form["args"])))
+        for name, value in form["attributes"].items():
+            if type(member := getattr(kind, name, None)) is MemberDescriptorType:
+                member.__set__(error, self.value(value))
+            else:
+                vars(error)[name] = self.value(value)
+        if "cause" in form:
+            try:
+                object.__setattr__(error, "__cause__", self.error(form["cause"]))
+            except Exception:  # the error itself is whole
+                self._warn(".".join(form["cause"]["classes"][0]))
+        return error
+
+    def _class(self, names: list[list[str]]) -> type[BaseException]:
+        found: list[type[BaseException]] = _loaded(names[0], BaseException)
+        if len(found) == 1:
+            return found[0]
+        if not found:
+            self._warn(".".join(names[0]))
+            found = [loaded for name in names[1:] for loaded in _loaded(name, BaseException)]
+        return _subclass(names[0], found)  # a class that a function makes exists once for each call
+
+    def value(self, form: Any) -> Any:
+        match form:
+            case ["error", error]:
+                return self.error(error)
+            case ["dict", pairs]:
+                return {self.value(key): self.value(item) for key, item in pairs}
+            case ["enum", name, value]:
+                return _loaded(name, Enum)[0](self.value(value))
+            case ["remnant", kind, is_true, attributes, others]:
+                is_text = kind in ("str", "bytes") or _TEXT in others.split()  # version 0.5 has no mark
+                return (_LostText if is_text else Remnant)(kind, is_true, attributes, others, self._missing)
+            case [tag, values] if tag in _COLLECTIONS:
+                return _COLLECTIONS[tag](map(self.value, values))
+            case [tag, value]:
+                return _READERS[tag](value)
+        return form
+
+
+def _prints_as(error: BaseException, text: str) -> bool:
+    try:
+        return str(error)[:_MAX_TEXT] == text
+    except Exception:
+        return False
+
+
+def _subclass(name: list[str], bases: list[Any], **attributes: Any) -> type[BaseException]:
+    module, qualname = name
+    attributes |= {"__module__": module, "__qualname__": qualname, "_is_stand_in": True}
+    return type(qualname.rpartition(".")[2], tuple(bases), attributes)
+
+
+def _loaded(name: list[str], base: type) -> list[Any]:
+    """The subclasses of ``base`` with this module and qualified name."""
+    owner: Any = sys.modules.get(name[0])
+    for part in name[1].split("."):
+        owner = getattr(owner, "__dict__", {}).get(part)
+    if isinstance(owner, type) and issubclass(owner, base):
+        return [owner]
+    seen, waiting = dict[type, None](), [base]
+    while waiting:
+        subclasses: list[type] = type.__subclasses__(waiting.pop())
+        more = [subclass for subclass in subclasses if subclass not in seen]
+        seen |= dict.fromkeys(more)
+        waiting += more
+    return [
+        subclass for subclass in seen if _name_of(subclass) == name and "_is_stand_in" not in vars(subclass)
+    ]

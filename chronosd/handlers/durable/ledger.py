@@ -1,0 +1,373 @@
+"""What the attempts at one task have stored, and the rules that its steps and waits have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Hashable, Mapping
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import NoReturn, Protocol
+
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.steps import (
+    FORGOTTEN,
+    Wait,
+    is_error_field,
+    is_note_field,
+    is_result_field,
+    note_field,
+    read_turn,
+    turn_fields,
+)
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
+from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep
+from chronosd.handlers.durable.clean_up import CleanUp, is_handling_cancellation
+from chronosd.handlers.durable.order import Order, StoredTurn, Turn
+from chronosd.handlers.durable.parking import GRACE_S, Work
+from chronosd.handlers.durable.provisional import EarlyWakes
+from chronosd.handlers.durable.step_errors import Call, StepErrors
+from chronosd.handlers.durable.step_sorts import Sort, is_usable
+from chronosd.handlers.durable.suspension import Suspension
+from chronosd.handlers.durable.taken_signals import TakenSignals
+from chronosd.handlers.durable.unawaited import Unawaited
+from chronosd.handlers.outcome import Outcome, Sleeping
+from chronosd.task import running_task
+from chronosd.wording import is_lazy_text
+
+_log = logging.getLogger("chronosd.worker")
+
+MAX_VALUE = 64 * 1024
+"""Bytes of the longest cursor, and of the longest value of a signal."""
+
+MAX_RESULTS = 32 * 1024 * 1024
+"""Bytes of the results of all steps and children of a task: as much as the callback of a group may get."""
+
+MAX_NAMES = 1024 * 1024
+"""Bytes of the fields' names of all steps and waits of a task. This bounds their number."""
+
+MAX_NAME = 200
+"""Longest name of a step, in characters."""
+
+_SOON_S = 0.02
+
+
+class Store(Protocol):
+    """Stores fields with the task of a running attempt."""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether another worker is known to have taken over the task."""
+
+    @property
+    def stopped_by(self) -> str:
+        """Why the worker has cancelled the attempt, such as ``request`` or ``drain``; empty if it has not."""
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the attempt is known to have owned the task a moment ago. Storing a field verifies it."""
+
+    @property
+    def may_replay(self) -> bool:
+        """False while results of earlier attempts may lack their confirmation. Storing a field gets it."""
+
+    def store(self, field: str, value: bytes) -> Awaitable[None]:
+        """Stores a field before the awaitable is done. For async handlers."""
+
+    def store_from_thread(self, field: str, value: bytes) -> None:
+        """Returns once the field is stored. For sync handlers. Raises `TaskLost`."""
+
+    def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
+        """Stores fields together, a little later. Only the latest values count. From any thread."""
+
+
+class Ledger:
+    """The steps of one task, as the present attempt sees them. The arguments are those of `Steps`."""
+
+    def __init__(self, fields: Mapping[str, bytes], store: Store | None) -> None:
+        results = {name: raw for name, raw in fields.items() if not is_error_field(name)}
+        self.waits = {name: wait for name, raw in results.items() if (wait := Wait.of(raw))}
+        """The waits that have begun, by field."""
+        self.fields = {name: raw for name, raw in results.items() if name not in self.waits}
+        """Results, the cursor and the progress."""
+        self.store = store
+        self.is_sync = False
+        """Steps return no awaitables, although the thread runs an event loop: that of a test."""
+        self.errors = StepErrors(fields)
+        self.clean_up = CleanUp(fields, self.fields)
+        self.suspension = Suspension(EarlyWakes(fields, self.fields), self.clean_up)
+        self.unawaited = Unawaited()
+        self.used: set[str] = set()
+        self._calls: list[str] = []
+        self._stored_journal = fields.get(JOURNAL_NOTE)
+        self.names_size = sum(len(name) for name in results if is_result_field(name))
+        self._results_size = sum(len(raw) for name, raw in results.items() if is_result_field(name))
+        self._notes = {name for name in fields.keys() - results.keys() if is_note_field(name)}
+        self._failed_waits = {
+            Field.STEP + wait.race if wait.race else name
+            for name, wait in self.waits.items()
+            if wait.failed_id
+        }
+        self._taken: TakenSignals | None = None
+        self._taken_lock = threading.Lock()
+
+    @property
+    def taken(self) -> TakenSignals:
+        """Built at first use, since most tasks have no signals. All threads of a handler must share one."""
+        with self._taken_lock:
+            if self._taken is None:
+                self._taken = TakenSignals(self.fields, self.waits)
+            return self._taken
+
+    @cached_property
+    def order(self) -> Order:
+        """Built at first use, since only awaited calls have turns."""
+        stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
+        of_results = [*filter(None, map(read_turn, self._notes))]
+        last = max((turn[0] for turn in (*stored, *of_results)), default=0)
+        failures = {turn.number for turn in stored}
+        failures |= {number for number, name, _ in of_results if Field.STEP + name in self._failed_waits}
+        for number, name, field in of_results:
+            if self._has_ended(name):  # else its signal was given back, or its child is awaited again
+                stored.append(StoredTurn(number, Call(name, field), is_error=False))
+        children = {
+            wait.race or field.removeprefix(Field.STEP): wait.is_abandoned or last in failures
+            for field, wait in list(self.waits.items())
+            if wait.child and not (wait.failed_id or wait.has_stopped)
+        }
+        return Order(stored, last, children, self._notes, self.suspension, partial(_store_soon, self.store))
+
+    def _has_ended(self, name: str) -> bool:
+        return self.has_result(name) or Field.STEP + name in self._failed_waits
+
+    def is_orphan(self, child: str) -> bool:
+        """Whether the task was waiting for this child when it was cancelled; see lua/run_task.lua."""
+        return note_field(f"orphan {child}") in self._notes
+
+    def turn(self, call: Call) -> Turn:
+        """Surrounds an awaited step or wait."""
+        past = self.errors.past(call)
+        if past != "cancelled" and self._has_ended(call.name):
+            return self.order.enter(call, "ended")
+        return self.order.enter(call, past or ("open" if Field.STEP + call.name in self.waits else "none"))
+
+    def turn_fields(self, turn: Turn | None) -> dict[str, bytes]:
+        """What to store with the new result of a call."""
+        number = 0 if turn is None else self.order.number(turn)
+        return turn_fields(number, turn.call.field) if turn and number else {}
+
+    def is_async(self) -> bool:
+        """Whether a step that is called here returns an awaitable."""
+        return _is_in_event_loop() and not self.is_sync
+
+    @property
+    def stopped_by(self) -> str:
+        """See `Store`."""
+        return "" if self.store is None else self.store.stopped_by
+
+    @property
+    def is_live(self) -> bool:
+        """False once errors may be mere consequences of the attempt's end."""
+        return not (self.suspension.is_frozen or self.suspension.is_over or self.stopped_by)
+
+    def check_running(self) -> None:
+        """Raises if the attempt is frozen, or if a sync handler is cancelled and is not cleaning up."""
+        self.suspension.interrupt_if_waiting()
+        self.suspension.check()
+        if self.stopped_by == "request" and not self.is_async() and not is_handling_cancellation():
+            raise Interrupted("request")
+
+    def reach(self, call: Call, work: Work) -> bool:
+        """A call is about to begin. False if it only replays an outcome, or leads to the open waits."""
+        is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
+        work.is_unfinished = is_unfinished and not self.stopped_by
+        work.branch = asyncio.current_task() if self.is_async() else None
+        return is_unfinished
+
+    def stop_if_cancelled(self, call: Call) -> None:
+        """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
+        clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
+        if not clean_up.is_cancelled:
+            return
+        is_stopped = clean_up.stops(call.name, branch)
+        self.suspension.begin_clean_up()
+        if is_stopped:
+            raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
+
+    async def park_if_cancelled(self, call: Call, work: Work) -> None:
+        """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
+        clean_up = self.clean_up
+        if not clean_up.is_cancelled:
+            return
+        if clean_up.stops(call.name, work.branch):
+            while clean_up.is_due:
+                await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
+            self.suspension.expect_clean_up(work.branch)
+            raise asyncio.CancelledError("request")
+        self.suspension.begin_clean_up()
+
+    def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
+        """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
+
+        Args:
+            place: see `chronosd.handlers.durable.step_errors.place_of`; None for a wait.
+        """
+        self.suspension.interrupt_if_waiting()
+        if isinstance(name, str) and name.isprintable():  # it is not checked yet
+            self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)
+        if not self.is_async():  # else when it is awaited
+            self.check_running()
+        check_step_name("step", name)
+        self.check_unused(name, sort)
+        field = Field.STEP + name
+        stored = self.waits.get(field) or self.fields.get(field)
+        if stored is not None and not is_usable(name, sort, stored):
+            del self.waits[field]
+        self.used.add(name)
+        if not self.suspension.is_frozen:
+            self._calls.append(field.removeprefix(Field.STEP))  # a plain string, also for an enum
+        if sort in ("step", "run", "first"):
+            self.store_soon(self.errors.note_reaction(place))
+        return self.errors.begin(name, self.suspension.enclosing_field())
+
+    def has_result(self, name: str) -> bool:
+        """Whether the step of this name has ended. ``name`` may be invalid."""
+        return isinstance(name, str) and Field.STEP + name in self.fields
+
+    def check_unused(self, name: str, sort: Sort) -> None:
+        """Raises InvalidTask if this attempt already has a step of that name."""
+        if name in self.used:
+            advice = ""
+            if sort == "wait_for":
+                advice = f', as in wait_for(f"{name}:{{i}}", signal={name!r}), and send with append=True'
+            raise InvalidTask(
+                f"step {name!r}: duplicate step name in this attempt; in a loop, include an id in the"
+                f" name{advice}"
+            )
+
+    def working(self, call: Call) -> Work:
+        """Surrounds a step or wait from its beginning to its end."""
+        return self.suspension.work(call.field)
+
+    async def begin_async(self, call: Call) -> None:
+        """Begins an awaited call. If an earlier attempt cancelled it, waits to be cancelled again."""
+        self.suspension.interrupt_if_waiting()
+        self.suspension.check()
+        if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
+            self.suspension.suspend(sleep)
+        if (after_s := self.errors.cancelled_after(call)) is not None:
+            # its cancellation comes later by the time for which the replay waits for late branches
+            until = time.monotonic() + after_s + GRACE_S - self.order.waited_s
+            while (left_s := until + self.order.waited_s - time.monotonic()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(left_s)
+            _log.warning(
+                "step %r is called again: an earlier attempt cancelled it, but not this one", call.name
+            )
+
+    def note_cancellation(self, call: Call, work: Work) -> None:
+        """Stores that the handler has cancelled an unfinished step or wait, as a failing TaskGroup does."""
+        self.suspension.interrupt_if_waiting()
+        if self.clean_up.has_stopped(call.name):
+            return
+        is_replay = Field.STEP + call.name in self.fields and self.errors.cancelled_after(call) is None
+        branch = asyncio.current_task()
+        # without a request, the error comes from something that the step has awaited
+        if self.is_live and not is_replay and branch is not None and branch.cancelling():
+            raw = self.errors.record_cancellation(call, time.monotonic() - work.began_at)
+            self.store_soon({call.field: raw} if raw else {})
+
+    def note_progress(self) -> None:
+        """See `StepErrors.note_progress`."""
+        self.errors.note_progress(self.suspension.root)
+
+    def note_success(self, call: Call) -> None:
+        """A step or wait has its result."""
+        self.note_progress()
+        if self.errors.discard(call):
+            self.store_soon({call.field: FORGOTTEN})
+
+    def replay_error(self, call: Call, place: Hashable) -> None:
+        """See `StepErrors.replay`."""
+        self.errors.replay(call, place, self._repeat_step)
+        if not self.has_result(call.name):
+            self.store_soon(self.errors.warn_if_acted_on(call))
+
+    def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
+        """The handler needs more of a replayed error than is stored: the next attempt repeats the call."""
+        if self.suspension.is_over:
+            raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
+        self.store_soon({call.field: raw})
+        reason = f"step {call.name!r} is called again, because its error cannot be replayed"
+        self.suspension.postpone(call.name, RetryIn(0, reason, charge=False))
+
+    def count(self, name: str, raw: bytes) -> None:
+        """Adds a value to the size of the task's steps, and refuses it if that is too large."""
+        field = Field.STEP + name
+        self.names_size += 0 if field in self.waits else len(field)
+        self._results_size += len(raw)
+        if self.names_size > MAX_NAMES:
+            self.refuse_to_store(name, "the task has too many steps; for a long loop, use task.cursor")
+        # with the names, because version 0.5 has allowed that much beside the results of children
+        if self._results_size + self.names_size > MAX_RESULTS + MAX_NAMES:
+            self.refuse_to_store(
+                name,
+                f"the results of the task's steps and children exceed {MAX_RESULTS >> 20} MiB in total; store"
+                " the data elsewhere and return its keys, or continue in a new task",
+            )
+
+    def refuse_to_store(self, name: str, why: str) -> NoReturn:
+        self.refuse(name, SkipRetry(f"step {name!r} was called, but its result cannot be stored: {why}"))
+
+    def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
+        """Archives the task, whatever the handler catches. A test that calls the handler gets the error."""
+        if self.store is None and running_task.get() is None:
+            raise refusal from None
+        self.suspension.refuse(name, refusal)
+
+    def frozen_outcome(self) -> Outcome | None:
+        """The outcome of an attempt that is over, and frozen. Stores what its sleep needs."""
+        self.store_soon(self.suspension.shorten())
+        outcome = self.suspension.outcome
+        if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
+            self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
+        if isinstance(outcome, Sleeping):
+            outcome = replace(outcome, notes={**outcome.notes, **self._journal_fields(outcome)})
+        return outcome
+
+    def _journal_fields(self, sleep: Sleeping) -> dict[str, bytes]:
+        current = {sleep.name: sleep.wait or Wait(is_timer=True), **sleep.others}
+        fields = {Field.STEP + name: wait for name, wait in current.items()}
+        waits = {field.removeprefix(Field.STEP): wait for field, wait in (fields | self.waits).items()}
+        return Journal.of(self._stored_journal).fields_after(self._calls, waits, time.time())
+
+    def store_soon(self, fields: Mapping[str, bytes]) -> None:
+        """Stores fields no later than the next step, or the end of the attempt."""
+        _store_soon(self.store, fields)
+
+
+def _store_soon(store: Store | None, fields: Mapping[str, bytes]) -> None:
+    if fields and store is not None:
+        store.store_soon(fields, _SOON_S)
+
+
+def check_step_name(what: str, name: str) -> None:
+    """Raises InvalidTask, whose message begins with ``what``."""
+    if is_lazy_text(name):
+        raise InvalidTask(
+            f"{what}: the name must not be a lazy translation, because the step would run again under"
+            " another language"
+        )
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME or not name.isprintable():
+        raise InvalidTask(
+            f"{what}: the name must be a string of 1 to {MAX_NAME} printable characters (got {name!r:.250})"
+        )
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -1,0 +1,373 @@
+"""Gives an async handler the results and errors of concurrent calls in the same order in every attempt.
+
+Branches may share state, such as a list to which they append. So the outcome of a concurrent call gets a
+number, its *turn*, which is stored with it. The handler receives outcomes by their turns, and each only once
+the event loop has passed the previous one on. Calls in sequence have no turns.
+
+A replay may not reach a turn, because the code has changed or a retry takes another path. Once no branch can
+go on, or after a grace period, a new outcome goes ahead, since the missing call may follow it. If there is
+none, the turn is passed over. A warning says so if it is reached later.
+
+A wait whose child was running has a place among the turns too. Otherwise a failure could cancel its branch
+before the replay has reached that wait, and nothing would stop the child.
+
+The handler's time limits keep running while an outcome waits for a missing turn. If one cancels the call, the
+handler must not take that for the outcome: the attempt ends, and later ones wait for no missing turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final, Literal, NamedTuple
+
+from chronosd.broker.tasks.steps import FORGOTTEN, note_field
+from chronosd.errors import RetryIn
+from chronosd.handlers.durable.branches import Branch, Snapshot, gather_of, is_held_elsewhere
+from chronosd.handlers.durable.parking import GRACE_S, POLL_S, reschedule
+from chronosd.handlers.durable.step_errors import Call, scope_of, scope_within
+from chronosd.handlers.durable.suspension import Suspension
+from chronosd.task import Task, running_task
+
+_log = logging.getLogger("chronosd.worker")
+
+_GAP: Final = 8
+"""Iterations of the event loop between two outcomes. Each ``gather`` or ``TaskGroup`` takes two."""
+
+_SHARE_OF_TIMEOUT: Final = 0.1
+"""The part of its timeout that an attempt may spend waiting for missing turns."""
+
+_SHARE_OF_WAIT: Final = 0.5
+"""The same for the timeout of an ``asyncio.wait`` around a call, which cancels nothing when it runs out."""
+
+_NO_WAITING: Final = note_field("hurry")
+
+Past = Literal["none", "open", "ended", "repeated", "cancelled"]
+"""What earlier attempts have stored of a call. A repeated one has an error that cannot be replayed."""
+
+
+class StoredTurn(NamedTuple):
+    """The turn of an outcome of an earlier attempt."""
+
+    number: int
+    call: Call
+    is_error: bool
+
+
+class Turn:
+    """The place of one call in the order. As a context manager, it surrounds that call."""
+
+    __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
+
+    def __init__(self, order: Order, call: Call, past: Past, branch: Branch | None, overlaps: int) -> None:
+        self._order, self.call, self.past, self.branch = order, call, past, branch
+        self.overlaps = overlaps
+        """How many calls of other branches had ended when it began."""
+        self.number = 0
+        """0 if it has none."""
+        self.gather: object | None = None
+        """See `gather_of`; None for an error, which ends a ``gather`` at once."""
+        self.future: asyncio.Future[None] | None = None
+        """Set while its outcome waits."""
+
+    def __enter__(self) -> Turn:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._order.leave(self)
+
+
+class Order:
+    """The turns of one attempt. They apply in one event loop; the calls of threads have none.
+
+    Args:
+        last: the highest number that the task has used, also for an outcome that it has dropped.
+        children: the waits whose children may still run, and whether the last outcome may cancel each.
+        notes: the names of the task's fields that are notes.
+        store: stores fields soon.
+    """
+
+    def __init__(
+        self,
+        stored: Iterable[StoredTurn],
+        last: int,
+        children: Mapping[str, bool],
+        notes: Collection[str],
+        suspension: Suspension,
+        store: Callable[[Mapping[str, bytes]], None],
+    ) -> None:
+        self._suspension, self._notes, self._store = suspension, notes, store
+        self._last = self._last_stored = last
+        self._stored = {_key(turn.call, turn.is_error): turn for turn in sorted(stored)}
+        self._by_scope: dict[str, list[StoredTurn]] = {}
+        for turn in self._stored.values():
+            self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
+        self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
+        """By number, the outcomes that the handler has yet to get; None until the call has its outcome."""
+        self._places = {
+            name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
+            for count, (name, is_early) in enumerate(children.items(), 1)
+        }
+        """The waits for children that have yet to begin again. They precede all new outcomes, and also a
+        stored one that may cancel them."""
+        self._pending |= dict.fromkeys(self._places.values())
+        self._numbers = sorted(self._pending)
+        """A heap of the numbers in `_pending`; it may contain numbers that have left it."""
+        self._waiting: set[Turn] = set()
+        self._unfinished: dict[str, Turn] = {}
+        self._begun = self._ended = 0
+        """Calls outside the handler's own branch."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._task: Task[Any] | None = None
+        self._handle: asyncio.Handle | None = None
+        self._previous: Turn | None = None
+        """The last outcome, until the gap after it is over."""
+        self._highest = 0
+        self._ahead: set[int] = set()
+        """The numbers of the outcomes without which no earlier turn could be reached."""
+        self.waited_s = 0.0
+        """How long outcomes have waited for missing turns."""
+        self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
+        self._grace_s = GRACE_S
+        """What is left of the grace period for turns that are then passed over."""
+        self._shares_lock = self._has_warned = False
+
+    def enter(self, call: Call, past: Past) -> Turn:
+        """An awaited call begins."""
+        if not self._applies_in(asyncio.get_running_loop()):
+            return Turn(self, call, past, None, 0)
+        turn = self._unfinished[call.name] = Turn(self, call, past, asyncio.current_task(), self._ended)
+        self._begun += turn.branch is not self._suspension.root
+        if call.name in self._places:
+            del self._pending[self._places.pop(call.name)]
+            self._advance()
+        if self._stored:
+            stored = self._stored.get(_key(call, True)) or self._stored.get(_key(call, False))
+            if past in ("ended", "cancelled"):  # the steps within it are not called
+                self._drop_within((stored.call if stored else call).field)
+            if stored and past == "cancelled":  # after its result was stored
+                self._pending.pop(stored.number, None)
+            elif stored:
+                turn.number = stored.number
+            self._advance()
+        return turn
+
+    def _applies_in(self, loop: asyncio.AbstractEventLoop) -> bool:
+        if self._loop is None or self._loop.is_closed():  # a sync handler may run one loop after another
+            root = self._suspension.root
+            self._loop, self._task = loop if root is None else root.get_loop(), running_task.get()
+            self._handle = self._previous = None
+            if self._task is not None and self._task.deadline_at is not None:
+                left_s = self._task.deadline_at - time.time()
+                self._max_wait_s = min(self._max_wait_s, _SHARE_OF_TIMEOUT * left_s)
+        return loop is self._loop and not self._suspension.is_over
+
+    def _drop_within(self, field: str) -> None:
+        for inner in self._by_scope.pop(scope_within(field), ()):
+            self._pending.pop(inner.number, None)
+            self._drop_within(inner.call.field)
+
+    def number(self, turn: Turn) -> int:
+        """The number to store with a call's new outcome; 0 if the call is not concurrent."""
+        if not turn.number and self._is_concurrent(turn):
+            turn.number = self._last = self._last + 1
+        if turn.number:
+            self._add(turn)
+        return turn.number
+
+    def unfinished(self, name: str) -> Turn | None:
+        """The call of this name, if it was awaited and the handler has not got its outcome."""
+        return self._unfinished.get(name)
+
+    def _is_concurrent(self, turn: Turn) -> bool:
+        if turn.branch is None or turn.past in ("ended", "repeated"):  # those keep their place in a sequence
+            return False
+        if turn.past == "open" and self._pending:  # the other branches may have yet to begin
+            return True
+        return turn.branch is not self._suspension.root or self._begun > turn.overlaps
+
+    def _add(self, turn: Turn) -> None:
+        if turn.number not in self._pending:
+            heapq.heappush(self._numbers, turn.number)
+        self._pending[turn.number] = turn
+
+    async def wait(self, turn: Turn, *, has_failed: bool = False) -> None:
+        """Returns when the handler may get the outcome of a call."""
+        self._unfinished.pop(turn.call.name, None)
+        if not turn.number or turn.branch is None or self._suspension.is_over:
+            return
+        # a step within another step's function returns to that function
+        is_bare = not has_failed and not scope_of(turn.call.field)
+        turn.gather = gather_of(turn.branch) if is_bare else None
+        self._add(turn)
+        if self._first() != turn.number or not self._follows_at_once(turn):
+            turn.future = asyncio.get_running_loop().create_future()
+            self._waiting.add(turn)
+            self._advance()
+            waited_s = self.waited_s
+            try:
+                await turn.future
+            except asyncio.CancelledError:
+                if self._is_next_missing() or (turn.past == "ended" and self.waited_s > waited_s):
+                    self._repeat_without_waiting(turn)
+                raise
+            finally:
+                self._waiting.discard(turn)
+        self._pending.pop(turn.number, None)
+        self._check_sequence(turn)
+        self._previous = turn
+        self._count_down(_GAP)
+        self._advance()
+
+    def _repeat_without_waiting(self, turn: Turn) -> None:
+        """Ends the attempt if the handler has cancelled a call that only a missing turn has held up."""
+        if self._suspension.is_live and _NO_WAITING not in self._notes:
+            self._store({_NO_WAITING: FORGOTTEN})
+            reason = f"step {turn.call.name!r} was cancelled while the replay waited for another branch"
+            self._suspension.postpone(turn.call.name, RetryIn(0, reason, charge=False))
+
+    def leave(self, turn: Turn) -> None:
+        """A call has ended, perhaps without an outcome."""
+        if turn.branch is None:
+            return
+        self._ended += turn.branch is not self._suspension.root
+        if turn.number in self._pending:
+            del self._pending[turn.number]
+            self._advance()
+
+    def _first(self) -> float:
+        while self._numbers and self._numbers[0] not in self._pending:
+            heapq.heappop(self._numbers)
+        return self._numbers[0] if self._numbers else 0
+
+    def _is_next_missing(self) -> bool:
+        return self._pending.get(self._first()) is None
+
+    def _follows_at_once(self, turn: Turn) -> bool:
+        """Whether no gap is needed: the previous result went to the same ``gather``, which hides it."""
+        previous = self._previous
+        return previous is None or (turn.gather is not None and turn.gather is previous.gather)
+
+    def _advance(self) -> None:
+        """Resumes the next outcome if it may go on, and watches the branches if its call is missing."""
+        if not self._waiting or self._loop is None or self._loop.is_closed():
+            return
+        turn = self._pending.get(self._first())
+        if turn is not None:
+            if self._follows_at_once(turn):
+                _resume(turn)
+        elif self._handle is None:
+            self._schedule(POLL_S[0], self._watch, self.waited_s, time.monotonic(), POLL_S[0], None)
+
+    def _count_down(self, iterations: int) -> None:
+        if iterations:
+            self._schedule(0.0, self._count_down, iterations - 1)
+        else:
+            self._handle = self._previous = None
+            self._advance()
+
+    def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
+        assert self._loop is not None
+        self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
+
+    def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
+        """Passes over the next turn once no branch can reach it. ``before_s`` is the earlier `waited_s`."""
+        self._handle = None
+        if not self._waiting or not self._is_next_missing():
+            return
+        late_s = time.monotonic() - began_at
+        self.waited_s = before_s + late_s
+        if self._suspension.is_over or self.waited_s >= self._max_wait_s:
+            self._pass_over(is_overdue=True)
+            return
+        # a running step may hold the lock that the missing call needs
+        is_working = self._suspension.count_running() > len(self._waiting)
+        if late_s >= (GRACE_S if is_working else self._grace_s):
+            self._grace_s = 0.0  # or a heartbeat would delay each missing turn
+            if is_working:  # and so would a long step
+                self._max_wait_s = 0.0
+            self._pass_over(is_overdue=True)
+            return
+        if self._grace_s <= 0:
+            self._schedule(POLL_S[0], self._watch, before_s, began_at, poll_s, None)
+            return
+        snapshot = self._suspension.snapshot(
+            self._task, [turn.branch for turn in self._waiting if turn.branch]
+        )
+        is_at_rest = not snapshot.busy()
+        if any(self.waited_s >= _SHARE_OF_WAIT * timeout_s for timeout_s in snapshot.wait_timeouts()):
+            self._pass_over(is_overdue=True)
+        elif (
+            is_at_rest
+            and earlier
+            and earlier.awaited == snapshot.awaited
+            and not self._may_get_lock(snapshot)
+        ):
+            self._grace_s -= time.monotonic() - earlier.taken_at  # thousands of branches make that slow
+            self._pass_over(is_overdue=False)
+        else:
+            poll_s = min(2 * poll_s, POLL_S[1])
+            self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_at_rest else None)
+
+    def _may_get_lock(self, snapshot: Snapshot) -> bool:
+        """Whether a branch waits for a lock or semaphore that another task may release."""
+        locks = snapshot.locks()
+        if locks and not self._shares_lock:
+            self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)
+        return bool(locks) and self._shares_lock
+
+    def _pass_over(self, *, is_overdue: bool) -> None:
+        """Lets a new outcome go ahead, and does the same in later attempts. Otherwise drops missing turns."""
+        if self._first() in self._places.values():
+            before = math.ceil(self._first())
+            for name in [name for name, place in self._places.items() if place < before]:
+                del self._pending[self._places.pop(name)]
+            self._advance()
+            return
+        ahead = [
+            turn
+            for turn in self._waiting
+            if turn.number > self._last_stored or _ahead_field(turn.call) in self._notes
+        ]
+        if not ahead:
+            while (first := self._first()) and self._pending[first] is None and first == int(first):
+                del self._pending[first]
+            self._advance()
+            return
+        turn = min(ahead, key=lambda turn: turn.number)
+        if not is_overdue:  # else the missing call may just be slow, which deserves the warning
+            self._ahead.add(turn.number)
+        if _ahead_field(turn.call) not in self._notes:
+            self._store({_ahead_field(turn.call): FORGOTTEN})
+        _resume(turn)
+
+    def _check_sequence(self, turn: Turn) -> None:
+        if turn.number in self._ahead:
+            return
+        if turn.number < self._highest and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "step %r ends in another order than in an earlier attempt, because its branch has reached it"
+                " late; if the handler depends on the order of its branches, as by appending to a shared"
+                " list, use the results of asyncio.gather instead",
+                turn.call.name,
+            )
+        self._highest = max(self._highest, turn.number)
+
+
+def _key(call: Call, is_error: bool) -> str:
+    """Each call has its own error, but any call of a name gets the result."""
+    return call.field if is_error else call.name
+
+
+def _ahead_field(call: Call) -> str:
+    return note_field(f"ahead {call.name}")
+
+
+def _resume(turn: Turn) -> None:
+    if turn.future is not None and not turn.future.done():
+        turn.future.set_result(None)

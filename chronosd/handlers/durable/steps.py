@@ -1,0 +1,362 @@
+"""What handlers store with their tasks: results of steps, a cursor, progress. See `chronosd.Task`.
+
+The result of a step is stored before the handler gets it. What the handler gets is always read from the
+stored JSON, also the first time: otherwise a tuple would become a list only after a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.signal_fields import result_of
+from chronosd.broker.tasks.steps import LEFT_PATH
+from chronosd.errors import (
+    HandlerError,
+    Interrupted,
+    InvalidPayload,
+    InvalidTask,
+    PayloadTooLarge,
+    RetryIn,
+    SkipRetry,
+    Sleep,
+    SubtaskFailed,
+    TaskLost,
+    ValueChanged,
+)
+from chronosd.handlers import spans
+from chronosd.handlers.durable.clean_up import is_cancellation
+from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
+from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
+from chronosd.handlers.durable.order import Turn
+from chronosd.handlers.durable.parking import Work
+from chronosd.handlers.durable.progress import encode_progress
+from chronosd.handlers.durable.step_errors import Call, fingerprint, place_of
+from chronosd.handlers.durable.waits import Waits
+from chronosd.handlers.earlier_results import result_reader
+from chronosd.handlers.outcome import CANCELLED, Outcome, describe, from_exception
+from chronosd.handlers.signature import return_type
+from chronosd.task import Task
+from chronosd.values.payload import MAX_RESULT_BYTES, decode_args
+from chronosd.values.round_trip import encode_as, encode_unchecked
+
+_log = logging.getLogger("chronosd.worker")
+
+CURSOR_S = 0.02
+PROGRESS_S = 1.0
+"""A crash loses no more than this much of a cursor, and of a progress. Loops set them for every row."""
+
+
+class _Step(NamedTuple):
+    """One call of `chronosd.Task.step`."""
+
+    name: str
+    func: Callable[..., Any]
+    args: Any
+    kwargs: Any
+    place: Hashable
+    """See `place_of`."""
+    result_type: Any
+    read: Callable[[bytes], Any]
+
+
+class Steps:
+    """The steps, cursor and progress of one attempt, including what earlier attempts have stored.
+
+    Args:
+        fields: what earlier attempts have stored, by field of the task's hash.
+        store: stores more; None keeps it in memory, for tests.
+    """
+
+    def __init__(self, fields: Mapping[str, bytes], store: Store | None = None) -> None:
+        self.ledger = Ledger(fields, store)
+        self.waits = Waits(self.ledger)
+        self._fields, self._store = self.ledger.fields, store
+        self.max_payload = 0
+        """If it is larger than `MAX_RESULT_BYTES`, it is the limit for a result, as for that of a child."""
+        self._has_warned_of_progress = False
+
+    def open(self) -> Steps:
+        """Returns this object, as a `chronosd.task.StepsSource` must."""
+        return self
+
+    @property
+    def results(self) -> dict[str, Any]:
+        """The results that are stored, by the names of their steps."""
+        return {
+            name.removeprefix(Field.STEP): decode_args(result_of(raw))
+            for name, raw in self._fields.items()
+            if name.startswith(Field.STEP)
+        }
+
+    def step(self, name: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """See `chronosd.Task.step`."""
+        ledger, place = self.ledger, place_of(sys._getframe(1))
+        call = ledger.begin(name, "step", place)
+        step = _Step(name, func, args, kwargs, place, *_reader(name, func, args))
+        if ledger.is_async():
+            return ledger.unawaited.add(name, self._step_async(call, step))
+        field, store = Field.STEP + name, self._store
+        with ledger.working(call) as work:
+            try:
+                if store is not None and self._must_verify(store, call):
+                    store.store_from_thread(Field.STEPS, b"1")
+                ledger.replay_error(call, place)
+                self.waits.admit(call, work)
+                value = None if field in self._fields else self._call_sync(call, step)
+            except BaseException:
+                ledger.used.discard(name)  # the handler may call the step again
+                raise
+            if field in self._fields:
+                return self._result(call, step, self._fields[field])
+            if inspect.isawaitable(value):
+                if inspect.iscoroutine(value):
+                    value.close()
+                raise InvalidTask(f"step {name!r}: an async function requires an async handler")
+            raw, refusal = self._encoded(step, work, value)
+            if store is not None:
+                store.store_from_thread(field, raw)
+            return self._result(call, step, raw, refusal)
+
+    def _call_sync(self, call: Call, step: _Step) -> Any:
+        """Calls the function of a step. Its error is stored before the handler gets it."""
+        try:
+            with spans.of_step(step.name):
+                return self.call(step.name, step.func, step.args, step.kwargs)
+        except Exception as error:
+            if (raw := self._encoded_error(call, error, step, None)) and self._store is not None:
+                self._store.store_from_thread(call.field, raw)
+            raise
+
+    async def _step_async(self, call: Call, step: _Step) -> Any:
+        ledger = self.ledger
+        ledger.unawaited.begin(step.name)
+        with ledger.working(call) as work, ledger.turn(call) as turn:
+            try:
+                raw, refusal = await self._outcome_in_turn(step, work, turn)
+                return self._result(call, step, raw, refusal)
+            except asyncio.CancelledError:
+                ledger.note_cancellation(call, work)
+                raise
+            except Sleep as ending:
+                await ledger.suspension.hold_refused(work, ending)
+                raise
+
+    async def _outcome_in_turn(self, step: _Step, work: Work, turn: Turn) -> tuple[bytes, str]:
+        """Returns as `_encoded` does, or raises the step's error, once the handler may get that."""
+        ledger, call, field, store = self.ledger, turn.call, Field.STEP + step.name, self._store
+        try:
+            await ledger.begin_async(call)
+            if store is not None and self._must_verify(store, call):
+                await store.store(Field.STEPS, b"1")
+            ledger.replay_error(call, step.place)
+            await self.waits.admit_async(call, work)
+            value = None if field in self._fields else await self._call_async(turn, step)
+        except BaseException as error:
+            ledger.used.discard(step.name)
+            if isinstance(error, Exception):
+                await ledger.order.wait(turn, has_failed=True)
+            raise
+        raw, refusal = self._fields.get(field), ""
+        if raw is None:
+            raw, refusal = self._encoded(step, work, value)
+            ledger.store_soon(ledger.turn_fields(turn))
+            if store is not None:
+                await store.store(field, raw)
+        await ledger.order.wait(turn)
+        return raw, refusal
+
+    async def _call_async(self, turn: Turn, step: _Step) -> Any:
+        try:
+            with spans.of_step(step.name):
+                value = self.call(step.name, step.func, step.args, step.kwargs)
+                return await value if inspect.isawaitable(value) else value
+        except Exception as error:
+            if (raw := self._encoded_error(turn.call, error, step, turn)) and self._store is not None:
+                await self._store.store(turn.call.field, raw)
+            raise
+
+    def call(self, name: str, func: Callable[..., Any], args: Any, kwargs: Mapping[str, Any]) -> Any:
+        """Calls the function of a step."""
+        return func(*args, **kwargs)
+
+    def _must_verify(self, store: Store, call: Call) -> bool:
+        """Whether Redis is asked first: for ownership before a call, for a confirmation before a replay."""
+        return not (store.may_replay if Field.STEP + call.name in self._fields else store.is_verified)
+
+    def _encoded_error(self, call: Call, error: Exception, step: _Step, turn: Turn | None) -> bytes | None:
+        """What to store of a step's error. The failure of a child is stored by its wait."""
+        if not self.ledger.is_live or isinstance(error, SubtaskFailed):
+            return None
+        number = 0 if turn is None else self.ledger.order.number(turn)
+        called = fingerprint(step.func, step.args, step.kwargs)
+        return self.ledger.errors.record(call, error, step.place, number, called)
+
+    def _result(self, call: Call, step: _Step, raw: bytes, refusal: str = "") -> Any:
+        ledger = self.ledger
+        if not ledger.has_result(step.name) and ledger.errors.has_left_path(call):
+            refusal = (
+                f"step {step.name!r} {LEFT_PATH}, although the handler had acted on that error; check the"
+                " task, and run it again to continue as if the step had never failed. To avoid this, catch"
+                " the error within the step"
+            )
+        self._fields[Field.STEP + step.name] = raw
+        ledger.note_success(call)
+        if refusal:
+            ledger.refuse(step.name, SkipRetry(refusal))
+        try:
+            return step.read(raw)
+        except InvalidPayload as error:
+            ledger.refuse(step.name, error)
+
+    def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
+        """The JSON of a result, and an error if encoding has turned its keys into strings.
+
+        Such a result is stored all the same, as is one that its type rejects: running the dead letter again
+        must not repeat the step. A result without JSON archives the task too.
+        """
+        if work.is_cut_short:  # the function has swallowed the end of the attempt
+            self.ledger.suspension.check()
+        name, refusal, max_bytes = step.name, "", max(self.max_payload, MAX_RESULT_BYTES)
+        try:
+            raw = encode_as(step.result_type, value, "result", max_bytes, must_fit=False)
+        except ValueChanged as error:
+            raw = encode_unchecked(value)
+            refusal = f"step {name!r} was called, but its result changed when it was stored: {error}"
+        except PayloadTooLarge as error:
+            advice = "raise max_payload, or store the data elsewhere and return its key"
+            self.ledger.refuse_to_store(name, f"{error}; {advice}")
+        except Exception as error:  # the application's serialisers may raise anything
+            self.ledger.refuse_to_store(name, str(error))
+        self.ledger.count(name, raw)
+        return raw, refusal
+
+    def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
+        """See `chronosd.Task.sleep`, which calls it."""
+        return self.waits.sleep(name, delay, caller=sys._getframe(2))
+
+    @property
+    def cursor(self) -> Any:
+        """See `chronosd.Task.cursor`."""
+        return read_cursor(self._fields)
+
+    @cursor.setter
+    def cursor(self, value: Any) -> None:
+        self.ledger.check_running()  # or the next attempt would skip the round that sleeps
+        fields = cursor_fields(value, MAX_VALUE, had_types=Field.CURSOR_TYPES in self._fields)
+        self._fields.update(fields)
+        if self._store is not None:
+            if self._store.is_lost:
+                raise asyncio.CancelledError if self.ledger.is_async() else TaskLost
+            self._store.store_soon(fields, CURSOR_S)
+
+    def progress(self, done: float, total: float | None, text: str, data: Any) -> None:
+        """See `chronosd.Task.progress`."""
+        raw, problem = encode_progress(done, total, text, data)
+        if problem and not self._has_warned_of_progress:
+            self._has_warned_of_progress = True
+            _log.warning("task.progress: %s", problem)
+        self._fields[Field.PROGRESS] = raw
+        if self._store is not None:
+            self._store.store_soon({Field.PROGRESS: raw}, PROGRESS_S)
+
+    def check_finished(self) -> None:
+        """Checks that a handler that has returned has done all its work.
+
+        Raises:
+            Sleep: it swallowed a sleep, or did not await one.
+            SkipRetry: it did not await a step, which was thus never called.
+            Interrupted: it ran only to clean up.
+        """
+        self.ledger.suspension.check()
+        if self.ledger.clean_up.is_cancelled:
+            self.ledger.clean_up.is_due = False
+            raise Interrupted("request")
+        if sleep := self.ledger.unawaited.check():
+            self.ledger.suspension.suspend(sleep)
+        self.ledger.suspension.close()
+
+    def time_out(self) -> None:
+        """The retry calls the steps again whose errors are not handled yet. From any thread."""
+        self.ledger.store_soon(self.ledger.errors.forget(None))
+
+    def end(self, error: BaseException) -> Outcome | None:
+        """The handler has raised. Returns the outcome of a frozen attempt, whatever the handler made of that.
+
+        Otherwise the errors of steps that may have caused the failure are forgotten.
+        """
+        suspension, clean_up = self.ledger.suspension, self.ledger.clean_up
+        suspension.interrupt_if_waiting()
+        suspension.close()
+        self.ledger.store_soon(clean_up.interruption_note())
+        if suspension.is_frozen:
+            self.ledger.unawaited.close()
+            if suspension.refusal is not None:
+                return from_exception(suspension.refusal.with_traceback(error.__traceback__))
+            return self.ledger.frozen_outcome()
+        if clean_up.is_cancelled and not clean_up.is_due and self.ledger.stopped_by not in ("drain", "lost"):
+            self.ledger.unawaited.close()
+            self._report_clean_up(error)
+            return CANCELLED
+        if self.ledger.stopped_by == "timeout":
+            self.time_out()
+        elif not self.ledger.stopped_by or isinstance(error, RetryIn | SkipRetry):
+            self.ledger.store_soon(self.ledger.errors.forget(error))
+        return None
+
+    def _report_clean_up(self, error: BaseException) -> None:
+        if self.ledger.stopped_by:
+            _log.warning("the clean-up of the cancelled task was stopped: %s", self.ledger.stopped_by)
+        elif not is_cancellation(error):
+            _log.error("the clean-up of the cancelled task has failed: %s", describe(error))
+        elif missed := self.ledger.clean_up.missed_calls():
+            _log.warning(
+                "the clean-up of the cancelled task has not run step %r: the replay has taken another path,"
+                " or the step is called in another thread than the wait",
+                missed[0],
+            )
+
+
+def outcome_of_error(task: Task[Any], error: BaseException) -> Outcome:
+    """The outcome of a handler that has raised: see `Steps.end`."""
+    return (task.stored.end(error) if isinstance(task.stored, Steps) else None) or from_exception(error)
+
+
+def cause_of(task: Task[Any], error: BaseException) -> BaseException:
+    """The error to report for a handler that has raised: a refusal, not the exception that has unwound it."""
+    return (task.stored.ledger.suspension.refusal if isinstance(task.stored, Steps) else None) or error
+
+
+def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes]:
+    """The hash fields for these results of steps and this cursor. For the test clients."""
+    fields = {Field.STEP + name: encode_unchecked(value) for name, value in results.items()}
+    return fields if cursor is None else fields | cursor_fields(cursor, MAX_VALUE)
+
+
+def _reader(name: str, func: Callable[..., Any], args: Any) -> tuple[Any, Callable[[bytes], Any]]:
+    """The return type of a step's function, and a function that reads a stored result as that type.
+
+    Raises SkipRetry before the function is called if it cannot be read as that.
+    """
+    called = args[0] if func is asyncio.to_thread and args else func
+    try:
+        result_type = return_type(called)
+        if result_type is type(None) and isinstance(called, type):  # the annotation of its ``__init__``
+            result_type = called
+        read = result_reader(result_type, f"the result of step {name!r}")
+    except (HandlerError, InvalidPayload) as error:
+        raise SkipRetry(f"step {name!r} was not called: {error}") from None
+
+    def read_stored(raw: bytes) -> Any:
+        try:
+            return read(raw)
+        except InvalidPayload as error:
+            raise InvalidPayload(f"{error}; rename the step, or accept the old type too") from None
+
+    return result_type, read_stored

@@ -1,0 +1,322 @@
+"""Ends an attempt at a wait, and keeps its handler from having any effect after that.
+
+A wait that blocked would not run the ``finally`` blocks around it. They do run here, so the attempt is
+frozen: each later step, wait and cursor raises, and what the handler returns or raises is ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import replace
+from itertools import takewhile
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, Final, NoReturn, Protocol
+
+from chronosd.broker.tasks.steps import Wait
+from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep
+from chronosd.handlers.durable.branches import Branch, Snapshot
+from chronosd.handlers.durable.clean_up import CleanUp, WatchedSleep, names_cancellation
+from chronosd.handlers.durable.parking import (
+    LOOK_S,
+    POLL_S,
+    Parking,
+    Work,
+    enclosing_work,
+    retrieve_exception,
+)
+from chronosd.handlers.durable.provisional import EarlyWakes
+from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
+from chronosd.task import Task
+
+_UNWIND_S: Final = 0.5
+"""How long a sleep waits for branches to end. One that takes longer is assumed to have a clean-up."""
+
+
+class Stoppable(Protocol):
+    """The part of `chronosd.handlers.durable.ledger.Store` that tells why an attempt was stopped."""
+
+    @property
+    def stopped_by(self) -> str: ...
+
+
+class Suspension:
+    """Whether one attempt has ended at a wait, and how."""
+
+    def __init__(self, wakes: EarlyWakes, clean_up: CleanUp) -> None:
+        self.wakes, self.clean_up = wakes, clean_up
+        self.root: Branch | None = None
+        """The asyncio task that runs an async handler."""
+        self.store: Stoppable | None = None
+        self._working: set[Work] = set()
+        self.outcome: Outcome | None = None
+        """The outcome of a frozen attempt, unless the worker has stopped it."""
+        self.is_over = False
+        """The handler has returned or raised. Branches that it has left behind may still run."""
+        self.refusal: SkipRetry | None = None
+        """Why the attempt is frozen, if that is a result which the handler must not get."""
+        self._ending: BaseException | None = None
+        self._parking: Parking | None = None
+        self._lingering: dict[Work, Sleep] = {}
+        self._first_wait = Wait()
+        self._is_provisional = self._was_stopped = False
+        self._around: set[str] = set()
+        """The steps within whose functions the attempt was frozen."""
+
+    @property
+    def is_frozen(self) -> bool:
+        return self._ending is not None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether nothing has ended the attempt, so that a cancellation is the handler's own."""
+        return not (self.is_frozen or self.is_over or (self.store is not None and self.store.stopped_by))
+
+    def check(self) -> None:
+        """Raises what has ended the attempt, if anything has."""
+        if self._ending is not None:
+            raise self._freeze([])
+
+    def suspend(self, sleep: Sleep) -> NoReturn:
+        """Ends the attempt at once, for code that cannot be parked."""
+        parked = self._parking.sleeps if self._parking else []
+        if not self.is_frozen:  # parked branches may unwind after the attempt has ended
+            self.clean_up.is_needed |= bool(parked) or names_cancellation(_calling_frames())
+        raise self._freeze([sleep, *parked])
+
+    def linger(self, work: Work, sleep: Sleep) -> None:
+        """Holds the wait of a thread while other threads may go on, and returns when it is to look again.
+
+        Otherwise it ends the attempt.
+        """
+        look_at = time.monotonic() + min(LOOK_S, sleep.delay_s)
+        self._lingering[work] = sleep
+        for member in work.lineage():
+            member.parked += 1
+        try:
+            while not self.is_frozen and self._may_others_go_on(work):
+                time.sleep(POLL_S[1])
+                if time.monotonic() >= look_at:
+                    return
+        finally:
+            del self._lingering[work]
+            for member in work.lineage():
+                member.parked -= 1
+        self.suspend(sleep)
+
+    def _may_others_go_on(self, work: Work) -> bool:
+        now = time.monotonic()
+        if now >= self.wakes.awake_until or self.is_over:
+            return False
+        return now < work.began_at + self.wakes.awake_s or any(
+            not work.parked for work in list(self._working)
+        )
+
+    def postpone(self, name: str, retry: RetryIn) -> NoReturn:
+        """Ends the attempt so that it is repeated. The handler cannot take that for an error of the wait."""
+        if self._ending is None:
+            self._begin_ending(Sleep(name, 0.0), from_exception(retry))
+        raise self._freeze([])
+
+    def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
+        """Ends the attempt so that the task is archived. The handler cannot take that for a step's error."""
+        if self._ending is None:
+            self.refusal = refusal
+            self._begin_ending(Sleep(name, 0.0), from_exception(refusal))
+        raise self._freeze([])
+
+    async def hold_refused(self, work: Work, ending: Sleep) -> None:
+        """Parks a branch after a refusal, which ``gather`` might otherwise return to the handler as a value.
+
+        The running steps of other branches finish, and then the handler is cancelled.
+        """
+        root, loop = self.root, asyncio.get_running_loop()
+        if (
+            self.refusal
+            and root is not None
+            and root is not asyncio.current_task()
+            and root.get_loop() is loop
+        ):
+            while not (self.is_over or self._parking_of(loop).has_ended):
+                await self._parking_of(loop).park(work, ending)
+
+    def interrupt(self, error: BaseException) -> None:
+        """The worker has stopped the handler within a wait, which the next attempt continues."""
+        if self._ending is None:
+            self._begin_ending(type(error)(*error.args), None)
+
+    def interrupt_if_waiting(self) -> None:
+        """Freezes an attempt that the worker has stopped where no clean-up may begin.
+
+        That is in a wait or in a replay if the task is cancelled, and otherwise on the way to a clean-up.
+        """
+        if self.is_frozen or self.store is None or not (stopped_by := self.store.stopped_by):
+            return
+        clean_up, unfinished = self.clean_up, [work for work in list(self._working) if work.is_unfinished]
+        is_waiting = clean_up.is_replaying or any(work.is_wait for work in unfinished)
+        if not (clean_up.is_due or (stopped_by == "request" and is_waiting)):
+            return
+        self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(stopped_by))
+        clean_up.interrupt({work.name for work in unfinished} - self._around, self._around)
+        # other branches may unwind after the attempt has ended
+        has_branches = self.root is not None and any(work.branch is not self.root for work in unfinished)
+        clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
+
+    def begin_clean_up(self) -> None:
+        """The clean-up begins although not all branches are parked. Those that are get the cancellation."""
+        was_due, self.clean_up.is_due = self.clean_up.is_due, False
+        if was_due and (parking := self._parking) is not None and not parking.loop.is_closed():
+            parking.loop.call_soon_threadsafe(parking.look_again, context=Context())
+
+    def expect_clean_up(self, branch: Branch | None) -> None:
+        """See `Parking.expect_clean_up`."""
+        if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
+            self._parking_of(branch.get_loop()).expect_clean_up(branch)
+
+    async def wind_up(self) -> None:
+        """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
+
+        A cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels none.
+        """
+        parking = self._parking
+        if parking is None or not parking.unwinding or isinstance(sys.exception(), GeneratorExit):
+            return
+        with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep
+            if self.is_live:
+                await parking.finish_clean_up()
+        with suppress(asyncio.CancelledError):
+            if parking.unwinding and isinstance(self.outcome, Sleeping):
+                await asyncio.wait(parking.unwinding, timeout=_UNWIND_S)
+        self.clean_up.is_needed |= bool(parking.unwinding)
+
+    async def park(self, work: Work, sleep: Sleep) -> None:
+        """See `Parking.park`."""
+        self.check()
+        if self.is_over:
+            raise asyncio.CancelledError
+        loop = asyncio.get_running_loop()
+        parking = self._parking_of(loop)
+        if parking.loop is not loop:  # the handler runs another one in a thread
+            self.suspend(sleep)
+        await parking.park(work, sleep)
+
+    def _parking_of(self, loop: asyncio.AbstractEventLoop) -> Parking:
+        if self._parking is None or self._parking.loop.is_closed():
+            self._parking = Parking(self, self._working, self._freeze)
+        return self._parking
+
+    def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
+        """The branches in the running loop. ``held`` count as parked too."""
+        parking = self._parking
+        is_own = parking is not None and parking.loop is asyncio.get_running_loop()
+        return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
+
+    def look_again(self) -> None:
+        """Has the parked waits look for their events at once."""
+        if self._parking is not None and self._parking.loop is asyncio.get_running_loop():
+            self._parking.look_again()
+
+    def work(self, field: str) -> Work:
+        """Surrounds a step or wait."""
+        return Work(field, self._working, self._work_ended)
+
+    def count_running(self) -> int:
+        """How many steps and waits have begun and are not parked, without the steps around others."""
+        working = list(self._working)
+        return len({work for work in working if not work.parked} - {work.outer for work in working})
+
+    def enclosing_field(self) -> str:
+        """`Work.field` of the step within which this code runs; empty outside steps."""
+        work = enclosing_work(self._working)
+        return "" if work is None else work.field
+
+    def _work_ended(self) -> None:
+        if (parking := self._parking) is not None:
+            parking.note_progress()
+
+    def close(self) -> None:
+        """The handler has ended."""
+        self.is_over = True
+        parking, self._parking = self._parking, None  # they would keep each other and the task alive
+        if parking is not None:
+            self._is_provisional |= parking.has_cut_off
+            parking.close()
+
+    def shorten(self) -> dict[str, bytes]:
+        """After `close`: completes a sleep, and ends a provisional one early. Returns the fields for that."""
+        if not isinstance(self.outcome, Sleeping):
+            return {}
+        wait = self._first_wait if self._is_provisional else None
+        sleep, fields = self.wakes.shortened(self.outcome, wait)
+        notes = self.clean_up.sleep_note(sleep.name if sleep.wait is None else "", self._around)
+        # a wait in the clean-up of a task that was stopped in new work is no place to resume from
+        self.outcome = sleep if self._was_stopped else replace(sleep, notes=notes)
+        return fields
+
+    def _freeze(self, sleeps: list[Sleep]) -> BaseException:
+        """Returns a new exception for each caller, because one that is raised collects a traceback."""
+        if self._ending is None:
+            sleep, self._first_wait = _combined([*sleeps, *list(self._lingering.values())])
+            self._begin_ending(sleep, from_exception(sleep))
+        if self.wakes.awake_until and not self._is_in_own_thread():
+            self._is_provisional = True  # the handler's threads have waited, or were stopped
+        if (work := enclosing_work(self._working)) is not None:
+            for member in work.lineage():
+                member.is_cut_short = True
+        with suppress(RuntimeError):  # in a thread
+            if (branch := asyncio.current_task()) is not None and branch is not self.root:
+                branch.add_done_callback(retrieve_exception)
+        ending = self._ending
+        assert ending is not None
+        if isinstance(ending, Sleep):
+            watched = WatchedSleep(ending.name, ending.delay_s, ending.wait, ending.others)
+            watched.clean_up = self.clean_up
+            return watched
+        return type(ending)(*ending.args)
+
+    def _is_in_own_thread(self) -> bool:
+        """Whether this is the thread in which the worker has called the handler."""
+        if self.root is None:
+            modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+            return any(module.startswith("chronosd.worker.") for module in modules)
+        try:
+            return asyncio.get_running_loop() is self.root.get_loop()
+        except RuntimeError:
+            return False
+
+    def _begin_ending(self, ending: BaseException, outcome: Outcome | None) -> None:
+        self._ending, self.outcome = ending, outcome
+        self._was_stopped = self.store is not None and bool(self.store.stopped_by)
+        for work in list(self._working):
+            work.is_cut_short |= work.parked > 0
+            self._around.update(member.name for member in work.lineage() if member is not work)
+
+
+def _calling_frames() -> Iterator[FrameType]:
+    """The frames of this thread or branch, up to the code that has called the handler."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
+    return takewhile(lambda frame: not str(frame.f_globals.get("__name__")).startswith(callers), frames)
+
+
+def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
+    """One sleep that ends with the first of these, and the open wait after which it is named.
+
+    Of timers alone, the earliest is stored as done, so that an operator can end it early. Otherwise a child
+    comes first: earlier versions wake a task for one event only, and a signal may depend on the child.
+    """
+    sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
+    events = [sleep for sleep in sleeps if sleep.wait.has_event]
+    if events:
+        first = min(events, key=lambda sleep: (not sleep.wait.child, sleep.delay_s))
+        delay_s = min(sleep.delay_s for sleep in sleeps)
+    else:
+        first = min(sleeps, key=lambda sleep: sleep.wait.until)
+        delay_s = first.delay_s
+    others = [sleep for sleep in sleeps if sleep is not first]
+    return Sleep(first.name, delay_s, first.wait if events else None, others), first.wait

@@ -1,0 +1,333 @@
+"""Steps that may take several attempts: `Task.sleep`, and what all waits for events have in common.
+
+A wait looks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
+attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` look
+for is in :mod:`chronosd.client.waits.waiter`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from types import FrameType
+from typing import Any, NamedTuple, TypeVar
+
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.options import warn_of_unix_time
+from chronosd.broker.tasks.signal_fields import result_of
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, Wait, sleep_until
+from chronosd.config.durations import is_like_unix_time, parse_duration
+from chronosd.errors import (
+    BrokerError,
+    Interrupted,
+    InvalidTask,
+    RetryIn,
+    SkipRetry,
+    Sleep,
+    SubtaskFailed,
+    TaskLost,
+)
+from chronosd.handlers.durable.abandoned import Abandoned, Stop
+from chronosd.handlers.durable.calls import Blocking, Calls, drive, drive_async
+from chronosd.handlers.durable.ledger import MAX_NAMES, Ledger
+from chronosd.handlers.durable.order import Turn
+from chronosd.handlers.durable.parking import Work
+from chronosd.handlers.durable.step_errors import Call
+from chronosd.handlers.durable.step_sorts import Sort
+from chronosd.handlers.durable.transactions import warn_if_in_transaction
+from chronosd.handlers.durable.unawaited import discards_result
+
+T = TypeVar("T")
+
+_BROKER_RETRY_S = 5
+"""If Redis is down or full, a wait is repeated after this time. As with a step, that uses up no retry."""
+
+
+_Look = Callable[[Turn | None], Calls[None]]
+"""Stores the result of a wait that has ended, together with its turn. Otherwise raises `Sleep`."""
+
+
+class Waiting(NamedTuple):
+    """The functions that implement a wait for a child, a signal or a race."""
+
+    look: Callable[[Wait | None], Calls[bytes]]
+    """Gets what is stored of the wait. Returns the JSON of the result, or raises `Sleep`."""
+    read: Callable[[bytes], Any]
+    """Converts the JSON of the result to the value that the handler gets."""
+    verify: Callable[[bytes], Calls[None]] | None = None
+    """Checks the JSON that an earlier attempt has stored."""
+    clean_up: Callable[[], Calls[None]] | None = None
+    """Runs once the result is stored, in every attempt."""
+    unbegun: Wait | None = None
+    """For a wait on a signal: the open wait that replaces its result if it returns the value unused."""
+    stop: Stop | None = None
+    """Cancels its children; None if it cannot have any."""
+
+
+class Waits:
+    """The waits of one attempt."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        ledger.suspension.store = ledger.store
+        self._abandoned = Abandoned()
+        self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
+        """By topic, what is to be done once the handler has returned."""
+
+    def run_last_checks(self) -> None:
+        """For a sync handler that has returned. Its success does not depend on them."""
+        with suppress(BrokerError):
+            for check in list(self.last_checks.values()):
+                drive(check())
+
+    async def run_last_checks_async(self) -> None:
+        """`run_last_checks` for an async handler."""
+        with suppress(BrokerError):
+            for check in list(self.last_checks.values()):
+                await drive_async(check())
+
+    def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
+        """See `chronosd.Task.sleep`. It also sleeps if ``caller`` does not await it."""
+        ledger = self._ledger
+        try:
+            delay_s = parse_duration(delay)
+        except ValueError as error:
+            raise InvalidTask(f"sleep {name!r}: the delay {error}") from None
+        if is_like_unix_time(delay):
+            warn_of_unix_time("sleep")
+        call = ledger.begin(name, "sleep")
+        sleep = self._left_to_sleep(name, delay_s)
+        if sleep is not None and ledger.names_size > MAX_NAMES:
+            raise SkipRetry(
+                f"sleep {name!r}: the task has too many steps; to wait in a loop, raise RetryIn(delay,"
+                " charge=False)"
+            )
+        look = partial(self._timer, name, delay_s)
+        if not ledger.is_async():
+            self._wait_sync(call, look)
+        elif not discards_result(caller):
+            ledger.unawaited.sleeps[name] = sleep, asyncio.current_task()
+            return ledger.unawaited.add(name, self._wait_async(call, look, lambda: None))
+        else:
+            if ledger.clean_up.is_unfinished(name, sleep is None):
+                ledger.stop_if_cancelled(call)
+            if sleep is not None:
+                ledger.suspension.suspend(sleep)
+            self._end_timer(name, None)
+        ledger.note_success(call)
+        return _Done()
+
+    def _timer(self, name: str, delay_s: float, turn: Turn | None) -> Calls[None]:
+        if sleep := self._left_to_sleep(name, delay_s):
+            raise sleep
+        if self._ledger.clean_up.is_unfinished(name, self._ledger.has_result(name)):
+            yield from self._end_replay()
+        self._end_timer(name, turn)
+
+    def _end_timer(self, name: str, turn: Turn | None) -> None:
+        ledger, field = self._ledger, Field.STEP + name
+        if field not in ledger.fields:
+            raw = ledger.fields[field] = sleep_until(ledger.waits[field].until)
+            ledger.store_soon({field: raw, **ledger.turn_fields(turn)})
+
+    def _left_to_sleep(self, name: str, delay_s: float) -> Sleep | None:
+        """None once a timer has run out. A new one has not, however short it is."""
+        ledger, field, now = self._ledger, Field.STEP + name, time.time()
+        if field in ledger.fields:
+            return None
+        timer = ledger.waits.get(field)
+        if timer is None:
+            return Sleep(name, delay_s, Wait(until=now + delay_s, is_timer=True))
+        return Sleep(name, timer.until - now, timer) if now < timer.until else None
+
+    def wait(self, name: str, sort: Sort, waiting: Waiting) -> Any:
+        """Waits for an event, and returns the handler's value; an awaitable in async handlers."""
+        ledger = self._ledger
+        call = ledger.begin(name, sort)
+        look = partial(self._look, name, waiting)
+
+        def read() -> Any:
+            return waiting.read(result_of(ledger.fields[Field.STEP + name]))
+
+        if ledger.is_async():
+            return ledger.unawaited.add(name, self._wait_async(call, look, read, waiting))
+        ledger.note_progress()
+        self._wait_sync(call, look, waiting.stop)
+        ledger.note_success(call)
+        return read()
+
+    def admit(self, call: Call, work: Work) -> None:
+        """Returns once a call may begin that is not awaited, or raises the task's cancellation."""
+        ledger = self._ledger
+        if not ledger.reach(call, work):
+            return
+        ledger.stop_if_cancelled(call)
+        with self._ending_attempt(call.name):
+            if self._abandoned and (sleep := drive(self._abandoned.stop())):
+                ledger.suspension.suspend(sleep)
+        drive(self._begin_work(work))
+
+    async def admit_async(self, call: Call, work: Work) -> None:
+        """`admit` for an awaited call."""
+        ledger = self._ledger
+        if not ledger.reach(call, work):
+            return
+        await ledger.park_if_cancelled(call, work)
+        while await self._abandoned.has_any():
+            with self._ending_attempt(call.name):
+                sleep = await self._abandoned.stop_async()
+            if sleep:
+                self._keep_open(sleep)
+                await ledger.suspension.park(work, sleep)
+        await drive_async(self._begin_work(work))
+
+    def _begin_work(self, work: Work) -> Calls[None]:
+        self._ledger.store_soon(self._ledger.clean_up.begin_step())
+        if not work.is_wait:
+            yield from self._end_replay()
+
+    def _end_replay(self) -> Calls[None]:
+        """Tells Redis that new work follows. A cancellation that has arrived before this prevents it."""
+        if self._ledger.clean_up.is_replaying:
+            yield from self._storing(ASLEEP_NOTE, FORGOTTEN)
+            self._ledger.clean_up.is_replaying = False
+
+    def _wait_sync(self, call: Call, look: _Look, stop: Stop | None = None) -> None:
+        ledger = self._ledger
+        with ledger.working(call) as work:
+            work.is_wait = True
+            try:
+                self.admit(call, work)
+            except Interrupted:
+                self._abandoned.add(call.name, stop)
+                raise
+            self._look_until_ended(call, look, work)
+
+    def _look_until_ended(self, call: Call, look: _Look, work: Work) -> None:
+        ledger = self._ledger
+        with self._ending_attempt(call.name):
+            while True:
+                try:
+                    return drive(look(None))
+                except Sleep as wanted:
+                    sleep = wanted
+                self._keep_open(sleep)
+                warn_if_in_transaction(call.name)
+                if ledger.stopped_by:
+                    ledger.suspension.suspend(sleep)
+                ledger.suspension.linger(work, sleep)
+
+    async def _wait_async(
+        self, call: Call, look: _Look, read: Callable[[], T], waiting: Waiting | None = None
+    ) -> T:
+        ledger = self._ledger
+        unbegun, stop = (waiting.unbegun, waiting.stop) if waiting else (None, None)
+        is_replay = ledger.has_result(call.name)
+        ledger.unawaited.begin(call.name)
+        with ledger.working(call) as work, ledger.turn(call) as turn, self._ending_attempt(call.name):
+            work.is_wait = True
+            try:
+                with self._abandoned.watching(call.name, None if is_replay else stop):
+                    await ledger.begin_async(call)
+                    await self.admit_async(call, work)
+                    ledger.note_progress()
+                    await self._end_in_turn(look, work, turn)
+            except asyncio.CancelledError:
+                if unbegun is not None and ledger.is_live and not is_replay:
+                    self._give_back(call.name, unbegun)
+                ledger.note_cancellation(call, work)
+                raise
+            except Sleep as ending:
+                await ledger.suspension.hold_refused(work, ending)
+                raise
+            ledger.note_success(call)
+            return read()
+
+    async def _end_in_turn(self, look: _Look, work: Work, turn: Turn) -> None:
+        """Returns, or raises the failure of a child, once the wait has ended and the handler may know."""
+        ledger = self._ledger
+        while True:
+            try:
+                await drive_async(look(turn))
+            except Sleep as wanted:
+                sleep = wanted
+            except SubtaskFailed:
+                for field, raw in ({} if turn.number else ledger.turn_fields(turn)).items():
+                    await drive_async(self._storing(field, raw))
+                await ledger.order.wait(turn, has_failed=True)
+                raise
+            else:
+                return await ledger.order.wait(turn)
+            self._keep_open(sleep)
+            await ledger.suspension.park(work, sleep)
+
+    def _keep_open(self, sleep: Sleep) -> None:
+        """Keeps the waits of a sleep open, so that the next check continues them."""
+        self._ledger.suspension.check()
+        self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
+
+    def _give_back(self, name: str, unbegun: Wait) -> None:
+        """A wait that the handler cancels takes no value, even if its result is already being stored."""
+        ledger, field = self._ledger, Field.STEP + name
+        if ledger.taken.release(name):
+            ledger.fields.pop(field, None)
+            ledger.waits[field] = unbegun
+            ledger.store_soon({field: unbegun.encode()})
+            ledger.suspension.look_again()
+
+    @contextmanager
+    def _ending_attempt(self, name: str) -> Iterator[None]:
+        """A wait that the worker or Redis interrupts goes on in the next attempt, so nothing cleans up."""
+        try:
+            yield
+        except BrokerError as error:
+            retry = RetryIn(_BROKER_RETRY_S, charge=False)
+            retry.__cause__ = error
+            self._ledger.suspension.postpone(name, retry)
+        except (asyncio.CancelledError, Interrupted, TaskLost) as error:
+            self._ledger.suspension.interrupt_if_waiting()
+            if self._ledger.stopped_by:
+                self._ledger.suspension.interrupt(error)
+            raise
+
+    def _look(self, name: str, waiting: Waiting, turn: Turn | None) -> Calls[None]:
+        ledger, field = self._ledger, Field.STEP + name
+        if ledger.store is not None and not ledger.store.may_replay:
+            yield from self._storing(Field.STEPS, b"1")
+        if field not in ledger.fields:
+            raw = yield from waiting.look(ledger.waits.get(field))
+            ledger.count(name, raw)
+            ends_replay = {ASLEEP_NOTE: FORGOTTEN} if ledger.clean_up.is_replaying else {}
+            ledger.store_soon(ledger.turn_fields(turn) | ends_replay)
+            yield from self._storing(field, raw)
+            ledger.fields[field], ledger.clean_up.is_replaying = raw, False
+        elif waiting.verify is not None:
+            yield from waiting.verify(ledger.fields[field])
+        if waiting.clean_up is not None:
+            yield from waiting.clean_up()
+
+    def store_wait(self, name: str, wait: Wait) -> Calls[None]:
+        """Stores how far a wait has come."""
+        raw = wait.encode()
+        self._ledger.count(name, raw)
+        yield from self._storing(Field.STEP + name, raw)
+        self._ledger.waits[Field.STEP + name] = wait
+
+    def _storing(self, field: str, raw: bytes) -> Calls[None]:
+        if (store := self._ledger.store) is not None:
+            yield Blocking(store.store_from_thread, store.store, (field, raw))
+            if store.stopped_by == "request":  # the reply may have brought the cancellation
+                self._ledger.suspension.interrupt_if_waiting()
+                self._ledger.suspension.check()
+
+
+class _Done:
+    """Awaited in async handlers, and ignored in others."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        return
+        yield

@@ -1,0 +1,15 @@
+"""Imports the application, and checks it. Only workers and the processes of a check do that.
+
+::
+
+    load            imports everything that chronos.yaml names, and builds a handler for each kind
+    imports         resolves one import path
+    credentials     imports ``redis.credential_provider``
+    report          the facts about the application that the supervisor needs
+
+``check`` reports problems and likely mistakes. These modules supply its warnings::
+
+    inherited       resources that the imports have left open or running
+    green_threads   threads that gevent or eventlet has replaced
+    renamed         settings that a renamed function has lost
+"""

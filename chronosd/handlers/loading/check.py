@@ -1,0 +1,228 @@
+"""Imports the application as a worker does, and reports its problems, handlers and likely mistakes.
+
+``chronosd check`` and a reload both run this check. Each does so in a process of its own, because modules may
+hang, exit or crash, and gets the report as JSON. Every warning that they give is collected here.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from chronosd import framework
+from chronosd.broker.message import MAX_PAYLOAD
+from chronosd.broker.tasks.options import OPTIONS
+from chronosd.config.django_zone import zone_warning
+from chronosd.config.durations import format_size
+from chronosd.config.levels import named_queues
+from chronosd.config.pitfalls import pitfalls
+from chronosd.config.redis_url import url_warnings
+from chronosd.config.schema import Config
+from chronosd.errors import ConfigError, HandlerImportError, InvalidPayload
+from chronosd.handlers.kind import declarations, declared
+from chronosd.handlers.loading.credentials import check_credentials
+from chronosd.handlers.loading.green_threads import check_threads
+from chronosd.handlers.loading.inherited import Resources, import_hazards
+from chronosd.handlers.loading.load import Handler, Registry, load
+from chronosd.handlers.loading.renamed import lapsed_settings
+from chronosd.handlers.outcome import UnknownArguments
+from chronosd.handlers.schedules import schedule_warnings
+from chronosd.handlers.signature import type_name
+from chronosd.values.payload import encode_args
+from chronosd.wording import did_you_mean
+
+
+@dataclass(frozen=True, slots=True)
+class ImportReport:
+    """The result of the check. All values are JSON values."""
+
+    problems: list[str] = field(default_factory=list)
+    is_permanent: bool = False
+    """Whether a restart cannot solve one of the problems."""
+    warnings: list[str] = field(default_factory=list)
+    handlers: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """By kind, as ``chronosd check --json`` prints them."""
+    schedules: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """Those in code by name, as chronos.yaml would have them, without ``args``."""
+    import_s: float = 0.0
+    """How long the imports took."""
+    django: dict[str, str | None] = field(default_factory=dict)
+    """The ``settings`` module and the ``urlconf`` that workers import; empty without Django."""
+
+    def to_json(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+    @classmethod
+    def from_json(cls, text: bytes) -> ImportReport:
+        """Raises ValueError if the text is not a report: the application may have written to the pipe."""
+        found = json.loads(text)
+        if not isinstance(found, dict) or found.keys() != cls.__dataclass_fields__.keys():
+            raise ValueError("not an import report")
+        return cls(**found)
+
+
+def check_imports(
+    config: Config, check_stored: Callable[[Registry], Iterable[str]] = lambda _: ()
+) -> ImportReport:
+    """Imports everything that ``config`` names into this process.
+
+    Args:
+        check_stored: returns warnings about data in Redis that does not fit the loaded code.
+    """
+    in_file = pitfalls(config)  # first: the application may change the variables that the file uses
+    before = Resources()
+    try:
+        began = time.monotonic()
+        registry = load(config)
+        import_s = time.monotonic() - began
+        green = check_threads(config, registry.handlers.values())
+        if config.redis.credential_provider is not None:
+            check_credentials(config)
+    except (ConfigError, HandlerImportError) as error:
+        return ImportReport(list(error.problems), is_permanent=isinstance(error, ConfigError))
+    handlers = {kind: _describe(handler) for kind, handler in registry.handlers.items()}
+    hazards = import_hazards(config, before)
+    schedules = {
+        schedule.name: schedule.config.model_dump(exclude={"args"}) for schedule in registry.schedules
+    }
+    return ImportReport(
+        warnings=[*check_stored(registry), *in_file, *green, *hazards, *_warnings(config, registry)],
+        handlers=handlers,
+        schedules=schedules,
+        import_s=import_s,
+        django=dict(registry.django),
+    )
+
+
+def _describe(handler: Handler) -> dict[str, Any]:
+    return {
+        "import": handler.source,
+        "async": handler.is_async,
+        "args": "any" if handler.args_type is Any else type_name(handler.args_type),
+        "declares": sorted(handler.declaration.kind.options) if handler.declaration else [],
+        "timeout_s": handler.timeout,
+        "retries_errors": handler.retries_errors,
+        "retry_on": None
+        if handler.retry_on is None
+        else [error_type.__name__ for error_type in handler.retry_on],
+        "max_retry": handler.declaration.kind.max_retry if handler.declaration else None,
+        "retry_base_s": handler.retry_base,
+        "retry_cap_s": handler.retry_cap,
+    }
+
+
+def _warnings(config: Config, registry: Registry) -> Iterator[str]:
+    yield from registry.warnings
+    if config.max_payload > MAX_PAYLOAD:
+        problem = f"capped at {format_size(MAX_PAYLOAD)}, the upper limit for a task's arguments"
+        yield f"{config.where('max_payload')}: max_payload: {problem}"
+    for path, text in (*_unknown_names(config, registry), *lapsed_settings(config, registry)):
+        yield f"{config.where(path)}: {path}: {text}"
+    for name, schedule in config.schedules.items():  # `pitfalls` has run before Django was set up
+        if warning := zone_warning(schedule.rule):
+            yield f"{config.where(f'schedules.{name}.cron')}: schedules.{name}.cron: {warning}"
+    yield from _mismatched(config, registry)
+    yield from _other_queues(config)
+    yield from _unused_options(config, registry)
+    key = "django" if config.django else "handlers"
+    for text in (*_unserved(config, registry), *_function_warnings(config, registry)):
+        yield f"{config.where(key)}: {key}: {text}"
+    is_embedded = config.redis.url.startswith("embedded:")  # its only parameter is not a connection option
+    for text in () if is_embedded else url_warnings(config.redis.url):
+        yield f"{config.where('redis')}: redis.url: {text}"
+    if config.django is not None and (project := framework.current()):
+        for text in project.warnings(config):
+            yield f"{config.where('django')}: django: {text}"
+
+
+def _unknown_names(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
+    """Kinds and queues that the file refers to but does not have, each with its key path."""
+    kinds = {f"{path}.kind": kind for path, kind, _ in config.enqueued}
+    for name, settings in named_queues(config).items():
+        kinds |= {f"queues.{name}.per_kind.{kind}": kind for kind in settings.per_kind}
+    for path, kind in kinds.items():
+        if kind not in registry.handlers:
+            hint = did_you_mean(kind, registry.handlers)
+            yield path, f"no handler for kind {kind!r} in this configuration{hint}"
+    for path, _, queue in config.enqueued:
+        if queue not in config.queues:
+            problem = f"queue {queue!r} is not in this configuration{did_you_mean(queue, config.queues)}"
+            yield (
+                f"{path}.queue",
+                f"{problem}; these tasks will wait forever unless another daemon serves the queue",
+            )
+
+
+def _unserved(config: Config, registry: Registry) -> Iterator[str]:
+    """Decorated functions that were imported, but that the configuration leaves out."""
+    modules = {handler.path.partition(":")[0] for handler in config.handlers.values()}
+    for declaration in declarations:
+        kind = declaration.kind.name
+        if kind in registry.handlers:
+            continue
+        is_beside_others = declaration.module in modules and config.django is None
+        is_enqueued_here = (
+            declaration.arguments is not None and (declaration.kind.queue or "default") in config.all_queues
+        )
+        if is_beside_others or is_enqueued_here:
+            entry = f"{kind}: {declaration.source}" if config.all_kinds else declaration.module
+            yield f'kind {kind} is not listed, so {declaration.source} is never called; add "{entry}"'
+
+
+def _other_queues(config: Config) -> Iterator[str]:
+    """Tasks of the daemon that go to another queue than their kind declares."""
+    for path, kind, queue in config.enqueued:
+        found = declared(kind)
+        if found is not None and found.kind.queue not in (None, queue):
+            place = config.where(f"{path}.queue")
+            yield f"{place}: {path}.queue: is {queue}, but kind {kind} declares the queue {found.kind.queue}"
+
+
+def _unused_options(config: Config, registry: Registry) -> Iterator[str]:
+    """Options of flow control that a kind declares, and that tasks of the daemon cannot have."""
+    flow = [name for name, option in OPTIONS.items() if option.scope == "flow" and not option.needs]
+    ignored = [name for name in flow if not OPTIONS[name].stored]
+    in_code = [(f"schedule {schedule.name}", schedule.config.kind) for schedule in registry.schedules]
+    unused = [(place, kind, name) for place, kind in in_code for name in ignored]
+    for path, kind, _ in config.enqueued:
+        names = flow if path == "on_dead_letter" else ignored
+        unused += [(f"{config.where(path)}: {path}", kind, name) for name in names]
+    for place, kind, name in unused:
+        if (found := declared(kind)) is not None and found.kind.options.get(name):
+            yield f"{place}: kind {kind} declares {name}, which does not apply to these tasks"
+
+
+def _function_warnings(config: Config, registry: Registry) -> Iterator[str]:
+    users: dict[str, list[str]] = {}
+    for kind, handler in registry.handlers.items():
+        declaration = handler.declaration
+        if declaration is not None and declaration.kind.name == kind:
+            yield from (f"{declaration.source}: {text}" for text in declaration.key_warnings)
+        if declaration is not None and declaration.arguments is not None and declaration.kind.name == kind:
+            yield from (f"{declaration.source}: {text}" for text in declaration.arguments.warnings)
+            users.setdefault(declaration.kind.queue or "default", []).append(declaration.source)
+    for schedule in registry.schedules:
+        yield from (f"schedule {schedule.name}: {text}" for _, text in schedule_warnings(schedule.config))
+        users.setdefault(schedule.config.queue, []).append(f"schedule {schedule.name}")
+    for queue, (first, *_) in users.items():
+        if queue not in config.all_queues:
+            yield (
+                f"{first}: queue {queue!r} is not in this configuration, so its tasks wait until another"
+                f" daemon serves the queue{did_you_mean(queue, config.all_queues)}"
+            )
+
+
+def _mismatched(config: Config, registry: Registry) -> Iterator[str]:
+    """Schedules whose arguments do not fit the handler, so that all their tasks would be archived."""
+    for name, schedule in config.schedules.items():
+        handler = registry.handlers.get(schedule.kind)
+        if handler is None:
+            continue
+        path = f"schedules.{name}.args"
+        try:
+            handler.validate(encode_args(schedule.args))
+        except (InvalidPayload, UnknownArguments) as exc:
+            yield f"{config.where(path)}: {path}: {exc}"

@@ -1,0 +1,444 @@
+"""Imports the application: ``setup``, ``middleware``, ``lifespan`` and ``handlers`` of chronos.yaml.
+
+An import path is ``package.module:attribute``. Modules are searched in ``pythonpath`` first. Workers, the
+check before a reload and ``chronosd check`` all call `load`, and so find the same problems. The supervisor
+does not: it runs no code of the application.
+
+All problems are reported together: as ConfigError if a restart cannot help (a missing module or attribute, a
+SyntaxError, something that is not a handler), else as HandlerImportError (an import raised). A Django project
+can run without its URLconf and without the modules that only a closer search finds: their problems are
+warnings.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import orjson
+
+from chronosd import framework, log, trace
+from chronosd.broker.tasks.options import Declared
+from chronosd.broker.tasks.schedule import Schedule, schedules_of
+from chronosd.errors import ConfigError, EnqueueError, HandlerError, HandlerImportError
+from chronosd.handlers import kept_source, spans
+from chronosd.handlers.handler import Handler as Handler
+from chronosd.handlers.handler import Middleware as Middleware
+from chronosd.handlers.handler import make_handler as make_handler
+from chronosd.handlers.kind import Declaration, Kind, declarations, declared
+from chronosd.handlers.loading.imports import Importer, ImportPathError, prepend_path
+from chronosd.handlers.loading.report import MAX_REPORT_BYTES, supervisor_report
+from chronosd.handlers.policy import AttemptPolicy, is_exception_type
+from chronosd.handlers.schedules import DeclaredSchedule
+from chronosd.handlers.signature import check_arity, check_lifespan, is_async
+from chronosd.log.terminal import application_traceback
+from chronosd.wording import did_you_mean
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config, HandlerConfig
+
+Lifespan = Callable[[], AbstractAsyncContextManager[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Registry:
+    """All code of the application that a worker runs."""
+
+    handlers: Mapping[str, Handler]
+    middleware: tuple[Middleware, ...] = ()
+    """As configured. The handlers are wrapped in it already."""
+    lifespan: Lifespan | None = None
+    connect: Callable[[], Any] | None = None
+    """Connects to the database with the outbox."""
+    schedules: tuple[DeclaredSchedule, ...] = ()
+    """The schedules in code that chronos.yaml does not replace."""
+    report: Declared = field(default_factory=dict)
+    """For the supervisor."""
+    django: Mapping[str, str | None] = field(default_factory=dict)
+    """The modules in use: ``settings``, and ``urlconf`` (None unless imported). Empty without Django."""
+    warnings: tuple[str, ...] = ()
+    """Parts of the application that a worker does not serve. For ``chronosd check`` and the daemon's log."""
+
+
+def load(config: Config, functions: Sequence[Declaration] = (), *, is_in_process: bool = False) -> Registry:
+    """Imports everything that ``config`` names. Puts ``pythonpath`` at the front of ``sys.path``.
+
+    Args:
+        functions: handlers besides those that ``config`` names.
+        is_in_process: the process is the application's, so ``pythonpath`` goes to the end of ``sys.path``.
+
+    Raises:
+        ConfigError: with all problems, if a restart cannot solve one of them.
+        HandlerImportError: with all problems, if imports or ``setup`` raised.
+    """
+    if is_in_process:
+        sys.path += [folder for folder in config.pythonpath if folder not in sys.path]
+    else:
+        prepend_path(config.pythonpath)
+    loader = _Loader(config)
+    # after a failed setup the imports fail because of it: report only the cause
+    is_set_up = config.django is None or loader.set_up_django(config.django)
+    if is_set_up and (config.setup is None or loader.set_up(config.setup)):
+        loader.load_middleware()
+        if config.lifespan is not None:
+            loader.load_lifespan(config.lifespan)
+        if config.outbox.connect is not None:
+            loader.load_connect(config.outbox.connect)
+        loader.load_handlers()
+        loader.load_functions(functions)
+        if config.handler_modules or config.django is not None:
+            loader.load_modules()
+        if loader.django is not None and not loader.problems:
+            loader.load_rest_of_django(loader.django)
+    if not loader.problems:
+        loader.check_overrides()
+        loader.check_declared_queues()
+        loader.load_schedules()
+    if loader.problems:
+        raise (ConfigError if loader.permanent else HandlerImportError)(loader.problems)
+    return Registry(
+        traced(loader.handlers),  # only now: `setup` or a module may have configured an SDK
+        tuple(loader.middleware),
+        loader.lifespan,
+        loader.connect,
+        tuple(loader.schedules),
+        loader.report,
+        loader.django_modules,
+        tuple(loader.warnings),
+    )
+
+
+def traced(handlers: Mapping[str, Handler]) -> Mapping[str, Handler]:
+    """The handlers with spans around them; as they are if no OpenTelemetry SDK is configured."""
+    if (tracer := trace.tracer()) is None:
+        return handlers
+    return {
+        kind: replace(handler, func=spans.around(kind, handler.func, handler.is_async, tracer))
+        for kind, handler in handlers.items()
+    }
+
+
+def import_handler(config: Config, kind: str) -> Declaration | None:
+    """Imports the handler of one kind, without ``setup`` and middleware; None if ``config`` has none for it.
+
+    Raises:
+        ImportPathError: it does not exist, or importing it raised.
+    """
+    prepend_path(config.pythonpath)
+    importer = Importer(config.pythonpath)
+    if kind in config.handlers and (path := config.handlers[kind].path):
+        return Declaration(Kind(kind), importer.attribute(path), path)
+    for name in config.handler_modules:
+        importer.module(name)
+    return declared(kind)
+
+
+class _Loader:
+    """Loads one configuration. Collects problems instead of raising."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.importer = Importer(config.pythonpath)
+        self.problems: list[str] = []
+        self.permanent = False
+        self.causes: set[str] = set()
+        self.handlers: dict[str, Handler] = {}
+        self.middleware: list[Middleware] = []
+        self.lifespan: Lifespan | None = None
+        self.connect: Callable[[], Any] | None = None
+        self.schedules: list[DeclaredSchedule] = []
+        self.report: Declared = {}
+        self.django: framework.Framework | None = None
+        self.django_modules: dict[str, str | None] = {}
+        self.warnings: list[str] = []
+        self.listed: dict[str, str] = {}
+        """The key that leads to each module whose declarations are served."""
+        self.known: dict[str, Declaration] = {}
+        self.optional_kinds: set[str] = set()
+        """Kinds whose problems are only warnings."""
+
+    def problem(self, key: str, text: str, *, permanent: bool = True) -> None:
+        place = self.config.where(f"{key}.import" if key.startswith("handlers.") else key)
+        self.problems.append(f"{place}: {key}: {text}")
+        self.permanent = self.permanent or permanent
+
+    def warn(self, text: str) -> None:
+        self.warnings.append(f"{self.config.where('django')}: django: {text}")
+
+    @contextmanager
+    def reporting(self, key: str, source: str) -> Iterator[None]:
+        """Reports an error of the block as a problem of ``key``, instead of raising it."""
+        try:
+            yield
+        except HandlerError as exc:
+            self.problem(key, f"{source} {exc}")
+        except ImportPathError as exc:
+            if exc.cause not in self.causes:  # a mistake in a module is one problem, however many import it
+                raised = exc.__cause__ if exc.cause and log.is_watched() else None
+                text = str(exc) if raised is None else f"{exc}\n{application_traceback(raised)}"
+                self.problem(key, text, permanent=exc.permanent)
+            if exc.cause:
+                self.causes.add(exc.cause)
+
+    def function(self, path: str) -> Callable[[], Any]:
+        """Imports a function without parameters."""
+        func: Callable[[], Any] = self.importer.attribute(path)
+        if is_async(func):
+            raise HandlerError("must be a regular function, not an async function")
+        check_arity(func)
+        return func
+
+    def set_up(self, path: str) -> bool:
+        with self.reporting("setup", path):
+            self.importer.run(self.function(path), f"calling {path}")
+            return True
+        return False
+
+    def set_up_django(self, settings: str) -> bool:
+        with self.reporting("django", settings):
+            if importlib.util.find_spec("django") is None:
+                raise HandlerError(f"requires Django, which is not installed for {sys.executable}")
+            self.importer.module("django")
+            django = self.django = framework.require()
+            used = django.settings_module(settings)
+            source = used if used == settings else f"{used} from $DJANGO_SETTINGS_MODULE"
+            self.middleware += self.importer.run(lambda: django.set_up(used), f"setting up {source}", used)
+            self.django_modules = {"settings": used, "urlconf": None}
+            for text in (*django.settings_warnings(settings), *django.cache_warnings(self.config)):
+                self.warn(text)
+            return True
+        return False
+
+    def load_middleware(self) -> None:
+        for index, path in enumerate(self.config.middleware):
+            with self.reporting(f"middleware[{index}]", path):
+                layer = self.importer.attribute(path)
+                is_async(layer)  # refuses what is not a function
+                check_arity(layer, "task", "call_next")
+                self.middleware.append(layer)
+
+    def load_lifespan(self, path: str) -> None:
+        with self.reporting("lifespan", path):
+            factory = self.importer.attribute(path)
+            if not callable(factory):
+                raise HandlerError(f"must be a function (got {type(factory).__name__})")
+            check_lifespan(factory)
+            check_arity(factory)
+            self.lifespan = factory
+
+    def load_connect(self, path: str) -> None:
+        with self.reporting("outbox.connect", path):
+            connect = self.importer.attribute(path)
+            is_async(connect)  # refuses what is not a function
+            check_arity(connect)
+            self.connect = connect
+
+    def load_handlers(self) -> None:
+        for kind, wanted in self.config.handlers.items():
+            if wanted.path:
+                with self.reporting(f"handlers.{kind}", wanted.path):
+                    self.add(kind, self.importer.attribute(wanted.path), wanted.path)
+
+    def load_functions(self, functions: Sequence[Declaration]) -> None:
+        for declaration in functions:
+            if problem := self.add_declared(declaration):
+                self.problem("handlers", problem)
+
+    def load_django_modules(self, django: framework.Framework) -> dict[str, str]:
+        """Imports what may have tasks in the apps of a Django project. Returns the key for each module."""
+        names: list[str] = []
+        with self.reporting("django", "the apps"):
+            found = kept_source.first_result("task-modules", django.task_modules)
+            names = self.importer.run(lambda: list(found), "looking for tasks")
+        for name in names:
+            with self.reporting("django", f"module {name}"):
+                self.importer.module(name)
+        if not self.problems:
+            django.declare_tasks(names)
+            # the project can enqueue any function that it has imported, also from outside its apps
+            names += [declaration.module for declaration in declarations if declaration.arguments is not None]
+        return dict.fromkeys(names, "django")
+
+    def load_modules(self) -> None:
+        self.listed = self.load_django_modules(self.django) if self.django is not None else {}
+        for index, name in enumerate(self.config.handler_modules):
+            key = self.module_key(index)
+            with self.reporting(key, f"module {name}"):
+                self.importer.module(name)
+                self.listed[name] = key
+                if not any(declaration.is_in(name) for declaration in declarations):
+                    raise HandlerError("has no handlers; decorate functions with @handler or @KIND.handler")
+        for declaration in list(declarations):
+            if (key := self.key_of(declaration)) and (problem := self.add_declared(declaration)):
+                self.problem(key, problem)
+
+    def key_of(self, declaration: Declaration) -> str:
+        """The key that lists its module; empty if none does."""
+        return next((key for name, key in self.listed.items() if declaration.is_in(name)), "")
+
+    def add_declared(self, declaration: Declaration) -> str | None:
+        """Adds its handler, unless chronos.yaml has one for the kind. Returns the problem, if any."""
+        kind = declaration.kind.name
+        if kind in self.config.handlers and self.config.handlers[kind].path:
+            return None
+        first = self.known.setdefault(kind, declaration)
+        if first.func is not declaration.func:
+            return f"kind {kind!r} has two handlers: {first.source} and {declaration.source}"
+        try:
+            if first is declaration and kind not in self.handlers:
+                self.add(kind, declaration.func, declaration.source, declaration.kind.args_type)
+        except HandlerError as error:
+            return f"{declaration.source} {error}"
+        return None
+
+    def load_rest_of_django(self, django: framework.Framework) -> None:
+        """Imports the URLconf and further modules with tasks. What fails is a warning."""
+        required_kinds, declared_before = set(self.handlers), len(declarations)
+        try:
+            self.django_modules["urlconf"] = self.importer.run(
+                django.import_urlconf, "importing ROOT_URLCONF"
+            )
+        except ImportPathError as error:
+            remedy = "fix the error, or set CHRONOSD_IMPORT_URLCONF = False in the settings"
+            self.warn(f"{error}, so signal receivers that it imports do not run in tasks; {remedy}")
+        names: list[str] = []
+        try:
+            self.importer.run(
+                lambda: names.extend(self.import_task_files(django)), "looking for further tasks"
+            )
+        except ImportPathError as error:
+            self.warn(str(error))
+        # a module whose import has failed leaves declarations behind, without what their functions need
+        new = declarations[declared_before:]
+        declarations[declared_before:] = [
+            declaration for declaration in new if declaration.module in sys.modules
+        ]
+        django.declare_tasks(names)
+        names += [
+            declaration.module
+            for declaration in declarations[declared_before:]
+            if declaration.arguments is not None
+        ]
+        self.listed = dict.fromkeys(names, "django") | self.listed
+        for declaration in filter(self.key_of, list(declarations)):
+            if problem := self.add_declared(declaration):
+                self.warn(f"{declaration.source} is not loaded: {problem}")
+        self.optional_kinds = self.handlers.keys() - required_kinds
+        if not self.handlers:
+            self.problem("django", "no tasks found; decorate functions with @handler in an app's tasks.py")
+            self.problems += self.warnings  # they may say why
+
+    def import_task_files(self, django: framework.Framework) -> Iterator[str]:
+        """Yields the modules that were imported, and warns of the others."""
+
+        def search() -> Iterator[tuple[str, str, str]]:
+            return ((file.module, str(file.path), file.obstacle) for file in django.other_task_files())
+
+        for module, path, obstacle in kept_source.first_result("task-files", search):
+            try:
+                if obstacle:
+                    raise ImportPathError(obstacle)
+                self.importer.module(module)
+            except ImportPathError as error:
+                self.warn(f"the tasks in {path} are not loaded: {error}")
+            else:
+                yield module
+
+    def module_key(self, index: int) -> str:
+        """The key of a listed module as it is written: entries for kinds may stand before it."""
+        config = self.config
+        keys = [f"handlers[{index + before}]" for before in range(len(config.handlers) + 1)]
+        place = config.where(f"handlers[].{index}")
+        return next((key for key in keys if config.where(key) == place), keys[0])
+
+    def add(self, kind: str, func: Any, source: str, declared_type: Any = Any) -> None:
+        config = self.config
+        handler = make_handler(
+            kind,
+            func,
+            middleware=self.middleware,
+            timeout=config.timeout,
+            retry_base=config.retry.base,
+            retry_cap=config.retry.cap,
+            source=source,
+            declared_type=declared_type,
+        )
+        if kind in config.handlers:
+            handler = handler.with_policy(self.policy_of(kind, config.handlers[kind]))
+        self.handlers[kind] = handler
+
+    def policy_of(self, kind: str, entry: HandlerConfig) -> AttemptPolicy:
+        """What an entry under ``handlers`` sets itself."""
+        retry_on = None
+        if entry.retry_on is not None:
+            with self.reporting(f"handlers.{kind}.retry_on", "each entry"):
+                retry_on = tuple(map(self.exception_type, entry.retry_on))
+        return AttemptPolicy(
+            entry.timeout if "timeout" in entry.model_fields_set else None,
+            entry.retry.base if "base" in entry.retry.model_fields_set else None,
+            entry.retry.cap if "cap" in entry.retry.model_fields_set else None,
+            retry_on,
+        )
+
+    def exception_type(self, name: str) -> Any:
+        """Imports ``module:Name``, ``module.Name`` or a builtin."""
+        module, _, last = name.rpartition(":" if ":" in name else ".")
+        found = self.importer.attribute(f"{module or 'builtins'}:{last}")
+        if not is_exception_type(found):
+            raise HandlerError(f"must be an exception class (got {name})")
+        return found
+
+    def check_overrides(self) -> None:
+        for kind in self.config.handlers:
+            if kind not in self.handlers:
+                hint = did_you_mean(kind, self.handlers) or "; list its module, or set its import key"
+                self.problem(f"handlers.{kind}", f"no function declares this kind{hint}")
+
+    def check_declared_queues(self) -> None:
+        """With ``declarations``, a task of the daemon must not end up in ``default`` by omission. Commands
+        find a schedule by the queue in the file, so it cannot be taken from the code."""
+        config = self.config
+        entries = {f"schedules.{name}": schedule for name, schedule in config.schedules.items()}
+        for path, kind, queue in config.enqueued if config.declarations else ():
+            entry = entries.get(path, config.on_dead_letter)
+            own = self.handlers[kind].declaration if kind in self.handlers else None
+            wanted = own.kind.queue if own else None
+            if entry and "queue" not in entry.model_fields_set and wanted not in (None, queue):
+                self.problem(path, f"kind {kind} declares the queue {wanted}; add `queue: {wanted}`")
+
+    def load_schedules(self) -> None:
+        """Collects the schedules of the functions that are served, and makes the report."""
+        config = self.config
+        key = "django" if config.django else "handlers"
+        configured = {schedule.id for schedule in schedules_of(config)}
+        built: list[Schedule] = []
+        for kind, handler in self.handlers.items():
+            declaration = handler.declaration
+            if declaration is None or declaration.kind.name != kind:
+                continue
+            for in_code in declaration.schedules:
+                try:
+                    schedule = in_code.build(config.max_payload, built)
+                except EnqueueError as error:
+                    text = f"{handler.source}: schedule {in_code.name}: {error}"
+                    if kind in self.optional_kinds:
+                        self.warn(text)
+                    else:
+                        self.problem(key, text)
+                    continue
+                if in_code.name not in config.schedules and schedule.id not in configured:
+                    built.append(schedule)
+                    self.schedules.append(in_code)
+        try:
+            self.report = supervisor_report(config, self.handlers, built)
+        except EnqueueError as error:
+            self.problem(key, str(error))
+        if (size := len(orjson.dumps(self.report))) > MAX_REPORT_BYTES:
+            problem = (
+                f"schedules and retry settings in code take {size} bytes (the limit is {MAX_REPORT_BYTES})"
+            )
+            self.problem(key, f"{problem}; move large schedules to this file")
