@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from chronosd.broker.admin.history import Finished, Timeline, read_timeline
+from chronosd.broker.admin.history import Finished, LiveHistory, read_live_history
 from chronosd.inspector.inspector import Inspector
 
-__all__ = ["Timeline", "TimelineReader"]
+__all__ = ["LiveHistory", "LiveHistoryReader"]
 
 
-class TimelineReader:
-    """Reads timelines, and remembers the points that no longer change."""
+class LiveHistoryReader:
+    """Reads the history, and remembers the points that no longer change."""
 
     def __init__(self, inspector: Inspector) -> None:
         self._core = inspector.core
         self._finished: Finished = {}
 
-    def read(self, since: float) -> Timeline:
+    def read(self, since: float) -> LiveHistory:
         """The points of `Inspector.history`, and the incomplete points after them. Raises BrokerError."""
-        return self._core.drive(read_timeline(self._core.namespace, since, self._finished))
+        return self._core.drive(read_live_history(self._core.namespace, since, self._finished))

@@ -13,13 +13,10 @@ from chronosd.broker.admin.facts import ListedTask, OpenWait, TaskDetails
 from chronosd.broker.commands import Command, Operation, by_name, call, in_parts, send_all
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks.steps import CLOCKS_S
+from chronosd.broker.tasks.steps import CLOCKS_S, STOPPING
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.task import State
 from chronosd.wording import shortened
-
-_STOPPING: Final = " (stopping)"
-"""Follows the name of a cancelled subtask in the timer after which its parent checks that all has stopped."""
 
 _SORTS: Final = ("signal", "subtask", "sleep")
 """Signals are named first, because an operator may have to send them."""
@@ -81,7 +78,7 @@ def ends_at(task: TaskDetails) -> float | None:
 
 def stopping_subtask(sleep: str, subtasks: Container[str]) -> str:
     """The cancelled subtask for whose descendants a sleep waits; empty for a sleep of the handler."""
-    name = sleep.removesuffix(_STOPPING)
+    name = sleep.removesuffix(STOPPING)
     return name if name != sleep and name in subtasks else ""
 
 

@@ -137,7 +137,7 @@ class HistoryPoint(Counts):
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
+class LiveHistory:
     """The history up to now. Instants are unix seconds by the server's clock."""
 
     complete: tuple[HistoryPoint, ...] = ()
@@ -226,13 +226,13 @@ Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
-    """The complete points of `read_timeline`. Raises BrokerError."""
-    return (yield from read_timeline(namespace, since, finished)).complete
+    """The complete points of `read_live_history`. Raises BrokerError."""
+    return (yield from read_live_history(namespace, since, finished)).complete
 
 
-def read_timeline(
+def read_live_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
-) -> Operation[Timeline]:
+) -> Operation[LiveHistory]:
     """A point for every minute since then (unix seconds; default: an hour ago), or for every quarter of an
     hour if minutes are not kept for so long.
 
@@ -267,7 +267,7 @@ def read_timeline(
     line = [
         known.get(at) or HistoryPoint(at=at, seconds=seconds) for at in range(first, int(now) + 1, seconds)
     ]
-    return Timeline(
+    return LiveHistory(
         tuple(point for point in line if point.at < complete_until),
         tuple(point for point in line if point.at >= complete_until),
         _began_at(hashes_read, line),

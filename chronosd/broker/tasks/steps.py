@@ -40,6 +40,9 @@ ASLEEP_NOTE: Final = _NOTE + "asleep"
 CANCELLED_NOTE: Final = _NOTE + "cancelled"
 """See `chronosd.handlers.durable.clean_up`."""
 
+STOPPING: Final = " (stopping)"
+"""Follows the name of a cancelled subtask in the timer after which its parent checks that all has stopped."""
+
 _TURN = re.compile(re.escape(_NOTE) + r"(\d{1,15})/(\S+) (.+)", re.DOTALL)
 
 FORGOTTEN: Final = b"{}\n"

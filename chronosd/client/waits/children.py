@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn
 from chronosd.broker.commands import Procedure
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.cancel import IN_WAIT
-from chronosd.broker.tasks.steps import Wait
+from chronosd.broker.tasks.steps import STOPPING, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
 from chronosd.broker.workflows.decisions import NOT_RESUMABLE
 from chronosd.broker.workflows.reading import Reading
@@ -121,7 +121,7 @@ class Children:
                 return [Sleep(name, _SLEEP_S, wait)]
         if reading and reading.facts.is_stopped and not (yield from self._stop_descendants(reading)):
             delay_s = min(self._task.attempt, _MAX_POLL_S)
-            return [Sleep(f"{name} (stopping)", delay_s, Wait(until=time.time() + delay_s, is_timer=True))]
+            return [Sleep(name + STOPPING, delay_s, Wait(until=time.time() + delay_s, is_timer=True))]
         yield from self._steps.store_wait(name, wait._replace(has_stopped=True))
         return []
 

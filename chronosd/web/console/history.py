@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from chronosd.config.durations import span
-from chronosd.inspector.history import Timeline
+from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import HistoryPoint
 from chronosd.ipc.metrics import BOUNDS_S
 from chronosd.web.filters import clock, number
@@ -104,11 +104,11 @@ class Part:
         return min(self.total.wait_s(share) or 0.0, _MAX_S)
 
 
-def charts(timeline: Timeline, now: float) -> list[Chart]:
+def charts(live: LiveHistory, now: float) -> list[Chart]:
     """Tasks ended, failed attempts, and the wait before the start; empty if nothing is known yet."""
-    if not any(one.is_known for one in timeline.points):
+    if not any(one.is_known for one in live.points):
         return []
-    parts, newest = _together(timeline, _MAX_BARS), _newest(timeline)
+    parts, newest = _together(live, _MAX_BARS), _newest(live)
     times = [one.at for one in parts]
     begin = clock(times[0], now)
     # In the first minute, a rate would exceed the highest bar.
@@ -144,9 +144,9 @@ def charts(timeline: Timeline, now: float) -> list[Chart]:
     ]
 
 
-def of_queues(timeline: Timeline) -> dict[str, tuple[float, Bars]]:
+def of_queues(live: LiveHistory) -> dict[str, tuple[float, Bars]]:
     """For each queue, how many attempts end per minute, and small bars for the whole time."""
-    parts, newest = _together(timeline, _SPARK_BARS), _newest(timeline)
+    parts, newest = _together(live, _SPARK_BARS), _newest(live)
     names = {name for one in parts for name in one.total.ended}
     return {
         name: (
@@ -157,28 +157,28 @@ def of_queues(timeline: Timeline) -> dict[str, tuple[float, Bars]]:
     }
 
 
-def _newest(timeline: Timeline) -> Part:
+def _newest(live: LiveHistory) -> Part:
     """The part whose rates count as current: the last whole point, unless the current point exceeds it.
 
     A few seconds are not extrapolated while there is a whole point: tasks come in bursts, and daemons of
     version 0.5 report a minute only after its end.
     """
-    whole = [one for one in timeline.complete if one.is_known and one.at >= timeline.began_at]
+    whole = [one for one in live.complete if one.is_known and one.at >= live.began_at]
     if not whole:
-        return _part(timeline, timeline.points, least_s=1.0)
-    parts = [_part(timeline, [one]) for one in (whole[-1], *timeline.current)]
+        return _part(live, live.points, least_s=1.0)
+    parts = [_part(live, [one]) for one in (whole[-1], *live.current)]
     return max(parts, key=lambda part: part.ended)
 
 
-def _together(timeline: Timeline, most: int) -> list[Part]:
+def _together(live: LiveHistory, most: int) -> list[Part]:
     """At most so many parts, which all have the same number of points."""
-    points = timeline.points
+    points = live.points
     size = -(-len(points) // most) or 1
     starts = range(len(points) % size, len(points), size)
-    return [_part(timeline, points[start : start + size]) for start in starts]
+    return [_part(live, points[start : start + size]) for start in starts]
 
 
-def _part(timeline: Timeline, points: Sequence[HistoryPoint], least_s: float = 60.0) -> Part:
+def _part(live: LiveHistory, points: Sequence[HistoryPoint], least_s: float = 60.0) -> Part:
     """By default, less than a minute is not extrapolated: its bar grows with the attempts."""
     ended: Counter[str] = Counter()
     failed: Counter[str] = Counter()
@@ -187,5 +187,5 @@ def _part(timeline: Timeline, points: Sequence[HistoryPoint], least_s: float = 6
         ended.update(one.ended)
         failed.update(one.failed)
         waits.update(one.waits)
-    minutes = max(timeline.counted_s(points), least_s) / 60
+    minutes = max(live.counted_s(points), least_s) / 60
     return Part(points[0].at if points else 0.0, minutes, HistoryPoint(ended, failed, waits))

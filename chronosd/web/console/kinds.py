@@ -8,7 +8,7 @@ from typing import Any
 
 from starlette.requests import Request
 
-from chronosd.inspector.history import Timeline
+from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import KindCounts
 from chronosd.ipc.metrics import BOUNDS_S, quantile
 from chronosd.web.console.sorting import Columns, table
@@ -47,13 +47,13 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The kinds with attempts in the chosen period, by default the busiest first."""
     hours = hours_in(request.query_params)
     history = sources.history[hours]
-    timeline = await history.get()
-    if timeline is None and history.error is not None:
+    live = await history.get()
+    if live is None and history.error is not None:
         raise history.error
-    rows, points = (kind_rows(timeline), timeline.points) if timeline else ([], ())
+    rows, points = (kind_rows(live), live.points) if live else ([], ())
     return {
         "hours": hours,
-        "is_read": timeline is not None,
+        "is_read": live is not None,
         "kinds": table(rows, lambda row: row.kind, _COLUMNS, request.query_params, "attempts"),
         "most": _SHOWN,
         "longest_s": BOUNDS_S[-1],
@@ -61,13 +61,13 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     }
 
 
-def kind_rows(timeline: Timeline) -> list[KindRow]:
+def kind_rows(live: LiveHistory) -> list[KindRow]:
     """A row for each kind. Rates are averaged over the time for which a daemon has reported."""
     parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
-    for point in timeline.points:
+    for point in live.points:
         for kind, counts in point.kinds.items():
             parts[kind].append(counts)
-    minutes = max(timeline.counted_s(timeline.points), 1.0) / 60
+    minutes = max(live.counted_s(live.points), 1.0) / 60
     return [_row(kind, KindCounts.total(some), minutes) for kind, some in parts.items()]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from starlette.requests import Request
 
 from chronosd.errors import BrokerUnavailable
-from chronosd.inspector.history import Timeline
+from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import QueueStats
 from chronosd.web.console import history
 from chronosd.web.console.attention import items
@@ -38,14 +38,14 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     queues = await sources.queues.get()
     if queues is None:
         raise sources.queues.error or BrokerUnavailable("no answer from Redis yet")
-    examined, letters, timeline, hosts, local = await asyncio.gather(
+    examined, letters, live, hosts, local = await asyncio.gather(
         sources.examination.get(),
         sources.dead_letters.get(),
         sources.history[hours].get(),
         sources.hosts.get(),
         sources.diagnosis.get(),
     )
-    timeline, hosts = timeline or Timeline(), hosts or Hosts()
+    live, hosts = live or LiveHistory(), hosts or Hosts()
     troubled = {finding.daemon for finding in hosts.findings}
     urgent, remarks = items(
         # `hosts` has newer findings about daemons
@@ -55,7 +55,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         [*(local.findings if local else ()), *hosts.findings],
         sources.now(),
     )
-    rates = history.of_queues(timeline) if len(queues) <= _MAX_SPARKS else {}
+    rates = history.of_queues(live) if len(queues) <= _MAX_SPARKS else {}
     columns = dict(_COLUMNS)
     if rates:
         columns["rate"] = "Per minute", lambda queue: rates.get(queue.queue, (0.0,))[0]
@@ -64,7 +64,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "remarks": remarks,
         "is_examined": examined is not None,
         "hours": hours,
-        "charts": history.charts(timeline, time.time()),
+        "charts": history.charts(live, time.time()),
         "queues": table(queues, lambda queue: queue.queue, columns, request.query_params),
         "has_retries": any(one.retry for one in queues),
         "most": _MAX_QUEUES,

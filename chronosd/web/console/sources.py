@@ -20,7 +20,7 @@ from chronosd.handlers.loading.credentials import password_of
 from chronosd.inspector.doctor.daemon import Entry, status_findings
 from chronosd.inspector.doctor.diagnosis import LocalDaemons
 from chronosd.inspector.doctor.hosts import check_hosts
-from chronosd.inspector.history import Timeline, TimelineReader
+from chronosd.inspector.history import LiveHistory, LiveHistoryReader
 from chronosd.inspector.inspector import (
     Daemon,
     Examination,
@@ -202,7 +202,7 @@ class Sources:
             lambda _: self.ask(Inspector.daemons), every_s=_DAEMONS_S
         )
         self.hosts: Recent[Hosts] = Recent(self._read_hosts, every_s=_DAEMONS_S)
-        self._timelines = TimelineReader(self.ask.inspector)
+        self._histories = LiveHistoryReader(self.ask.inspector)
         self.history = {
             hours: Recent(partial(self._read_history, span_s), every_s=_HISTORY_S)
             for hours, span_s in SPANS.items()
@@ -268,8 +268,8 @@ class Sources:
 
         return await asyncio.to_thread(read)  # a large fleet may take longer than a page waits
 
-    async def _read_history(self, span_s: int, _: object) -> Timeline:
-        return await self.ask(lambda _: self._timelines.read(self.now() - span_s))
+    async def _read_history(self, span_s: int, _: object) -> LiveHistory:
+        return await self.ask(lambda _: self._histories.read(self.now() - span_s))
 
     async def _read_dead_letters(self, previous: DeadLetters | None) -> DeadLetters:
         return await self.ask.in_background(lambda inspector: read_dead_letters(inspector, previous))

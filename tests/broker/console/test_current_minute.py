@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.broker import server
-from chronosd.broker.admin.history import Counts, Timeline, add_history, read_timeline
+from chronosd.broker.admin.history import Counts, LiveHistory, add_history, read_live_history
 from chronosd.broker.commands import Operation
 from chronosd.config.load import parse
 from chronosd.ipc.metrics import PROCESSED, CountedOutcome
@@ -42,11 +42,11 @@ class Reporter:
         self.data.confirm(self.bench.runner.run_many(commands * 2))
 
 
-def timeline_at(bench: Bench, now: float, span_s: int = 3600) -> Timeline:
-    """The timeline, if the server's clock showed ``now``."""
+def timeline_at(bench: Bench, now: float, span_s: int = 3600) -> LiveHistory:
+    """The history, if the server's clock showed ``now``."""
 
-    def read() -> Operation[Timeline]:
-        steps = read_timeline(bench.namespace, now - span_s)
+    def read() -> Operation[LiveHistory]:
+        steps = read_live_history(bench.namespace, now - span_s)
         next(steps)
         replies = yield steps.send([now])
         with pytest.raises(StopIteration) as end:
@@ -65,11 +65,11 @@ def test_a_steady_load_has_its_count_and_its_rate_from_the_first_report_on(
     daemon = Reporter(bench, "a-1", start)
     for reports in range(1, 38):
         daemon.announce(start + 5 * reports, 10)
-        timeline = timeline_at(bench, start + 5 * reports + reports % 5, span_s)
-        (kind,) = kind_rows(timeline)
+        live = timeline_at(bench, start + 5 * reports + reports % 5, span_s)
+        (kind,) = kind_rows(live)
         assert (kind.attempts, kind.per_minute) == (10 * reports, pytest.approx(120, rel=0.001))
-        assert history.of_queues(timeline)["mail"][0] == pytest.approx(120, rel=0.001)
-        chart = history.charts(timeline, start)[0]
+        assert history.of_queues(live)["mail"][0] == pytest.approx(120, rel=0.001)
+        chart = history.charts(live, start)[0]
         expected = f"{10 * reports} in {5 * reports}s" if reports < 12 else "120 per minute"
         assert f"{chart.now} {chart.unit}" == expected
 
@@ -86,9 +86,9 @@ def test_a_daemon_that_reports_whole_minutes_is_added_to_the_others(bench: Bench
     for at in range(5, 95, 5):
         daemon.announce(HOUR + at, 10)
     bench.runner.run_many(add_history(bench.namespace, "old-1", HOUR // 60, Counts(Counter(mail=300))))
-    timeline = timeline_at(bench, HOUR + 91)
-    assert [point.ended["mail"] for point in (timeline.complete[-1], *timeline.current)] == [420, 60]
-    assert history.of_queues(timeline)["mail"][0] == 420
+    live = timeline_at(bench, HOUR + 91)
+    assert [point.ended["mail"] for point in (live.complete[-1], *live.current)] == [420, 60]
+    assert history.of_queues(live)["mail"][0] == 420
 
 
 def test_the_console_reads_what_was_reported_just_now(bench: Bench, bench_url: str) -> None:
@@ -97,12 +97,12 @@ def test_the_console_reads_what_was_reported_just_now(bench: Bench, bench_url: s
     now = bench.run(server.time())
     Reporter(bench, "a-1", now - 0.01).announce(now, 7)
 
-    async def read() -> Timeline:
+    async def read() -> LiveHistory:
         recent = Sources(Page(), ConsoleSpec(config, bench_url, b"", b"")).history["1"]
         until = time.monotonic() + LONG_S
-        while (timeline := await recent.get()) is None:  # each call waits only briefly
+        while (live := await recent.get()) is None:  # each call waits only briefly
             assert time.monotonic() < until, recent.error
             await asyncio.sleep(0.01)
-        return timeline
+        return live
 
     assert [row.attempts for row in kind_rows(asyncio.run(read()))] == [7]

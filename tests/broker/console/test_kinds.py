@@ -8,7 +8,7 @@ from collections import Counter
 from chronosd import Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, KindCounts, add_history
-from chronosd.inspector.history import Timeline
+from chronosd.inspector.history import LiveHistory
 from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
@@ -60,7 +60,7 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     first.report()
     first.run("send", 4.0, 5, CountedOutcome.ARCHIVED)
     first.report()
-    assert kind_rows(Timeline(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
+    assert kind_rows(LiveHistory(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
 
 
 def test_the_reports_within_a_minute_do_not_each_name_further_kinds(
@@ -93,7 +93,7 @@ def test_only_the_busiest_kinds_of_a_minute_are_named(bench: Bench, inspector: I
         daemon.run(f"k{number}", 0.1, 1 if number < 30 else 2)
     daemon.run(OTHER, 0.1, 7)
     daemon.report()
-    attempts = {row.kind: row.attempts for row in kind_rows(Timeline(inspector.history()))}
+    attempts = {row.kind: row.attempts for row in kind_rows(LiveHistory(inspector.history()))}
     assert attempts == {"": 37} | {f"k{number}": 2 for number in range(30, 130)}
 
 

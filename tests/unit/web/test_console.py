@@ -20,7 +20,7 @@ from starlette.requests import Request
 from chronosd.config.load import parse
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.doctor.daemon import status_findings
-from chronosd.inspector.history import Timeline
+from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import (
     Daemon,
     DaemonWorker,
@@ -285,29 +285,29 @@ def point(at: int, ended: int, *, is_known: bool = True) -> HistoryPoint:
 
 def test_charts_show_the_newest_minute_that_is_known() -> None:
     points = [point(60 * n, 10 * n) for n in range(1, 60)] + [point(3600, 0, is_known=False)]
-    timeline = Timeline(tuple(points))
-    ended, failed, wait = history.charts(timeline, 3660.0)
+    live = LiveHistory(tuple(points))
+    ended, failed, wait = history.charts(live, 3660.0)
     assert (ended.now, ended.most) == ("590", "590")
     assert failed.unit == "per minute, 0.2%"
     assert (wait.now, wait.most) == ("100ms", "2.5s")
     assert len(ended.labels) == ended.bars.count == 60
-    assert history.of_queues(timeline)["mail"][0] == 590
+    assert history.of_queues(live)["mail"][0] == 590
 
 
 def test_without_history_there_are_no_charts() -> None:
-    assert history.charts(Timeline((point(60, 0, is_known=False),)), 120.0) == []
-    assert history.charts(Timeline(), 120.0) == []
-    assert history.of_queues(Timeline()) == {}
+    assert history.charts(LiveHistory((point(60, 0, is_known=False),)), 120.0) == []
+    assert history.charts(LiveHistory(), 120.0) == []
+    assert history.of_queues(LiveHistory()) == {}
 
 
 @pytest.mark.parametrize(("so_far", "shown"), [(30, 100), (400, 400)])
 def test_the_current_minute_is_not_extrapolated_beside_a_whole_minute(so_far: int, shown: int) -> None:
     """A schedule's burst at the start of each minute must not look like ten times the load."""
-    timeline = Timeline((point(60, 100),), (point(120, so_far),), counted_until=126.0)
-    ended, _, _ = history.charts(timeline, 127.0)
+    live = LiveHistory((point(60, 100),), (point(120, so_far),), counted_until=126.0)
+    ended, _, _ = history.charts(live, 127.0)
     assert (ended.now, ended.unit, ended.most) == (str(shown), "per minute", str(shown))
     assert re.fullmatch(f"{so_far} at .*, so far", ended.labels[-1])
-    assert history.of_queues(timeline)["mail"][0] == shown
+    assert history.of_queues(live)["mail"][0] == shown
 
 
 # -- tasks ------------------------------------------------------------------------------------------------
