@@ -24,6 +24,8 @@ _CONFIRM_S = 1.0
 """The last part of the timeout, in which a daemon may still confirm an order, but no longer obey it."""
 _MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
+_FIRST_STATE_POLLS = 20
+"""A starting daemon writes its state one round trip after its announcement. Until then it looks too old."""
 
 
 def with_vanished(namespace: Namespace) -> Operation[tuple[Daemon, ...]]:
@@ -85,7 +87,7 @@ def give_order(
     timeout_s = parse_duration(timeout)
     if timeout_s < _MIN_TIMEOUT_S:
         raise ValueError(f"timeout: expected at least {span(_MIN_TIMEOUT_S)}, got {span(timeout_s)}")
-    waiting = _recipients(runner.drive(read_past_and_present(namespace)), name)
+    waiting = _recipients(runner, namespace, name)
     order = Order(secrets.token_hex(8), verb, printable(user), source)
     runner.drive(
         send_all([write_order(namespace, daemon, order, timeout_s - _CONFIRM_S) for daemon in waiting])
@@ -108,8 +110,23 @@ def give_order(
     return tuple(confirmed[daemon] for daemon in sorted(confirmed))
 
 
-def _recipients(daemons: Sequence[Daemon], name: str) -> list[str]:
+def _recipients(runner: SyncRunner, namespace: Namespace, name: str) -> list[str]:
     """The names of the running daemons that have this name or host, provided that all can take orders."""
+    for _ in range(_FIRST_STATE_POLLS):
+        running = _running(runner.drive(read_past_and_present(namespace)), name)
+        if all(daemon.state for daemon in running):
+            break
+        time.sleep(_POLL_S)
+    if old := [daemon.name for daemon in running if not daemon.hostname]:
+        raise DaemonUnavailable(
+            f"daemon {', '.join(old)} is too old for remote orders, or its state cannot be read; no order was"
+            " sent; upgrade it, or run the command on its host without --daemon"
+        )
+    return [daemon.name for daemon in running]
+
+
+def _running(daemons: Sequence[Daemon], name: str) -> list[Daemon]:
+    """The running daemons that have this name or host. Raises DaemonUnavailable if there is none."""
     named = [daemon for daemon in daemons if daemon.name == name] or [
         daemon for daemon in daemons if daemon.host == (name if daemon.hostname else host_in_names(name))
     ]
@@ -121,9 +138,4 @@ def _recipients(daemons: Sequence[Daemon], name: str) -> list[str]:
         last = max(named, key=lambda daemon: daemon.at)
         verb = "is" if last.state == "stopping" else "has"
         raise DaemonUnavailable(f"daemon {last.name} {verb} {last.state}")
-    if old := [daemon.name for daemon in running if not daemon.hostname]:
-        raise DaemonUnavailable(
-            f"daemon {', '.join(old)} is too old for remote orders, or its state cannot be read; no order was"
-            " sent; upgrade it, or run the command on its host without --daemon"
-        )
-    return [daemon.name for daemon in running]
+    return running

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from chronosd import DaemonUnavailable
-from chronosd.broker.admin.daemons import Daemon, DaemonKind, publish_daemon
+from chronosd.broker.admin.daemons import Daemon, DaemonKind, publish_daemon, read_past_and_present
 from chronosd.broker.admin.orders import Order, write_order
 from chronosd.inspector.doctor.hosts import check_hosts
 from chronosd.ipc.metrics import PROCESSED, CountedOutcome
@@ -103,6 +103,20 @@ def test_no_order_is_sent_to_a_daemon_that_cannot_obey(report, inspector, redis,
         with pytest.raises(DaemonUnavailable, match=why):
             inspector.quiet_daemon(name)
     assert not redis.keys(ns.order("*"))
+
+
+def test_a_daemon_that_is_about_to_write_its_first_state_is_not_too_old(
+    report, inspector, redis, ns, monkeypatch
+):
+    def read_before_the_state(namespace):
+        daemons = yield from read_past_and_present(namespace)
+        report("a-1")
+        return daemons
+
+    redis.zadd(ns.daemons, {"a-1 30000": inspector.server_time() + LONG_S})
+    monkeypatch.setattr("chronosd.inspector.hosts.read_past_and_present", read_before_the_state)
+    with pytest.raises(DaemonUnavailable, match="a-1 did not confirm"):
+        inspector.quiet_daemon("a", timeout=3)
 
 
 def test_an_unconfirmed_order_has_expired_when_the_call_fails(report, inspector, redis, ns):

@@ -21,6 +21,7 @@ def test_daemons_without_a_console_are_listed_examined_and_steered(
         assert done.returncode == 0, done.stdout + done.stderr
         return json.loads(done.stdout)
 
+    wait_until(lambda: sum(bool(found.state) for found in inspector.daemons()) == 2, what="their states")
     assert remotely("quiet", "--daemon", socket.gethostname())["daemons"] == sorted([here.name, there.name])
     assert there.run_command("reload", "--wait").returncode == 0
     there.write_config({"workers": "many"})
