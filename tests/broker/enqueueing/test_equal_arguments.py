@@ -33,7 +33,7 @@ pytestmark = pytest.mark.usefixtures("own_application")
 WITH_IMPORT = ("function", "name")
 WAYS = (*WITH_IMPORT, "name without import", "command")
 
-NOT_CONVERTED = "Only a caller that has imported the function converts values"
+NOT_CONVERTED = "its values are not converted"
 NO_KEY_FUNCTION = "A key function cannot be published"
 
 
