@@ -19,7 +19,6 @@ from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import MAX_MESSAGE_BYTES, Message, decode
 from chronosd.broker.tasks.attempts import (
     TaskAttempt,
-    current_start,
     read_attempts,
     read_evidence,
     read_stack,
@@ -27,7 +26,7 @@ from chronosd.broker.tasks.attempts import (
 )
 from chronosd.broker.tasks.cancel import Decision
 from chronosd.broker.tasks.options import OPTIONS, stored_timeout_s
-from chronosd.broker.tasks.read import Raw, read_if_long
+from chronosd.broker.tasks.read import Raw, current_start, read_if_long
 from chronosd.broker.tasks.signal_fields import received_values, result_of
 from chronosd.broker.tasks.steps import (
     CLOCKS_S,

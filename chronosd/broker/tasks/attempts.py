@@ -45,15 +45,6 @@ class TaskAttempt:
         return None if self.took_s is None else self.at - self.took_s
 
 
-def current_start(started_ms: Any, marked_entry: Any, current_entry: Any) -> float | None:
-    """When the running attempt started, in unix seconds; None if it has no running mark.
-
-    The arguments are the fields ``started_at``, ``run`` and ``sid`` of an active task. The first two may be
-    left from an earlier attempt, which had another entry.
-    """
-    return (number(started_ms) / 1000 or None) if marked_entry == current_entry else None
-
-
 def attempt_fields(
     attempt: int,
     at: float,
