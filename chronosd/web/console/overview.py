@@ -8,7 +8,6 @@ from typing import Any
 
 from starlette.requests import Request
 
-from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import QueueStats
 from chronosd.web.console import history
@@ -35,9 +34,7 @@ _COLUMNS: Columns[QueueStats] = {
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The state of everything, worst first."""
     hours = hours_in(request.query_params)
-    queues = await sources.queues.get()
-    if queues is None:
-        raise sources.queues.error or BrokerUnavailable("no answer from Redis yet")
+    queues = await sources.require_queues()
     examined, letters, live, hosts, local = await asyncio.gather(
         sources.examination.get(),
         sources.dead_letters.get(),

@@ -235,6 +235,13 @@ class Sources:
         document = self.page.read()
         return DaemonStatus({} if document is None else document["status"])
 
+    async def require_queues(self) -> tuple[QueueStats, ...]:
+        """The counts of all queues, for a page that would be wrong without them. Raises BrokerError."""
+        stats = await self.queues.get()
+        if stats is None:
+            raise self.queues.error or BrokerUnavailable("no answer from Redis yet")
+        return stats
+
     async def common(self) -> dict[str, Any]:
         """What the head and the foot of each page show."""
         stats = await self.queues.get() or ()
