@@ -20,12 +20,12 @@ HANDLERS = f"""
     from chronosd import Signal, current_task, handler
 
     @dataclass
-    class Verdict:
+    class Approval:
         note: str
 
     @handler("review", retention="1h")  # else its page may be gone when the browser returns to it
     def review() -> str:
-        options = {{"yes": Signal({MARKUP!r}, type=Verdict), "no": Signal("reject")}}
+        options = {{"yes": Signal({MARKUP!r}, type=Approval), "no": Signal("reject")}}
         return current_task().first("decide", options, timeout="1d")[1].note
 
     @handler("refund")
