@@ -1,8 +1,8 @@
 """Records what a release offers and what it stores, for the tests that guard upgrades.
 
 ``record`` is the command. The public surface is a set of lines, one fact each: ``declared`` reads them from
-the code, ``observed`` from a running daemon, and ``surface`` compares two such sets. ``stored`` and
-``durable`` leave work half done in a ``project`` with the handlers of ``app``; ``archive`` packs that
+the code, ``observed`` from a running daemon, and ``surface`` compares two such sets. ``stored``, ``durable``
+and ``replays`` leave work half done in a ``project`` with the handlers of ``app``; ``archive`` packs that
 directory, and unpacks it.
 
 These modules run with the Python environment of each release, so they use only what all releases have, or

@@ -7,6 +7,8 @@ import resource
 import signal
 import sqlite3
 import time
+import traceback
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -330,3 +332,108 @@ async def talkative(task):
     if task.attempt == 1:
         raise ValueError("the first failure")
     raise SkipRetry("the second failure")
+
+
+async def turns(task):
+    """Its steps end in the order of its arguments, and a replay does not call them."""
+    ended = []
+
+    async def work(name):
+        while task.args[len(ended)] != name:  # noqa: ASYNC110 - nothing but the list may order the branches
+            await asyncio.sleep(0.01)
+        note(f"{task.id}: {name}")
+        if name == "declined":
+            raise Declined("no funds", 402)
+
+    async def branch(name):
+        with suppress(Declined):
+            await task.step(name, work, name)
+        ended.append(name)
+
+    await asyncio.gather(*map(branch, sorted(task.args, reverse=True)))
+    await task.wait_for("go", timeout=None)
+    return ended
+
+
+def hoarder(task):
+    def load(size):
+        note(f"{task.id}: {size}")
+        return "x" * size
+
+    texts = [task.step(f"load:{size}", load, size) for size in task.args]
+    task.sleep("wait", "1h")
+    return [text.count("x") for text in texts]
+
+
+def _call_api(task):
+    import httpx
+
+    note(f"{task.id}: call")
+    request = httpx.Request("GET", "https://api.example.com/orders")
+    response = httpx.Response(429, headers={"Retry-After": "3600"}, json={"error": "slow down, zoë"})
+    error = httpx.HTTPStatusError("too many requests", request=request, response=response)
+    error.page = "x" * 20_000
+    raise error
+
+
+def _details(error):
+    response, raised_in = error.response, traceback.extract_tb(error.__traceback__)[-1].name
+    return [
+        response.status_code,
+        response.headers["Retry-After"],
+        response.json(),
+        len(error.page),
+        raised_in,
+    ]
+
+
+def sync_caller(task):
+    import httpx
+
+    try:
+        task.step("call", _call_api, task)
+    except httpx.HTTPStatusError as error:
+        task.step("throttled", note, f"{task.id}: throttled")
+        task.sleep("wait", "1h")
+        return _details(error)
+
+
+async def async_caller(task):
+    import httpx
+
+    try:
+        await task.step("call", _call_api, task)
+    except httpx.HTTPStatusError as error:
+        await task.step("throttled", note, f"{task.id}: throttled")
+        await task.sleep("wait", "1h")
+        return _details(error)
+
+
+def sync_holder(task):
+    task.step("reserve", note, f"{task.id}: reserve")
+    try:
+        task.wait_for("payment", timeout=None)
+        task.step("ship", note, f"{task.id}: ship")
+    finally:
+        task.step("release", note, f"{task.id}: release")
+        if task.args["sleeps"]:
+            task.sleep("grace", "1h")
+        task.step("notify", note, f"{task.id}: notify")
+
+
+async def async_holder(task):
+    await task.step("reserve", note, f"{task.id}: reserve")
+    try:
+        await task.wait_for("payment", timeout=None)
+        await task.step("ship", note, f"{task.id}: ship")
+    finally:
+        await task.step("release", note, f"{task.id}: release")
+        if task.args["sleeps"]:
+            await task.sleep("grace", "1h")
+        await task.step("notify", note, f"{task.id}: notify")
+
+
+async def thread_sleeper(task):
+    await task.step("before", note, f"{task.id}: before")
+    await asyncio.to_thread(task.sleep, "wait", "1h")
+    await task.step("after", note, f"{task.id}: after")

@@ -24,6 +24,8 @@ _DAY_S = 86_400
 _INSTANT = re.compile(rb"\d{10,16}(\.\d+)?|\d\.\d+e\+?\d\d?")
 _DEADLINE = re.compile(rb'(?<="until":)[\d.]+(?=.*}\n$)|^[\d.]+(?= $)')
 """In the step of a wait for a signal, or of a sleep."""
+_WAITING_SINCE = re.compile(rb'(?<="since":)[\d.]+(?=,"waits":)')
+"""In the journal of a task."""
 _START = re.compile(rb"(?<=s from )\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d")
 """In the definition of an interval. A recorded start that is near the recording must be in UTC."""
 
@@ -67,7 +69,7 @@ def unpack(archive, directory):
 def _shifted(word, packed_at, shift_s):
     """Moves a word that is an instant near the recording, in seconds, milliseconds or microseconds.
 
-    Also moves the deadline inside a stored wait or sleep, and the start of an interval.
+    Also moves the deadline in a stored wait or sleep, the time in a journal, and the start of an interval.
     """
     if _INSTANT.fullmatch(word):
         number = Decimal(word.decode())
@@ -75,6 +77,7 @@ def _shifted(word, packed_at, shift_s):
             if -_DAY_S < number / unit - packed_at < 400 * _DAY_S:
                 return f"{number + shift_s * unit:f}".encode()
     word = _START.sub(lambda start: _shifted_start(start[0], packed_at, shift_s), word)
+    word = _WAITING_SINCE.sub(lambda since: _shifted(since[0], packed_at, shift_s), word)
     return _DEADLINE.sub(lambda deadline: _shifted(deadline[0], packed_at, shift_s), word)
 
 

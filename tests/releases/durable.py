@@ -23,7 +23,7 @@ def begin(project, client, inspector, expected):
     _wait_for_signals(project, client, inspector, expected)
     _cancel_sleepers(client, inspector, expected)
     _fail_twice(client, inspector, expected)
-    _put(client, inspector, "parent", "parent", discard=True)
+    put_task(client, inspector, "parent", "parent", discard=True)
     expected["more_dead_letters"] = inspector.queue_stats("default").archived - archived
 
     def is_idle():
@@ -49,19 +49,19 @@ def leave_unprocessed(project, client, inspector, expected):
 
 def show_details(client, inspector):
     """For `observed`: tasks with a log, progress data and a time limit, a race, and a step's error."""
-    _put(client, inspector, "detailed", "talkative", 1, timeout="1h", max_retry=0, state=State.ARCHIVED)
-    _put(client, inspector, "race", "racer", {"timeout": "1d", "child": False, "sleeps": False})
-    _put(client, inspector, "caught", "sync_catcher", "sleeps")
+    put_task(client, inspector, "detailed", "talkative", 1, timeout="1h", max_retry=0, state=State.ARCHIVED)
+    put_task(client, inspector, "race", "racer", {"timeout": "1d", "child": False, "sleeps": False})
+    put_task(client, inspector, "caught", "sync_catcher", "sleeps")
 
 
-def _put(client, inspector, task_id, kind, args=None, state=State.RETRY, **options):
+def put_task(client, inspector, task_id, kind, args=None, state=State.RETRY, **options):
     client.enqueue(
         kind, args, task_id=task_id, **({} if "discard" in options else {"retention": "1d"}), **options
     )
-    _wait_for_state(inspector, task_id, state)
+    wait_for_state(inspector, task_id, state)
 
 
-def _wait_for_state(inspector, task_id, state):
+def wait_for_state(inspector, task_id, state):
     wait_until(lambda: inspector.find_task(task_id).state is state, what=task_id)
 
 
@@ -70,10 +70,10 @@ def _catch_errors(client, inspector, expected):
     for style in ("sync", "async"):
         for then, state in (("sleeps", State.RETRY), ("fails", State.ARCHIVED)):
             task_id = f"{style} catches and {then}"
-            _put(client, inspector, task_id, f"{style}_catcher", then, state)
+            put_task(client, inspector, task_id, f"{style}_catcher", then, state)
             expected["results"][task_id] = ["no funds, zoë", 402, "KeyError('card')"]
             expected["effects"] += [f"{task_id}: {step}" for step in ("charge", "cancel", "mail")]
-    _put(client, inspector, "impatient", "impatient")
+    put_task(client, inspector, "impatient", "impatient")
     expected["results"]["impatient"] = "gave up"
     expected["effects"].append("impatient: slow")
 
@@ -82,7 +82,7 @@ def _begin_races(client, inspector, expected):
     """Races of the signals "stop" and "go" and a child. Timeouts of an hour pass before the upgrade."""
 
     def put(task_id, winner, *, timeout="1d", child=False, sleeps=False, **options):
-        _put(
+        put_task(
             client,
             inspector,
             task_id,
@@ -102,7 +102,7 @@ def _begin_races(client, inspector, expected):
     put("decided race", ["go", ARGS], sleeps=True)
     client.signal("decided race", "go", ARGS)
     wait_until(lambda: "wait" in inspector.find_task("decided race").steps)
-    _wait_for_state(inspector, "decided race", State.RETRY)
+    wait_for_state(inspector, "decided race", State.RETRY)
     client.signal("decided race", "stop", "too late")
 
     # The child ends before a signal arrives, while a pause keeps the parent from seeing either.
@@ -111,7 +111,7 @@ def _begin_races(client, inspector, expected):
     client.pause_key("default", "racer")
     (child,) = inspector.find_task(task_id).subtasks.values()
     inspector.run_task(f"{child}:0")
-    _wait_for_state(inspector, task_id, State.PENDING)
+    wait_for_state(inspector, task_id, State.PENDING)
     client.signal(task_id, "stop", "too late")
     expected["effects"].append(f"{task_id}: late child")
     expected["keys_to_resume"] = ["racer"]
@@ -119,7 +119,7 @@ def _begin_races(client, inspector, expected):
 
 def _wait_for_signals(project, client, inspector, expected):
     """Tasks that have taken appended values, have rejected a value, or wait in three branches."""
-    _put(client, inspector, "listener", "listener")
+    put_task(client, inspector, "listener", "listener")
     for line in ("first", "second"):
         client.signal("listener", "line", line, append=True)
     wait_until(lambda: inspector.find_task("listener").waits_for == "line:2")
@@ -128,21 +128,21 @@ def _wait_for_signals(project, client, inspector, expected):
     expected["results"]["listener"] = lines
     expected["effects"] += [f"listener: {line}" for line in lines]
 
-    _put(client, inspector, "picky", "picky")
+    put_task(client, inspector, "picky", "picky")
     client.signal("picky", "go", "no dict")
     wait_until(lambda: inspector.find_task("picky").rejected_signals)
     expected["to_signal"].append("picky")
     expected["results"]["picky"] = ARGS
 
     names = ["a", "b", "c"]
-    _put(client, inspector, "branches", "branches", names)
+    put_task(client, inspector, "branches", "branches", names)
     client.signal("branches", "b", "b")
     wait_until(lambda: "branches: b" in project.effects())
     expected["open_branches"] = ["a", "c"]
     expected["results"]["branches"] = names
     expected["effects"] += [f"branches: {name}" for name in names]
     for task_id in ("listener", "picky", "branches"):
-        _wait_for_state(inspector, task_id, State.RETRY)
+        wait_for_state(inspector, task_id, State.RETRY)
 
 
 def _cancel_sleepers(client, inspector, expected):
@@ -150,9 +150,9 @@ def _cancel_sleepers(client, inspector, expected):
     for style in ("sync", "async"):
         for wait, result in (("sleep", None), ("long sleep", None), ("signal", ARGS)):
             task_id = f"cancelled {style} {wait}"
-            _put(client, inspector, task_id, f"{style}_sleeper", wait)
+            put_task(client, inspector, task_id, f"{style}_sleeper", wait)
             client.cancel(task_id)
-            _wait_for_state(inspector, task_id, State.ARCHIVED)
+            wait_for_state(inspector, task_id, State.ARCHIVED)
             expected.setdefault("cancelled", {})[task_id] = wait
             expected["results"][task_id] = result
             expected["effects"] += [f"{task_id}: before", f"{task_id}: after"]
@@ -160,10 +160,10 @@ def _cancel_sleepers(client, inspector, expected):
 
 def _fail_twice(client, inspector, expected):
     """A dead letter with a log, two stacks and progress data."""
-    _put(client, inspector, "talkative", "talkative", ARGS)
+    put_task(client, inspector, "talkative", "talkative", ARGS)
     wait_until(lambda: inspector.find_task("talkative").attempts)
     inspector.run_task("talkative")
-    _wait_for_state(inspector, "talkative", State.ARCHIVED)
+    wait_for_state(inspector, "talkative", State.ARCHIVED)
     expected["results"]["talkative"] = ARGS
     expected["success"] = inspector.find_task("completed").success.at
 

@@ -13,7 +13,7 @@ def today():
 
 
 def test_the_first_releases_are_recorded():
-    assert {"38b3d05", "bdbe404", "feb6c97", "00ec7c5", "415ca52", "b97ab51"} <= set(RELEASES)
+    assert {"38b3d05", "bdbe404", "feb6c97", "00ec7c5", "415ca52", "b97ab51", "4d85817"} <= set(RELEASES)
 
 
 @pytest.mark.parametrize("release", RELEASES)
