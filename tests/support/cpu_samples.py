@@ -13,12 +13,12 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 
 from chronosd.worker.auto.budget import Sample, Usage
 from chronosd.worker.auto.sampler import Sampler
+from tests.support.paths import DATA
 
-FILE = Path(__file__).parents[1] / "data" / "cpu_samples.jsonl"
+FILE = DATA / "cpu_samples.jsonl"
 
 
 def python(over):

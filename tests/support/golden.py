@@ -5,15 +5,15 @@ from __future__ import annotations
 import json
 import re
 import time
-from pathlib import Path
 from typing import Any
 
 import redis as redis_py
 
 from chronosd.broker.keys import GROUP, Field
 from tests.support.flow import comparable
+from tests.support.paths import DATA
 
-WIRE = Path(__file__).parent.parent / "data" / "wire"
+WIRE = DATA / "wire"
 NAMES = tuple(sorted(path.stem for path in WIRE.glob("*.json")))
 
 OURS = {name for key, name in vars(Field).items() if key.isupper()} - {Field.MSG, Field.STATE}

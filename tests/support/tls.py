@@ -6,13 +6,13 @@ import contextlib
 import socket
 import ssl
 import threading
-from pathlib import Path
 from typing import Self
 from urllib.parse import unquote, urlsplit
 
+from tests.support.paths import DATA
 from tests.support.waiting import LONG_S
 
-FILES = Path(__file__).parent.parent / "data" / "tls"
+FILES = DATA / "tls"
 CERTIFICATE, KEY = FILES / "server.pem", FILES / "server.key"
 """For localhost, signed by itself, valid for a century; only tests trust it."""
 

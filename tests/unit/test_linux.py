@@ -12,6 +12,7 @@ import pytest
 
 import chronosd
 from chronosd import linux
+from tests.support.paths import CHECKOUT
 from tests.support.waiting import LONG_S
 
 pytestmark = pytest.mark.integration
@@ -94,5 +95,5 @@ def test_a_build_without_an_optional_module_is_named(tmp_path, command, module):
 def test_time_zones_are_known_without_a_database_of_the_system(tmp_path):
     program = "from chronosd.config.timezones import find_zone; print(find_zone('europe/berlin'))"
     assert run(tmp_path, program, PYTHONTZPATH="").stdout == "Europe/Berlin\n"
-    project = (Path(__file__).parents[2] / "pyproject.toml").read_text()
+    project = (CHECKOUT / "pyproject.toml").read_text()
     assert '"tzdata>=' in project.partition("[project.optional-dependencies]")[0]

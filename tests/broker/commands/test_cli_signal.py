@@ -15,7 +15,7 @@ from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Wait
 from chronosd.cli.task.actions import signal
 from chronosd.errors import InvalidTask
-from tests.broker.workflows.test_several_waits import Gatherer
+from tests.support.sleepers import Gatherer
 from tests.support.terminal import Terminal
 from tests.support.waiting import LONG_S
 

@@ -28,8 +28,7 @@ from chronosd.ipc.page import Page
 from chronosd.web.console import actions, signals
 from chronosd.web.console.forms import Form
 from chronosd.web.console.sources import Sources
-from tests.broker.workflows.test_several_waits import Gatherer
-from tests.broker.workflows.test_wait_views import store
+from tests.support.sleepers import Gatherer, store
 from tests.support.views import console_spec, get, get_complete, page, shown, visitor
 from tests.support.waiting import LONG_S, wait_until
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from chronosd.broker.tasks.schedule import (
 )
 from chronosd.errors import BrokerRefused
 from tests.support.bench import Bench
+from tests.support.paths import DATA
 from tests.support.schedules import KIND, entry, keys, last, look, make, server_now, shoot
 from tests.support.waiting import PROMPT_S
 
@@ -256,7 +256,7 @@ def test_the_mark_grows_and_never_shrinks(bench: Bench) -> None:
 
 def test_a_schedule_that_go_has_too_goes_on_from_where_go_s_leader_was(bench: Bench) -> None:
     """From a dump of a real chronos-go whose schedule has fired twice."""
-    dump = json.loads((Path(__file__).parents[2] / "data" / "wire" / "schedule_1_fired.json").read_text())
+    dump = json.loads((DATA / "wire" / "schedule_1_fired.json").read_text())
     one = make("@every 2s", queue="sq", payload=b'{"to":"tick","n":1}')
     bench.redis.set(keys(bench, one).last, dump[f"chronos:sched:{one.id}:last"]["value"])
     bench.redis.hset(bench.namespace.schedules(""), one.id, dump["chronos:schedules"]["fields"][one.id])

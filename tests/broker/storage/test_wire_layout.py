@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,9 +18,10 @@ from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.task import State
 from chronosd.values.payload import decode_args
 from tests.support.bench import Bench, Bencher
+from tests.support.paths import DATA
 from tests.support.waiting import LONG_S
 
-WIRE = Path(__file__).parents[2] / "data" / "wire"
+WIRE = DATA / "wire"
 DUMPS = {path.stem: json.loads(path.read_text()) for path in sorted(WIRE.glob("*.json"))}
 
 # The leader of Go's schedulers, who looks after Go's schedules only.

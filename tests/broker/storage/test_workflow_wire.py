@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import time
-from pathlib import Path
 from typing import Any
 
 from chronosd import Chain, Group
 from chronosd.broker.keys import queue_of_key
 from tests.support.flow import Flow, comparable
+from tests.support.paths import DATA
 
-WIRE = Path(__file__).parents[2] / "data" / "wire"
+WIRE = DATA / "wire"
 
 
 def _go(name: str) -> dict[str, Any]:

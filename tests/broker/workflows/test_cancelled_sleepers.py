@@ -18,29 +18,12 @@ from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, Wait, sleep_until
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.inspector.operations import cancellation_in_words
-from tests.broker.workflows.test_several_waits import Gatherer, fields_of
-from tests.broker.workflows.test_waking import CHAIN
-
-STEP = {Field.STEPS: b"1", "step:charge": b"7"}
+from tests.support.sleepers import CHAIN, STEP, Gatherer, fields_of, put_to_sleep, sleeper
 
 
 @pytest.fixture
 def client_url(bench_url):
     return bench_url
-
-
-def put_to_sleep(flow, fields=STEP, name="default", last_err=""):
-    """Ends an attempt at the next task with these fields, for an hour. Returns the task's id."""
-    (run,) = flow.fetch(name)
-    message = decode(run.msg)
-    message.last_err = last_err
-    flow.run(finish.retry(flow.queue(name), [finish.Retried(run.entry, run.task_id, message, 3600, fields)]))
-    return run.task_id
-
-
-def sleeper(flow, fields=STEP, last_err="", **options):
-    flow.client.enqueue("parent", **options)
-    return put_to_sleep(flow, fields, last_err=last_err)
 
 
 @pytest.mark.parametrize("how", ["client", "async client", "inspector"])

@@ -16,9 +16,7 @@ from chronosd.inspector.operations import read_newest_dead_letters
 from chronosd.ipc.metrics import DEAD_LETTERS
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.decision_counts import DecisionCounts
-from tests.broker.workflows.test_cancelled_sleepers import sleeper
-from tests.broker.workflows.test_orphans import AttemptOutcome
-from tests.broker.workflows.test_several_waits import fields_of
+from tests.support.sleepers import AttemptOutcome, fields_of, sleeper
 
 
 @pytest.fixture

@@ -20,11 +20,10 @@ from chronosd.supervisor.maintenance import follow_ups as maintenance
 from chronosd.supervisor.maintenance.burst import Burst
 from chronosd.supervisor.maintenance.follow_ups import FollowUps
 from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
-from tests.broker.workflows.test_cancelled_sleepers import put_to_sleep
-from tests.broker.workflows.test_several_waits import Gatherer
 from tests.support.cluster import Cluster
 from tests.support.flow import Flow
 from tests.support.passes import run_pass
+from tests.support.sleepers import Gatherer, put_to_sleep
 from tests.support.waiting import LONG_S, wait_until
 
 

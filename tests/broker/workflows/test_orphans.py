@@ -2,81 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from chronosd import Chain, Group, State
-from chronosd.broker.admin.actions import delete_task, run_task
-from chronosd.broker.keys import Field
-from chronosd.broker.message import encode
-from chronosd.broker.tasks import finish, sweep
-from chronosd.broker.workflows.checks import schedule_check
-from tests.broker.workflows.test_several_waits import Gatherer, fields_of
-
-TWO_LINKS = Chain().then("child", queue="children").then("next", queue="children")
-
-
-class AttemptOutcome(Gatherer):
-    """A parent with a method for each way in which it ends or restarts."""
-
-    def waits_for(self, count, child=TWO_LINKS):
-        self.waits = self.children(count, child)
-        self.flow.redis.hset(self.queue.task(self.id), Field.STEPS, 1)
-        return [f"{wait.child}:0" for wait in self.waits.values()]
-
-    def cancel_asleep(self):
-        self.sleep_in(self.waits)
-        self.flow.client.cancel(self.id)
-
-    def cancel_pending(self):
-        self.sleep_in(self.waits)
-        self.flow.runner.drive(run_task(self.queue, self.id))
-        self.flow.client.cancel(self.id)
-
-    def cancel_before_sleep(self):
-        self.flow.client.cancel(self.id)
-        retried = finish.Retried(self.run.entry, self.id, self.message, 3600, fields_of(self.waits))
-        self.flow.run(finish.retry(self.queue, [retried]))
-
-    def cancel_running(self):
-        self.flow.client.cancel(self.id)
-        self.flow.bury(self.run)
-
-    def delete(self):
-        self.flow.runner.drive(delete_task(self.queue, self.id, force=True))
-
-    def complete(self):
-        self.flow.run(finish.complete(self.queue, [finish.Completed(self.run.entry, self.id, "")]))
-
-    def retain(self):
-        self.flow.succeed(self.run._replace(msg=encode(replace(self.message, retention=60), State.ACTIVE)))
-
-    def restart(self):
-        self.sleep_in(self.waits)
-        self.flow.runner.drive(run_task(self.queue, self.id, from_start=True))
-
-    def delete_dead_letter(self):
-        self.flow.bury(self.run)
-        self.delete()
-
-    def discard(self):
-        self.flow.run(finish.discard(self.queue, [finish.Discarded(self.run.entry, self.id, "", "boom")]))
-
-    def expire_with_discard(self):
-        message = replace(self.message, no_archive=True)
-        retried = finish.Retried(self.run.entry, self.id, message, 3600, {Field.EXPIRES_AT: 1})
-        self.flow.run(finish.retry(self.queue, [retried]))
-
-    def trim(self):
-        self.flow.bury(self.run)
-        self.flow.run(sweep.trim(self.queue, State.ARCHIVED, -60, 0))
-
-    def states_after_checks(self, ids):
-        for wait in self.waits.values():
-            self.flow.run(schedule_check(self.queue, wait.child, 0))
-        self.state_after_checks()
-        return [self.flow.state(task_id, "children") for task_id in ids]
+from chronosd import Group, State
+from chronosd.broker.admin.actions import run_task
+from tests.support.sleepers import AttemptOutcome
 
 
 @pytest.fixture

@@ -10,38 +10,11 @@ import pytest
 from chronosd import SignalTooLate, State, Task
 from chronosd.broker import server
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.workflows.waiting import drop_signal
 from chronosd.handlers.outcome import Sleeping
 from chronosd.testing import RecordingClient
-from tests.broker.workflows.test_waking import CHAIN, Parent
-
-
-def fields_of(waits):
-    """What a task stores when it goes to sleep in these waits."""
-    events = [wait.event(name) for name, wait in waits.items()]
-    return {
-        Field.STEPS: b"1",
-        **{Field.STEP + name: wait.encode() for name, wait in waits.items()},
-        Field.AWAITS: events[0].encode(),
-        Field.AWAITS_ANY: "".join(f"{event}\n" for event in events).encode() if events[1:] else b"",
-    }
-
-
-class Gatherer(Parent):
-    """A parent whose attempt ends with several open waits."""
-
-    def children(self, count, child=CHAIN):
-        names = [f"child {i}" for i in range(count)]
-        return {name: self.attempt(lambda task, name=name: task.run(name, child)).wait for name in names}
-
-    def sleep_in(self, waits):
-        retried = finish.Retried(self.run.entry, self.id, self.message, 3600, fields_of(waits))
-        assert self.flow.run(finish.retry(self.queue, [retried])) == []
-
-    def field(self, name):
-        return self.flow.redis.hget(self.queue.task(self.id), name)
+from tests.support.sleepers import Gatherer, fields_of
 
 
 @pytest.fixture

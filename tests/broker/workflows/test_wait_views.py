@@ -13,9 +13,9 @@ from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.index import store_key_limits
-from chronosd.broker.tasks.steps import FORGOTTEN, Stored, Wait, error_field, sleep_until, store_steps
+from chronosd.broker.tasks.steps import FORGOTTEN, Wait, error_field, sleep_until
 from chronosd.inspector import OpenWait
-from tests.broker.workflows.test_several_waits import Gatherer
+from tests.support.sleepers import Gatherer, store
 from tests.support.views import page, shown
 
 MARKUP = "<script>alert(1)</script>"
@@ -29,11 +29,6 @@ def client_url(bench_url):
 @pytest.fixture
 def parent(flow):
     return Gatherer(flow)
-
-
-def store(parent, fields):
-    stored = Stored(parent.run.entry, parent.id, fields)
-    assert parent.flow.run(store_steps(parent.queue, [stored])) == ([], [], [])
 
 
 def timeout_of(parent):

@@ -7,69 +7,17 @@ from uuid import uuid4
 
 import pytest
 
-from chronosd import Chain, Group, State, Task
+from chronosd import Group, State
 from chronosd.broker import server
-from chronosd.broker.commands import redis_command
 from chronosd.broker.keys import GROUP
-from chronosd.broker.message import decode
-from chronosd.broker.tasks import finish
-from chronosd.broker.tasks.steps import read_attempt
 from chronosd.broker.workflows.checks import claim_checks, count_requested_checks, schedule_check
-from chronosd.handlers.durable.steps import Steps
-from chronosd.handlers.outcome import Rejected, Sleeping, from_exception
+from chronosd.handlers.outcome import Rejected, Sleeping
 from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
-from chronosd.worker.decide import decide
+from tests.support.sleepers import CHAIN, Parent
 
-CHAIN = Chain().then("child", queue="children")
 GROUP_OF_TWO = (
     Group().add("a", queue="children").add("b", queue="children").on_complete("c", queue="children")
 )
-
-
-class Parent:
-    """An active task, and the `Store` of its steps."""
-
-    is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
-
-    def __init__(self, flow, queue="default", **options):
-        self.flow, self.queue = flow, flow.queue(queue)
-        self.id = flow.client.enqueue("parent", queue=queue, **options).id
-        self.run = flow.take(self.id, queue)
-        self.message = decode(self.run.msg)
-
-    def store_from_thread(self, field, value):
-        self.flow.run(redis_command("HSET", self.queue.task(self.id), field, value))
-
-    def store_soon(self, fields, within_s):
-        for field, value in fields.items():
-            self.store_from_thread(field, value)
-
-    store = None
-
-    def attempt(self, handler):
-        """The handler's result, or else its outcome."""
-        steps = Steps(self.flow.run(read_attempt(self.queue, self.id)).fields, self)
-        try:
-            return handler(
-                Task(self.id, "parent", self.queue.name, None, client=self.flow.client, stored=steps)
-            )
-        except BaseException as error:
-            return from_exception(error)
-
-    def start(self, child):
-        return self.attempt(lambda task: task.run("child", child))
-
-    def sleep(self, outcome):
-        assert isinstance(outcome, Sleeping)
-        assert (
-            self.flow.run(finish.retry(self.queue, [decide(self.run.entry, self.message, outcome, 1, 1)[0]]))
-            == []
-        )
-
-    def state_after_checks(self):
-        for name in ("children", "default"):
-            self.flow.runner.drive(WorkflowRecords().check(self.flow.queue(name)))
-        return self.flow.state(self.id)
 
 
 @pytest.fixture

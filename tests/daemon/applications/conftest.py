@@ -3,37 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import LONG_S, wait_until
+from tests.support.running import Application
 
 APPS = Path(__file__).parent / "apps"
-
-
-class Application:
-    """A daemon and a client for it."""
-
-    def __init__(self, daemon, client):
-        self.daemon = daemon
-        self.client = client
-
-    def enqueue(self, kind, args=None, **options):
-        return self.client.enqueue(kind, args, **{"retention": "1h", "max_retry": 0, **options})
-
-    def backlog(self, kinds, count):
-        """``count`` tasks of each kind by turns, with their number as argument."""
-        options = {"retention": "1h", "max_retry": 0}
-        return self.client.enqueue_many([(kind, n, options) for n in range(count) for kind in kinds])
-
-    def result(self, info):
-        return self.client.result(info, timeout=LONG_S)
-
-    def call(self, kind, args=None):
-        return self.result(self.enqueue(kind, args))
-
-    def notes(self, what):
-        return [entry.note for entry in self.daemon.ledger.entries(what)]
-
-    def wait_logged(self, event):
-        return wait_until(lambda: self.daemon.log_records(event), what=event)[0]
 
 
 @pytest.fixture

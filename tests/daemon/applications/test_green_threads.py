@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.daemon.applications.conftest import Application
+from tests.support.running import Application
 from tests.support.waiting import wait_until
 
 PATCHES = {

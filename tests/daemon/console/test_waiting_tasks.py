@@ -6,7 +6,7 @@ import pytest
 
 from chronosd import Client, Inspector
 from chronosd.config.users import User, hash_password, write_users
-from tests.daemon.console.test_console_pages import looks_right
+from tests.support.appearance import looks_right
 from tests.support.browser import Tab, expect, log_in
 from tests.support.daemon import MakeDaemon
 from tests.support.waiting import wait_until

@@ -4,9 +4,9 @@ import signal
 
 import pytest
 
-from tests.daemon.development.test_other_systems import NOT_LINUX
 from tests.support.django_project import manage
 from tests.support.documents import blocks
+from tests.support.other_systems import NOT_LINUX
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """

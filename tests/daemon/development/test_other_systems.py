@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from tests.support.daemon import ROOT
 from tests.support.django_project import manage, write_project
 from tests.support.documents import blocks
+from tests.support.other_systems import NOT_LINUX
 from tests.support.waiting import LONG_S, wait_until
 
 TESTS = """
@@ -75,7 +75,6 @@ with (
 """
 
 
-NOT_LINUX = {"PYTHONPATH": f"{ROOT / 'tests/support/not_linux'}{os.pathsep}{ROOT}"}
 NOT_UNIX = NOT_LINUX | {"NOT_UNIX": "1"}
 
 

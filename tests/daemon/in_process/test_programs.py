@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
@@ -11,8 +10,8 @@ import pytest
 from chronosd import Inspector
 from tests.daemon.in_process.conftest import StartProgram, output_of
 from tests.support.cluster import Cluster
-from tests.support.daemon import ROOT
 from tests.support.django_project import write_project
+from tests.support.other_systems import NOT_LINUX
 from tests.support.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
@@ -21,7 +20,6 @@ import sys
 from tests.daemon.in_process import tour
 tour.main(**KEYS | {"redis": sys.argv[1]})
 """
-NOT_LINUX = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/not_linux"), str(ROOT)])}
 
 
 @pytest.mark.parametrize("env", [{}, NOT_LINUX], ids=["linux", "not linux"])

@@ -34,7 +34,7 @@ from chronosd.in_process import engine
 from chronosd.supervisor.in_process import InProcessSupervisor
 from chronosd.worker import loop as worker_loop
 from tests.daemon.in_process.conftest import MakeWorker
-from tests.daemon.outbox.test_outbox import Shop
+from tests.support.outboxes import Shop
 from tests.support.proxy import Proxy
 from tests.support.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until

@@ -5,10 +5,10 @@ import json
 import httpx
 import pytest
 
-from tests.daemon.applications.conftest import Application
 from tests.support.documents import blocks
 from tests.support.ports import free_ports
 from tests.support.processes import wait_gone
+from tests.support.running import Application
 from tests.support.waiting import LONG_S
 
 HANDLERS = """

@@ -2,29 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
-
-import pytest
 
 from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.support.daemon import ROOT, Daemon
+from tests.support.django_outbox import python as python
 from tests.support.waiting import wait_until
-
-SETTINGS = """
-from pathlib import Path
-BASE = Path(__file__).parent
-DATABASES = {
-    name: {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE / f"{name}.db"}
-    for name in ("default", "archive")
-}
-INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "chronosd.contrib.django"]
-USE_TZ = True
-SECRET_KEY = "for tests"
-"""
 
 SAVE = """
 import sys
@@ -44,20 +29,6 @@ for number in range(20):
 for using in ("default", "archive"):
     OutboxTask.objects.using(using).update(created_at=0)  # the daemon leaves young ones to this process
 """
-
-
-@pytest.fixture
-def python(tmp_path: Path) -> Callable[..., str]:
-    """Runs Python in a project; returns what it has printed."""
-    (tmp_path / "settings.py").write_text(SETTINGS)
-
-    def run(*words: str) -> str:
-        env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": f"{tmp_path}:{ROOT}"}
-        done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return done.stdout + done.stderr
-
-    return run
 
 
 def test_twenty_rows_saved_without_redis_have_their_tasks_when_it_is_back(

@@ -6,17 +6,14 @@ import os
 import re
 import signal
 import sqlite3
-import time
 from collections.abc import Callable
 from contextlib import closing
-from pathlib import Path
-from typing import Any
 
 from chronosd import Client
-from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.conftest import connect
 from tests.support.daemon import Daemon
+from tests.support.outboxes import Shop
 from tests.support.processes import paused
 from tests.support.queue_view import QueueView
 from tests.support.replication import replicated
@@ -30,30 +27,6 @@ def connect():
     pathlib.Path("connected").write_text(str(os.getpid()))
     return sqlite3.connect("shop.db")
 """
-
-
-class Shop:
-    """An application that dies after each commit: it never sends its tasks."""
-
-    def __init__(self, path: Path, client: Client) -> None:
-        self._connection = sqlite3.connect(path)
-        self._connection.execute(DDL["sqlite"])
-        self._outbox = Outbox(client)
-
-    def add(self, kind: str, args: Any, age_s: float = 11, **options: Any) -> str:
-        """Writes a task, as if that had been some time ago: the daemon leaves younger ones alone."""
-        with self._connection as connection:
-            task = self._outbox.add(connection.cursor(), kind, args, **options)
-            connection.execute(
-                "UPDATE chronosd_outbox SET created_at = ? WHERE task_id = ?", (time.time() - age_s, task.id)
-            )
-        return task.id
-
-    def task_ids(self) -> list[str]:
-        return [task_id for (task_id,) in self._connection.execute("SELECT task_id FROM chronosd_outbox")]
-
-    def close(self) -> None:
-        self._connection.close()
 
 
 def test_a_daemon_enqueues_from_the_outbox_and_goes_on_after_the_death_of_its_worker(

@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
 from functools import partial
-from inspect import iscoroutine
 
 import aiosqlite
 import pytest
@@ -16,50 +15,13 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from chronosd import Inspector
 from chronosd.client.outbox.relay import Relay
-from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
-from tests.support.databases import database
+from tests.support.outboxes import ASYNC, drivers, result, rows, url_of
+from tests.support.outboxes import shop as shop
+from tests.support.outboxes import sqlite as sqlite
 from tests.support.waiting import LONG_S, wait_until
 
 ARGS = {"note": "100 %s ? :p1 $1 '; -- Zoë"}
-ASYNC = ("aiosqlite", "asyncpg", "psycopg_async")
-
-
-@pytest.fixture
-def sqlite():
-    with database("sqlite") as one:
-        yield one
-
-
-@pytest.fixture
-def shop(request, driver):
-    """A database for the driver, with an empty outbox."""
-    one = request.getfixturevalue("sqlite" if "sqlite" in driver else "postgresql")
-    with closing(one.connect()) as connection:
-        connection.execute("DROP TABLE IF EXISTS chronosd_outbox")
-        connection.execute(DDL[one.kind])
-        connection.commit()
-    return one
-
-
-def drivers(*names):
-    marked = [pytest.param(name, marks=[] if "sqlite" in name else pytest.mark.databases) for name in names]
-    return pytest.mark.parametrize("driver", marked)
-
-
-def rows(shop):
-    with closing(shop.connect()) as connection:
-        return [one for (one,) in connection.execute("SELECT task_id FROM chronosd_outbox ORDER BY seq")]
-
-
-def url_of(shop, driver):
-    if shop.kind == "sqlite":
-        return f"sqlite+{driver}:///{shop.folder}/shop.db"
-    return f"postgresql+{driver}://shop@/postgres?host={shop.folder}"
-
-
-async def result(call):
-    return await call if iscoroutine(call) else call
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 from contextlib import closing
 
-from tests.daemon.outbox.test_outbox import Shop
 from tests.support.django_project import manage, write_project
+from tests.support.outboxes import Shop
 from tests.support.pools import HEAVY, TWO_POOLS
 from tests.support.waiting import wait_until
 

@@ -2,8 +2,8 @@ import textwrap
 
 import pytest
 
-from tests.daemon.applications.conftest import Application
 from tests.support.kinds import KINDS
+from tests.support.running import Application
 from tests.support.waiting import wait_until
 
 PRELUDE = """\

@@ -5,8 +5,8 @@ import textwrap
 
 import pytest
 
-from tests.daemon.applications.conftest import Application
 from tests.support.reloading import kill_children
+from tests.support.running import Application
 from tests.support.waiting import wait_until
 
 HANDLERS = """

@@ -7,10 +7,10 @@ import signal
 import psutil
 import pytest
 
-from tests.daemon.applications.conftest import Application
 from tests.support.daemon import ROOT
 from tests.support.environments import LIBRARY_VERSION, create_environment, install_library
 from tests.support.reloading import kill_children
+from tests.support.running import Application
 from tests.support.scrape import address, get
 from tests.support.waiting import wait_until
 

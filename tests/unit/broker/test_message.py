@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,8 +14,9 @@ from hypothesis import strategies as st
 from chronosd.broker.message import Message, decode, encode, encode_new
 from chronosd.errors import MessageError
 from chronosd.task import State
+from tests.support.paths import DATA
 
-WIRE = Path(__file__).parents[2] / "data" / "wire"
+WIRE = DATA / "wire"
 # fmt: off
 FIELD_ORDER = [
     "id", "kind", "payload", "queue", "state", "retried", "max_retry", "no_archive", "unique_key", "last_err",

@@ -10,7 +10,6 @@ import time
 import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
-from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -23,6 +22,7 @@ from chronosd.client.draft import Draft, Drafter, new_id
 from chronosd.errors import InvalidTask, PayloadTooLarge
 from chronosd.handlers.kind import Kind
 from chronosd.task import State
+from tests.support.paths import DATA
 
 DRAFTER = Drafter("chronos", 1024)
 
@@ -50,7 +50,7 @@ class Mail:
 
 
 def _go_tasks() -> list[Any]:
-    wire = Path(__file__).parents[2] / "data" / "wire"
+    wire = DATA / "wire"
     found = []
     names = ("plain", "options", "delayed", "pause", "same_id_twice", "recover_0_crashed")
     for name in (*names, "unique", "unique_delayed"):

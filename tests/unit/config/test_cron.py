@@ -5,18 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
-from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
 from cronsim import CronSim
 
 from chronosd.config.cron import Cron, Every, check_timezone, every, go_duration, parse, upcoming
+from tests.support.paths import DATA
 
-VECTORS = [
-    json.loads(line)
-    for line in (Path(__file__).parents[2] / "data" / "cron_vectors.jsonl").read_text().splitlines()
-]
+VECTORS = [json.loads(line) for line in (DATA / "cron_vectors.jsonl").read_text().splitlines()]
 COMING = [vector for vector in VECTORS if vector.get("Unix")]
 ONLY_HERE = {"0 0 * * 7", "0 0 L * *", "0 0 * * 5#2"}
 REFUSED = sorted({vector.get("Spec", "") for vector in VECTORS if "Unix" not in vector} - ONLY_HERE)

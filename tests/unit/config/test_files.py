@@ -13,6 +13,7 @@ import yaml
 from chronosd.config.load import compose, load
 from chronosd.errors import ConfigError
 from tests.support.config_text import MINIMAL, problems
+from tests.support.paths import CHECKOUT
 
 
 def test_a_file_is_called_in_messages_as_it_was_named(
@@ -119,6 +120,6 @@ def test_more_mistakes_than_anyone_reads_are_counted() -> None:
 
 
 def test_libyaml_and_pure_python_make_no_difference() -> None:
-    text = (Path(__file__).parents[3] / "config" / "chronos.yaml").read_text()
+    text = (CHECKOUT / "config" / "chronos.yaml").read_text()
     nodes = {repr(compose(text, loader)) for loader in (yaml.SafeLoader, yaml.CSafeLoader)}
     assert len(nodes) == 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
@@ -12,8 +11,9 @@ from chronosd.config import json_schema
 from chronosd.config.load import load
 from chronosd.config.schema import Config
 from chronosd.config.shorthand import MODULES
+from tests.support.paths import CHECKOUT
 
-CONFIG = Path(__file__).parents[3] / "config"
+CONFIG = CHECKOUT / "config"
 
 
 @pytest.fixture(autouse=True)

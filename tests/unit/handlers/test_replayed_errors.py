@@ -18,7 +18,7 @@ import pytest
 from chronosd import RetryIn
 from chronosd.handlers.outcome import Failed, Postponed, Rejected, Sleeping, Succeeded
 from tests.support.attempts import Attempts
-from tests.unit.handlers.test_step_errors import Declined, Service, raising, seen_in_attempts
+from tests.support.failing_steps import Declined, Service, raising, seen_in_attempts
 
 ACTED = "in reaction to its error"
 

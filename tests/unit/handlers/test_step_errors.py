@@ -7,7 +7,6 @@ import contextlib
 import json
 import subprocess
 import urllib.error
-from collections import Counter
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
@@ -23,12 +22,7 @@ from chronosd.handlers.durable.step_errors import MAX_ERRORS
 from chronosd.handlers.outcome import Failed, Postponed, Sleeping, Succeeded
 from chronosd.testing import assert_idempotent
 from tests.support.attempts import Attempts
-
-
-class Declined(Exception):
-    def __init__(self, card, *, amount):
-        super().__init__(f"card {card} was declined")
-        self.amount = amount
+from tests.support.failing_steps import Declined, Service, raising, seen_in_attempts
 
 
 @dataclass(frozen=True)
@@ -43,52 +37,8 @@ class Slotted(Exception):
         self.code = code
 
 
-class Service:
-    """Each operation fails as often as it is told to, and then succeeds."""
-
-    def __init__(self, **failures):
-        self.failures, self.calls = Counter(failures), []
-
-    def __call__(self, name):
-        self.calls.append(name)
-        if self.calls.count(name) <= self.failures[name]:
-            raise Declined(name, amount=1)
-
-    def step(self, task, name):
-        return task.step(name, self, name)
-
-
-def raising(error):
-    def func():
-        raise error
-
-    return func
-
-
 def chained():
     raise Declined("x", amount=Decimal("1.50")) from KeyError(("a", date(2027, 1, 1)))
-
-
-def seen_in_attempts(func, use=lambda error: error):
-    """What a handler makes of the error of a step, before and after a sleep; and the number of calls."""
-    seen, calls = [], []
-
-    def counted():
-        calls.append(1)
-        func()
-
-    def handler(task):
-        try:
-            task.step("fails", counted)
-        except Exception as error:
-            seen.append(use(error))
-        task.sleep("nap", 1)
-
-    attempts = Attempts(handler)
-    while isinstance(outcome := attempts.until_awake(), Postponed):
-        assert not outcome.charge
-    assert outcome == Succeeded()
-    return seen, len(calls)
 
 
 @pytest.mark.parametrize(
@@ -146,7 +96,7 @@ def test_base_classes_stand_in_for_a_class_that_is_gone(caplog):
     attempts.one()
     attempts.fields = {name: raw.replace(b'"Declined"', b'"Gone"') for name, raw in attempts.fields.items()}
     assert attempts.one() == Succeeded(b'["Gone","card x was declined"]')
-    assert "without the class tests.unit.handlers.test_step_errors.Gone" in caplog.text
+    assert f"without the class {Declined.__module__}.Gone" in caplog.text
 
 
 def fails_with_response():

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.support.application import run_pytest, run_python, write_files
+from tests.support.django_testing import DJANGO
 from tests.support.documents import blocks
 
 pytestmark = pytest.mark.integration
@@ -114,64 +115,6 @@ def test_a_task_has_its_own_copy_of_a_flask_context_that_a_module_has_pushed(tmp
     files = {"pytest.ini": "", "chronos.yaml": "queues: default\nhandlers: tasks"}
     output = run_pytest(tmp_path, files | {"tasks.py": tasks, "test_suite.py": suite})
     assert "1 passed" in output, output
-
-
-DJANGO = {
-    "chronos.yaml": "django: settings\nqueues: default\nlifespan: shop.tasks:lifespan",
-    "settings.py": """
-        INSTALLED_APPS = ["shop"]
-        USE_TZ = True  # Django 4.2 warns without it
-        DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
-        # a file, because Django never closes a database in memory
-        DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "TEST": {"NAME": "test.db"}}}
-    """,
-    "shop/__init__.py": "",
-    "shop/models.py": "from django.db import models\nclass Order(models.Model): pass",
-    "shop/tasks.py": """
-        import asyncio
-        from contextlib import asynccontextmanager
-        from chronosd import current_task, handler
-        from shop.models import Order
-
-        @asynccontextmanager
-        async def lifespan():
-            yield asyncio.get_running_loop()
-
-        @handler
-        def order():
-            Order.objects.create()
-
-        @handler
-        async def order_twice():
-            assert current_task().state is asyncio.get_running_loop()
-            await Order.objects.acreate()
-            await order.aenqueue()
-    """,
-    "shop/tests.py": """
-        from django.test import TestCase
-        from chronosd import connect
-        from chronosd.testing import RecordingClient
-        from shop.models import Order
-        from shop.tasks import order, order_twice
-
-        class Tasks(TestCase):
-            def setUp(self):
-                client = RecordingClient.from_config("chronos.yaml", inline=True, raise_errors=True)
-                self.enterContext(connect(self.enterContext(client)))
-                Order.objects.create()
-
-            def test_sync(self):
-                with self.assertNumQueries(3):
-                    order.enqueue()
-                    order_twice.enqueue()
-                self.assertEqual(Order.objects.count(), 4)
-
-            async def test_async(self):
-                await order.aenqueue()
-                await order_twice.aenqueue()
-                self.assertEqual(await Order.objects.acount(), 4)
-    """,
-}
 
 
 def test_tasks_run_in_the_transaction_of_a_django_test(tmp_path):

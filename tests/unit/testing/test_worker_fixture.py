@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.application import run_pytest
-from tests.unit.testing.test_applications import DJANGO
+from tests.support.django_testing import DJANGO
 
 pytestmark = pytest.mark.integration
 

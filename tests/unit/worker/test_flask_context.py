@@ -12,8 +12,8 @@ from chronosd import Task
 from chronosd.handlers.outcome import Failed, Rejected, Succeeded
 from chronosd.ipc.board import Board
 from chronosd.worker.execution.run import Cancelled
+from tests.support.executor import SLOTS, Rig
 from tests.support.waiting import LONG_S
-from tests.unit.worker.test_execute import SLOTS, Rig
 
 pytestmark = pytest.mark.frameworks
 
