@@ -14,7 +14,8 @@ import shutil
 import subprocess
 from collections.abc import Callable
 
-from tests.support import server_binaries, systemd
+from tests.support.daemons import systemd
+from tests.support.servers import server_binaries
 
 
 def _has(*modules: str) -> bool:

@@ -17,12 +17,12 @@ from tests.needs import NEEDS, is_missing
 
 CORE = (
     "tests/broker/commands/",
-    "tests/broker/enqueueing/test_client.py",
-    "tests/broker/enqueueing/test_debounce.py",
-    "tests/broker/enqueueing/test_enqueue.py",
-    "tests/broker/enqueueing/test_lost_replies.py",
-    "tests/broker/enqueueing/test_results.py",
-    "tests/broker/enqueueing/test_unique.py",
+    "tests/broker/client/test_client.py",
+    "tests/broker/broker/tasks/test_debounce.py",
+    "tests/broker/broker/tasks/test_enqueue.py",
+    "tests/broker/broker/tasks/test_once.py",
+    "tests/broker/client/test_results.py",
+    "tests/broker/broker/tasks/test_unique.py",
     "tests/broker/fetching/",
     "tests/broker/flow/",
     "tests/broker/handlers/",

@@ -14,7 +14,7 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.support.replication import replicated
+from tests.support.servers.replication import replicated
 
 ROUNDS, ROUND_S, MANY = 3, 1.0, 5000
 

@@ -33,7 +33,7 @@ from chronosd.cli.bench.lab import NAMESPACE, PAD, QUEUE, Lab, cpu_s, payload, w
 from chronosd.ipc.control_client import ControlClient
 from chronosd.task import State
 from tests.conftest import connect
-from tests.support.monitor import Monitor, unbounded
+from tests.support.servers.monitor import Monitor, unbounded
 
 CONSOLE = {"http": {"listen": "127.0.0.1:0", "console": True}, "control_socket": "control.sock"}
 LETTERS, LATER = "letters", "later"

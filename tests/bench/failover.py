@@ -30,10 +30,10 @@ import redis as redis_py
 from chronosd import AsyncClient, BrokerUnavailable, Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
-from tests.support.cluster import PRIMARIES, Cluster
-from tests.support.daemon import Daemon
-from tests.support.replication import cut_off_replicas
-from tests.support.sentinels import Sentinels
+from tests.support.daemons.daemon import Daemon
+from tests.support.servers.cluster import PRIMARIES, Cluster
+from tests.support.servers.replication import cut_off_replicas
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import wait_until
 
 QUEUE = Namespace("chronos").queue("default")

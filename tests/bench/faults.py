@@ -26,9 +26,9 @@ import psutil
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
 from chronosd.errors import BrokerError
-from tests.support.daemon import Daemon
-from tests.support.proxy import Mode, Proxy
-from tests.support.server_binaries import server_binary
+from tests.support.daemons.daemon import Daemon
+from tests.support.servers.proxy import Mode, Proxy
+from tests.support.servers.server_binaries import server_binary
 
 BATCH, PAUSE_S = 20, 0.1
 """200 tasks a second at most."""

@@ -32,7 +32,7 @@ from chronosd import Client
 from chronosd.broker.commands import script
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.bench.idle import show
-from tests.support.daemon import ROOT, Daemon
+from tests.support.daemons.daemon import ROOT, Daemon
 from tests.support.waiting import wait_until
 
 QUEUES = [f"q{number}" for number in range(20)]

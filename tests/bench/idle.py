@@ -30,11 +30,11 @@ import redis as redis_py
 from chronosd import Client, Inspector
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.support.bench import Bench
-from tests.support.cluster import Cluster
-from tests.support.daemon import ROOT, Daemon
-from tests.support.go import Go
-from tests.support.ports import free_ports
+from tests.support.daemons.daemon import ROOT, Daemon
+from tests.support.queues.bench import Bench
+from tests.support.queues.go import Go
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.ports import free_ports
 
 WARM_UP_S = 20.0
 WINDOW_S = 60.0

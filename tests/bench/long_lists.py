@@ -22,7 +22,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
 from chronosd.task import State
-from tests.support.plain_client import connect
+from tests.support.servers.plain_client import connect
 
 
 def fill(url: str, tasks: int, megabytes: int) -> None:

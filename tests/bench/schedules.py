@@ -22,8 +22,8 @@ import redis as redis_py
 
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.support.daemon import Daemon
-from tests.support.schedules import fire_all_and_kill
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.schedules import fire_all_and_kill
 
 PAGES = 20
 

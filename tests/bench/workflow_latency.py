@@ -14,8 +14,8 @@ from pathlib import Path
 from chronosd import Client
 from tests.bench import peer_setup
 from tests.bench.workflow_code import chronosd_app
-from tests.support.daemon import Daemon
-from tests.support.databases import database
+from tests.support.daemons.daemon import Daemon
+from tests.support.servers.databases import database
 
 CODE = Path(__file__).with_name("workflow_code")
 

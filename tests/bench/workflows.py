@@ -21,9 +21,9 @@ from redis import Redis
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.bench.workflow_latency import latency
-from tests.support import waiting_jobs as jobs
-from tests.support.daemon import Daemon
-from tests.support.flow import group_of
+from tests.support.apps import waiting_jobs as jobs
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.flow import group_of
 from tests.support.waiting import wait_until
 
 PARENTS = 10_000

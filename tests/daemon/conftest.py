@@ -10,13 +10,13 @@ import pytest
 import redis as redis_py
 
 from tests.conftest import connect
-from tests.support.databases import Database, database
+from tests.support.daemons.service import Service
+from tests.support.daemons.systemd import Machine, NoSystemd
+from tests.support.daemons.worker import WorkerProcess
 from tests.support.processes import OF_THE_SESSION
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
-from tests.support.service import Service
-from tests.support.systemd import Machine, NoSystemd
-from tests.support.worker import WorkerProcess
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.databases import Database, database
+from tests.support.servers.proxy import Proxy
 
 
 @pytest.fixture(scope="module")

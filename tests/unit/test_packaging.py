@@ -11,7 +11,7 @@ from packaging.version import Version
 
 from tests.releases import RELEASES
 from tests.releases.surface import recorded
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())

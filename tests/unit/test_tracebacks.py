@@ -17,7 +17,7 @@ from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
 from chronosd.log import terminal
 from chronosd.tracebacks import fit_traceback, fold_libraries
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
 ORMS = {

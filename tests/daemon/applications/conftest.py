@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.running import Application
+from tests.support.daemons.running import Application
 
 APPS = Path(__file__).parent / "apps"
 

@@ -3,7 +3,7 @@
 import pytest
 import yaml
 
-from tests.support.django_project import manage, run_in_project, write_project
+from tests.support.apps.django_project import manage, run_in_project, write_project
 from tests.support.waiting import wait_until
 
 SETTINGS = """
@@ -159,7 +159,7 @@ import logging
 from django.tasks import task
 from django.tasks.signals import task_finished
 
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

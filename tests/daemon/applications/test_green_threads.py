@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.running import Application
+from tests.support.daemons.running import Application
 from tests.support.waiting import wait_until
 
 PATCHES = {

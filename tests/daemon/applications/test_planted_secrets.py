@@ -13,7 +13,7 @@ import pytest
 from chronosd import State
 from chronosd.web.console.render import encode
 from tests.conftest import connect
-from tests.support.django_project import write_project
+from tests.support.apps.django_project import write_project
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.frameworks

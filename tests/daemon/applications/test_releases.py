@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from chronosd import Inspector
-from tests.support.linked_releases import call, daemon_in, deploy
+from tests.support.daemons.linked_releases import call, daemon_in, deploy
 from tests.support.waiting import LONG_S, wait_until
 
 

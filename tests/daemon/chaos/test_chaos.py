@@ -1,7 +1,7 @@
 """Nothing is lost and nothing repeats without a cause, whatever dies and whenever.
 
 A load of every outcome runs while processes are killed, stopped and restarted: by signals at random instants,
-by crashes of handlers, and by themselves at chosen points (`tests.support.armed`): at every store to the
+by crashes of handlers, and by themselves at chosen points (`faults.armed`): at every store to the
 board, and before, within and after every script on its way. The ledger of the handlers lies outside Redis.
 """
 
@@ -22,18 +22,18 @@ from chronosd.client.client import Client
 from chronosd.errors import BrokerError
 from chronosd.inspector.inspector import Finding, Inspector
 from tests.conftest import connect
-from tests.support.armed import VARIABLE, Events
-from tests.support.chaos import KINDS, MAX_CRASHES, QUEUES, Disaster, Load
-from tests.support.chaos_account import Told, account
-from tests.support.chaos_watch import Boards, Often, named_twice
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.faults.armed import VARIABLE, Events
+from tests.support.faults.chaos import KINDS, MAX_CRASHES, QUEUES, Disaster, Load
+from tests.support.faults.chaos_account import Told, account
+from tests.support.faults.chaos_watch import Boards, Often, named_twice
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 CONFIG = {
     "workers": 3,
     "concurrency": 8,
     "queues": QUEUES,
-    "handlers": {kind: f"tests.support.chaos_jobs:{kind}" for kind in KINDS},
+    "handlers": {kind: f"tests.support.faults.chaos_jobs:{kind}" for kind in KINDS},
     "retry": {"base": "50ms", "cap": "300ms"},
     "max_crashes": MAX_CRASHES,
     "log": {"level": "info", "format": "json"},
@@ -48,7 +48,7 @@ def armed(directory: Path, tmp_path: Path, server: EmbeddedServer, namespace: st
         namespace=namespace,
         config={**CONFIG, **config},
         env={VARIABLE: str(directory)},
-        program=("tests.support.armed", "run"),
+        program=("tests.support.faults.armed", "run"),
     )
 
 

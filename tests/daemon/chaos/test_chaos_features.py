@@ -12,17 +12,17 @@ from uuid import uuid4
 from chronosd import Client, Inspector
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
-from tests.support.chaos_shop import HOLD, KINDS, PARCELS, PATIENT, SLEEP_S
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.faults.chaos_shop import HOLD, KINDS, PARCELS, PATIENT, SLEEP_S
 from tests.support.processes import paused
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {
     "workers": 2,
     "concurrency": 6,
-    "handlers": {kind: f"tests.support.chaos_shop:{kind}" for kind in KINDS},
-    "outbox": {"connect": "tests.support.chaos_shop:connect", "every": "100ms"},
+    "handlers": {kind: f"tests.support.faults.chaos_shop:{kind}" for kind in KINDS},
+    "outbox": {"connect": "tests.support.faults.chaos_shop:connect", "every": "100ms"},
     "retry": {"base": "50ms", "cap": "300ms"},
     "max_crashes": 100,
     "recover_min_idle": "2s",

@@ -26,7 +26,7 @@ from tests.support.waiting import LONG_S, wait_until
 CONFIG = {
     "workers": 2,
     "declarations": True,
-    "handlers": ["tests.support.model_handlers"],
+    "handlers": ["tests.support.apps.model_handlers"],
     "queues": {
         "ordered": {"per_key": {"ordered": True}},
         "limited": {"per_key": {"max_in_flight": 2}},

@@ -10,9 +10,9 @@ import redis as redis_py
 
 from chronosd import Client, Inspector
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.garbage import KINDS, Garbage
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.faults.garbage import KINDS, Garbage
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 BATCH = 500
@@ -24,7 +24,7 @@ MISPLACED = ("nowhere", "several-places", "no-task", "acked-entry", "deleted-ent
 HANDLERS = """
 from typing import Any
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -21,10 +21,10 @@ from chronosd.client.client import Client
 from chronosd.inspector.inspector import Inspector
 from chronosd.inspector.operations import list_tasks
 from chronosd.task import State
-from tests.support import fork_server
-from tests.support.daemon import ROOT, Daemon
-from tests.support.queue_view import QueueView
-from tests.support.terminal import Terminal
+from tests.support.daemons import fork_server
+from tests.support.daemons.daemon import ROOT, Daemon
+from tests.support.interfaces.terminal import Terminal
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 

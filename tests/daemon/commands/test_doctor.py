@@ -15,7 +15,7 @@ import redis as redis_py
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
 from tests.conftest import connect
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -20,9 +20,9 @@ from chronosd.cli.main import main
 from chronosd.errors import TaskNotFound
 from chronosd.task import State
 from tests.conftest import connect
-from tests.support.daemon import MakeDaemon
-from tests.support.monitor import Monitor, unbounded
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.monitor import Monitor, unbounded
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 MANY = int(os.environ.get("CHRONOSD_TEST_MANY", "20000"))
@@ -166,7 +166,7 @@ def test_nothing_is_said_to_be_well_that_is_not(
 ) -> None:
     """Health checks said ok from a stale record, or because of a PING, while nothing was processed. What they
     say of stopped workers, a mute daemon and a user without rights: tests/daemon/commands/test_doctor.py,
-    tests/broker/monitoring/test_examination.py."""
+    tests/broker/inspector/doctor/test_examine.py."""
     one = daemon(redis_url=fresh_server.url, workers=1).start()
     assert one.run_command("doctor", "-c", str(one.config_path)).returncode == 0
     # due tasks that nobody forwards: the record of a daemon is fresh, and yet nothing is done

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
 from tests.support.waiting import LONG_S, wait_until
 
 

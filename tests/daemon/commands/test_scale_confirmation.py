@@ -2,7 +2,7 @@
 
 import os
 
-from tests.support.terminal import Terminal
+from tests.support.interfaces.terminal import Terminal
 
 
 def test_a_large_scale_asks_only_on_a_terminal(daemon):

@@ -11,9 +11,9 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.cli.main import main
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.terminal import Terminal
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.interfaces.terminal import Terminal
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 

@@ -13,8 +13,8 @@ from chronosd import Client, Inspector, State
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
-from tests.support.browser import Tab, log_in
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.browser import Tab, log_in
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 

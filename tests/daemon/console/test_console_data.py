@@ -10,9 +10,9 @@ import redis as redis_py
 
 from chronosd import Client, Inspector
 from chronosd.broker.commands import script
-from tests.support.daemon import Daemon
-from tests.support.monitor import Monitor
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.monitor import Monitor
 from tests.support.waiting import LONG_S, wait_until
 
 WITH_CONSOLE = {"http": {"listen": "127.0.0.1:0", "console": True}, "workers": 2}

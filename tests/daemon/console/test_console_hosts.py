@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.browser import expect, log_in
+from tests.support.interfaces.browser import expect, log_in
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.browser

@@ -14,9 +14,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from chronosd.config.users import User, hash_password, read_users, write_users
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.interfaces.scrape import address, get
 from tests.support.processes import wait_gone
-from tests.support.scrape import address, get
 from tests.support.waiting import LONG_S, wait_until
 
 CONSOLE: dict[str, Any] = {"listen": "127.0.0.1:0", "console": True}

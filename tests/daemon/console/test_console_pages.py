@@ -8,12 +8,11 @@ import pytest
 
 from chronosd import Chain, Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.support.appearance import looks_right
-from tests.support.browser import Tab, expect, log_in
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.appearance import looks_right
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S, wait_until
-
 
 pytestmark = pytest.mark.browser
 

@@ -6,7 +6,7 @@ import pytest
 
 from chronosd import State
 from chronosd.web.console.render import encode
-from tests.support.browser import expect, log_in
+from tests.support.interfaces.browser import expect, log_in
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.browser

@@ -7,8 +7,8 @@ import re
 import pytest
 
 from chronosd import Chain
-from tests.support.browser import expect, log_in
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.browser import expect, log_in
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 

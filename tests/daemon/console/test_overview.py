@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from chronosd import Client, Inspector
-from tests.support.browser import Tab, expect, log_in
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.browser

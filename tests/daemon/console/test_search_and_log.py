@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from chronosd import Client, Inspector
-from tests.support.browser import Tab, expect, log_in
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from chronosd import Client, Inspector
 from chronosd.config.users import User, hash_password, write_users
-from tests.support.appearance import looks_right
-from tests.support.browser import Tab, expect, log_in
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.interfaces.appearance import looks_right
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.browser

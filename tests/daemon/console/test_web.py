@@ -20,10 +20,10 @@ import redis as redis_py
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.conftest import connect
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.interfaces.scrape import address, get, scrape, total
 from tests.support.processes import wait_gone
-from tests.support.proxy import Proxy
-from tests.support.scrape import address, get, scrape, total
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 ANYWHERE: dict[str, Any] = {"listen": "127.0.0.1:0"}

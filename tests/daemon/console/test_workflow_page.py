@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from chronosd import Chain, Client, Group, Inspector
-from tests.support import waiting_jobs as jobs
-from tests.support.browser import Tab, expect, log_in
-from tests.support.daemon import MakeDaemon
+from tests.support.apps import waiting_jobs as jobs
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.browser

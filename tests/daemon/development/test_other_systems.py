@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from tests.support.django_project import manage, write_project
-from tests.support.documents import blocks
-from tests.support.other_systems import NOT_LINUX
+from tests.support.apps.django_project import manage, write_project
+from tests.support.daemons.other_systems import NOT_LINUX
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 TESTS = """

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from chronosd import Client
-from tests.support.terminal import Terminal
+from tests.support.interfaces.terminal import Terminal
 from tests.support.waiting import LONG_S, wait_until
 
 SLOW = """

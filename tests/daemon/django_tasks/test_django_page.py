@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon
-from tests.support.django_project import manage, run_in_project, write_project
+from tests.support.apps.django_project import manage, run_in_project, write_project
+from tests.support.daemons.daemon import Daemon
 
 MODELS = """
 from django.db import models

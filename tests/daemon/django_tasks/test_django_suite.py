@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
 
 IMMEDIATE, DUMMY, TASKS = (
@@ -41,7 +41,7 @@ IN_ONE_PROCESS = {
 def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_process(
     daemon: Callable[..., Daemon],
 ) -> None:
-    from tests.support.django_suite import copy_suite  # an older Django cannot import it
+    from tests.support.apps.django_suite import copy_suite  # an older Django cannot import it
 
     one = daemon(handlers="", config={"django": "suite_settings", "handlers": {}})
     copy_suite(Path(os.environ["DJANGO_SOURCES"]), one.directory)
@@ -49,7 +49,7 @@ def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_proce
     (one.directory / "without_daemon.yaml").write_text(text.replace(one.namespace, f"{one.namespace}x"))
     one.start()
     ended = subprocess.run(
-        [sys.executable, "-c", "from tests.support.django_suite import run_suite; run_suite()"],
+        [sys.executable, "-c", "from tests.support.apps.django_suite import run_suite; run_suite()"],
         env={**one.environment, "DJANGO_SETTINGS_MODULE": "suite_settings"},
         cwd=one.directory,
         capture_output=True,

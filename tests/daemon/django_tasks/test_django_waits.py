@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.django_project import manage, run_in_project, write_project
+from tests.support.apps.django_project import manage, run_in_project, write_project
 
 pytestmark = pytest.mark.django6
 

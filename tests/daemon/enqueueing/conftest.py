@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 
 from chronosd import Client, Inspector
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S
 

@@ -11,7 +11,7 @@ from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 from chronosd import current_task, handler
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 @handler("pay", queue="ledger", unique="1h", max_retry=0, discard=True)
 def pay(account: str, amount: int = 1): ...

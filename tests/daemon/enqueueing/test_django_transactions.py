@@ -1,7 +1,7 @@
 """``using(transaction=alias)`` in a Django project."""
 
 from chronosd import Inspector
-from tests.support.django_outbox import python as python
+from tests.support.apps.django_outbox import python as python
 
 PROGRAM = """
 import sys

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from chronosd import BrokerUnavailable, Chain, Client
-from tests.support.flow import Flow, group_of
-from tests.support.proxy import Proxy
+from tests.support.queues.flow import Flow, group_of
+from tests.support.servers.proxy import Proxy
 
 CALLS: dict[str, tuple[Callable[[Client], object], set[int]]] = {
     "plain": (lambda client: client.enqueue("k"), {0, 1}),

@@ -14,10 +14,10 @@ from chronosd import Client, Inspector, connect, handler, headers
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.testing import RecordingClient, Succeeded
-from tests.support.databases import database
-from tests.support.outboxes import ASYNC, drivers, result, rows, url_of
-from tests.support.outboxes import shop as shop
-from tests.support.outboxes import sqlite as sqlite
+from tests.support.apps.outboxes import ASYNC, drivers, result, rows, url_of
+from tests.support.apps.outboxes import shop as shop
+from tests.support.apps.outboxes import sqlite as sqlite
+from tests.support.servers.databases import database
 
 
 @handler

@@ -1,4 +1,4 @@
-"""Unique tasks in a daemon. The scripts are tested in tests/broker/enqueueing/test_unique.py."""
+"""Unique tasks in a daemon. The scripts are tested in tests/broker/broker/tasks/test_unique.py."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.client.draft import Drafter
 from chronosd.task import State
-from tests.support.bench import Bench
-from tests.support.daemon import ROOT, MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import ROOT, MakeDaemon
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 import asyncio, os, signal
 from chronosd import SkipRetry, Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 ledger = Ledger.of_environment()
 
 async def work(task: Task[dict]) -> None:

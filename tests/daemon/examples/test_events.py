@@ -14,8 +14,8 @@ import uvicorn
 from starlette.applications import Starlette
 
 from chronosd import AsyncClient, Client, connect
-from tests.support.daemon import Daemon
-from tests.support.documents import blocks, execute
+from tests.support.daemons.daemon import Daemon
+from tests.support.manual.documents import blocks, execute
 from tests.support.waiting import LONG_S
 
 HANDLERS = """

@@ -15,7 +15,7 @@ import psutil
 from chronosd.client.client import Client
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import State
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -30,11 +30,11 @@ from chronosd.testing import (
     run,
     run_async,
 )
-from tests.support.application import run_pytest
-from tests.support.daemon import Daemon
-from tests.support.django_project import manage
-from tests.support.documents import DOCUMENTS, SERVER, blocks, execute
-from tests.support.terminal import Terminal
+from tests.support.apps.application import run_pytest
+from tests.support.apps.django_project import manage
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.terminal import Terminal
+from tests.support.manual.documents import DOCUMENTS, SERVER, blocks, execute
 from tests.support.waiting import LONG_S, wait_until
 
 JOBS = """

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.documents import blocks
-from tests.support.ports import free_ports
-from tests.support.systemd import Machine
+from tests.support.daemons.systemd import Machine
+from tests.support.manual.documents import blocks
+from tests.support.servers.ports import free_ports
 from tests.support.waiting import LONG_S, wait_until
 
 PRELUDE = f"""

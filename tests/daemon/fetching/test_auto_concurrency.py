@@ -13,7 +13,7 @@ from chronosd import TaskFailed, Worker, log
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.decide import MAX_REQUEUES
 from chronosd.ipc.costs import Costs
-from tests.support.ledger import VARIABLE
+from tests.support.apps.ledger import VARIABLE
 from tests.support.waiting import LONG_S, wait_until
 
 KINDS = (
@@ -31,7 +31,7 @@ KINDS = (
     "polls_for",
     "spins_for",
 )
-MODULE = "tests.support.cpu_handlers"
+MODULE = "tests.support.apps.cpu_handlers"
 
 
 @pytest.fixture

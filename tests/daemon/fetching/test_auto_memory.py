@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from chronosd.ipc.reservations import Reservations
-from tests.support import containers
+from tests.support.daemons import containers
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.userns
@@ -21,7 +21,7 @@ KINDS = ("holds", "holds_later", "holds_in_child", "holds_until_released", "list
 @pytest.fixture
 def make(daemon):
     def make_daemon(args=(), **keys):
-        handlers = {kind: f"tests.support.memory_handlers:{kind}" for kind in KINDS}
+        handlers = {kind: f"tests.support.apps.memory_handlers:{kind}" for kind in KINDS}
         defaults = {"handlers": handlers, "workers": 2, "concurrency": "auto", "log": {"format": "json"}}
         return daemon(args=args, config=defaults | keys)
 
@@ -90,7 +90,7 @@ def test_pools_and_the_workers_of_a_reload_share_the_memory(make, client, launch
 def test_a_reload_waits_until_tasks_have_made_room_for_the_application(
     make, client, launcher, keys, least_mib
 ):
-    running = make(workers=1, lifespan="tests.support.memory_handlers:lifespan", **keys)
+    running = make(workers=1, lifespan="tests.support.apps.memory_handlers:lifespan", **keys)
     (running.directory / "ballast").write_text("75")
     enqueue(client, "holds_until_released", 1, 300)
     running.start(launcher=launcher)

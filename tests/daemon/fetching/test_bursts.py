@@ -11,7 +11,7 @@ from tests.support.waiting import wait_until
 
 HANDLERS = """
 import threading
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 ledger = Ledger.of_environment()
 
 def hold(task):

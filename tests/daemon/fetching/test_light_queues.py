@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.monitor import Monitor
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.daemons.wakeups import wait_for_wakeup
+from tests.support.servers.monitor import Monitor
 from tests.support.waiting import wait_until
-from tests.support.wakeups import wait_for_wakeup
 
 
 def test_an_idle_worker_waits_for_work_in_all_of_its_queues(

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 
 from chronosd import Client
 from chronosd.broker.tasks.limits import BURST_S
-from tests.support.daemon import MakeDaemon
-from tests.support.ledger import Ledger
-from tests.support.limits import most_at_once
-from tests.support.queue_view import QueueView
+from tests.support.apps.ledger import Ledger
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.wakeups import wait_for_wakeup
+from tests.support.queues.limits import most_at_once
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
-from tests.support.wakeups import wait_for_wakeup
 
 
 def enqueue(client: Client, count: int, **args: object) -> list[str]:

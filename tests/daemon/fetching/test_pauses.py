@@ -9,9 +9,9 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.inspector.inspector import Inspector
-from tests.support.daemon import MakeDaemon
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import wait_until
 
 QUEUES = {"default": 1, "mail": 3}

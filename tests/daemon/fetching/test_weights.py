@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.waiting import wait_until
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}

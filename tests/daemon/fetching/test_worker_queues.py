@@ -11,10 +11,10 @@ import psutil
 
 from chronosd.broker.tasks.limits import BURST_S
 from chronosd.ipc.board import Cell
-from tests.support.limits import most_at_once
+from tests.support.daemons.wakeups import wait_for_wakeup
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
+from tests.support.queues.limits import most_at_once
 from tests.support.waiting import wait_until
-from tests.support.wakeups import wait_for_wakeup
-from tests.support.worker import MakeWorker, WorkerProcess
 
 COUNT = """
 async def count(task: Task[dict[str, Any]]) -> None:

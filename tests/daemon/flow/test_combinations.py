@@ -10,15 +10,15 @@ from chronosd import Chain, Client, DuplicateTask, Group, Inspector
 from chronosd.broker.message import Message, encode
 from chronosd.task import State
 from chronosd.values.payload import encode_args
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 HANDLERS = """
 import asyncio, os
 from chronosd import RetryIn, SkipRetry
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -16,7 +16,7 @@ from chronosd.broker.commands import script
 from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.ipc.tally import ends
 from chronosd.task import State
-from tests.support import scrape
+from tests.support.interfaces import scrape
 from tests.support.waiting import wait_until
 
 HANDLERS = """
@@ -160,7 +160,7 @@ def test_nothing_starts_after_its_expiry_when_all_daemons_were_down_or_a_worker_
 BROKEN = """
     import logging
     from chronosd import RetryIn, SkipRetry, Task
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

@@ -16,13 +16,13 @@ from itertools import count
 
 from chronosd import Client
 from tests.conftest import connect
-from tests.support.queue_view import QueueView
-from tests.support.replication import cut_off_replicas, replicated
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.replication import cut_off_replicas, replicated
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import asyncio, contextlib, random, time
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -11,7 +11,7 @@ from tests.support.waiting import LONG_S, wait_until
 HANDLERS = """
 import time
 from chronosd import RetryIn
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

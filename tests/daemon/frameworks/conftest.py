@@ -8,8 +8,8 @@ import httpx
 import pytest
 import yaml
 
-from tests.support.django_project import manage
-from tests.support.documents import blocks
+from tests.support.apps.django_project import manage
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -1,6 +1,6 @@
 """The recipes of the page "celery": its examples are one module, and its sessions one doctest."""
 
-from tests.support.documents import blocks
+from tests.support.manual.documents import blocks
 from tests.support.waiting import wait_until
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.daemon.frameworks.conftest import poll
-from tests.support.django_project import manage, run_in_project, write_project
+from tests.support.apps.django_project import manage, run_in_project, write_project
 from tests.support.waiting import LONG_S
 
 FURTHER_TASKS = """

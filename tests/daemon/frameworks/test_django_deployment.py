@@ -8,8 +8,8 @@ from urllib.parse import quote
 import pytest
 
 from chronosd import Inspector, State
-from tests.support.daemon import Daemon
-from tests.support.django_project import manage
+from tests.support.apps.django_project import manage
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S, wait_until
 
 PROJECT = {
@@ -42,7 +42,7 @@ PROJECT = {
         from urllib.parse import quote
         from chronosd import current_task, handler
         from django.conf import settings
-        from tests.support.ledger import Ledger
+        from tests.support.apps.ledger import Ledger
 
         task = partial(handler, retry_on=())
         ledger = Ledger.of_environment()

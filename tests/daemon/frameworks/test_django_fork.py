@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.django_project import write_project
+from tests.support.apps.django_project import write_project
 from tests.support.waiting import LONG_S
 
 SETTINGS = """

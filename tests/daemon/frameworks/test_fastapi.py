@@ -3,7 +3,7 @@
 import pytest
 
 from tests.daemon.frameworks.conftest import poll
-from tests.support.documents import blocks
+from tests.support.manual.documents import blocks
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.databases]
 

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from chronosd import TaskFailed
-from tests.support.documents import blocks
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 PROBES = """

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd import State
-from tests.support.documents import DOCUMENTS, blocks
+from tests.support.manual.documents import DOCUMENTS, blocks
 from tests.support.waiting import LONG_S, wait_until
 
 SECTION = "SQLAlchemy's `scoped_session`"

@@ -4,8 +4,8 @@ import sqlite3
 from contextlib import closing
 
 from chronosd import task_uuid
-from tests.support.django_project import run_in_project
-from tests.support.documents import blocks
+from tests.support.apps.django_project import run_in_project
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 SETTINGS = f"""

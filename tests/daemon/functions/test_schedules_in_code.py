@@ -15,7 +15,7 @@ HANDLERS = """
 import pathlib, time
 from datetime import date
 from chronosd import current_task, handler
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 while pathlib.Path(__file__).with_name("slow import").exists():

@@ -9,8 +9,8 @@ import pytest
 
 from chronosd import Chain, State
 from chronosd.testing import RecordingClient, make_task
-from tests.support import limited_jobs as jobs
-from tests.support.forms import FORMS, client_in_form
+from tests.support.apps import limited_jobs as jobs
+from tests.support.daemons.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 

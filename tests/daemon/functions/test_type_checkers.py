@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.example_modules import write_examples
+from tests.support.daemons.daemon import ROOT
+from tests.support.manual.example_modules import write_examples
 
 pytestmark = pytest.mark.timeout(600)
 

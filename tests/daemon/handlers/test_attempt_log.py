@@ -11,7 +11,7 @@ import pytest
 
 from chronosd import Client, Inspector, State
 from chronosd.broker.tasks.task_log import MAX_BYTES, MAX_LINE, MAX_LINES
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S, wait_until
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 
 from chronosd import Client
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S, wait_until
 
 POSTPONING = """

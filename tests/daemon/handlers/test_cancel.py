@@ -12,14 +12,14 @@ import pytest
 from chronosd import AsyncClient, Client, TaskNotFound
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.task import State
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
 import asyncio, os, time
 from chronosd import RetryIn, Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 
@@ -91,7 +91,7 @@ def test_each_state_has_its_end(
     daemon: MakeDaemon, client: Client, queue: QueueView, redis_url: str, namespace: str
 ) -> None:
     kinds = {name: f"handlers:{name}" for name in ("stubborn", "held")}
-    kinds["count"] = "tests.support.jobs:count"
+    kinds["count"] = "tests.support.apps.jobs:count"
     one = daemon(handlers=SOURCE, workers=1, concurrency=6, config={"handlers": kinds}).start()
     sleeps = client.enqueue("count", {"sleep": 600}).id
     again, fails, ignores = (

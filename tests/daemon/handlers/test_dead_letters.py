@@ -12,8 +12,8 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 

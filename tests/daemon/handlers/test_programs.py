@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
 
 HANDLERS = """

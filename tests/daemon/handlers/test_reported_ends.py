@@ -54,7 +54,7 @@ def test_each_end_is_reported_once_with_its_reason(form, daemon, redis_url, name
     url = request.getfixturevalue("cluster").url if form == "cluster" else redis_url
     process = daemon(
         redis_url=url,
-        program=("tests.support.worker_host",) if form == "worker" else ("chronosd", "run"),
+        program=("tests.support.daemons.worker_host",) if form == "worker" else ("chronosd", "run"),
         config={"handlers": ["ending_jobs"]},
         queues={"default": {}, "serial": {"max_in_flight": 1}, "ends": {}},
         concurrency=8,

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 
@@ -77,7 +77,7 @@ def test_no_delay_that_a_handler_asks_for_becomes_a_tight_loop(
     one = daemon(
         handlers="""
         from chronosd import RetryIn, Task
-        from tests.support.ledger import Ledger
+        from tests.support.apps.ledger import Ledger
         ledger = Ledger.of_environment()
         DELAYS = {"negative": -1, "zero": 0, "tiny": 1e-300, "none": None, "nan": float("nan")}
         async def again(task: Task[dict]) -> None:
@@ -130,7 +130,7 @@ def test_a_dead_letter_that_is_run_again_begins_anew_under_its_id(
         import os, signal
         from pathlib import Path
         from chronosd import Task
-        from tests.support.ledger import Ledger
+        from tests.support.apps.ledger import Ledger
         ledger = Ledger.of_environment()
         async def work(task: Task[dict]) -> str:
             with ledger.run(task.id, task.attempt):

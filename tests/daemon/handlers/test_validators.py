@@ -8,8 +8,8 @@ import pytest
 
 from chronosd import Client, TaskFailed
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.queue_view import QueueView
 
 SOURCE = """
 import ctypes, re
@@ -56,7 +56,7 @@ async def error(task: Task[dict[str, str]]) -> None:
     raise HarmfulError(task.args["how"])
 """
 KINDS = ("arguments", "arguments_of_thread", "result", "error")
-HANDLERS = {**{kind: f"handlers:{kind}" for kind in KINDS}, "count": "tests.support.jobs:count"}
+HANDLERS = {**{kind: f"handlers:{kind}" for kind in KINDS}, "count": "tests.support.apps.jobs:count"}
 
 
 @pytest.mark.parametrize("how", ["never ends", "crashes"])

@@ -12,8 +12,8 @@ import pytest
 
 from chronosd.ipc.board import WorkerStatus
 from chronosd.task import State
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import PROMPT_S, wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 
 def result(one: WorkerProcess, task_id: str) -> object:

@@ -9,8 +9,8 @@ import pytest
 
 from chronosd.ipc.board import SlotState
 from chronosd.task import State
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 HANDLERS = """
 class BrokenStr(Exception):

@@ -13,9 +13,9 @@ from chronosd.ipc import tally
 from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
+from tests.support.daemons.wakeups import wait_for_wakeup
+from tests.support.daemons.worker import MakeWorker
 from tests.support.waiting import wait_until
-from tests.support.wakeups import wait_for_wakeup
-from tests.support.worker import MakeWorker
 
 HANDLERS = """
 async def ok(task: Task[dict[str, Any]]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from chronosd import Worker, log
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
 MakeWorker = Callable[..., Worker]

@@ -10,7 +10,7 @@ from typing import Any
 
 from chronosd import Client, Inspector
 from tests.daemon.in_process.conftest import StartProgram, output_of
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import wait_until
 
 MakeDaemon = Callable[..., Daemon]
@@ -29,7 +29,7 @@ asyncio.run(main())
 """
 HANDLERS = """
 import os, time
-from tests.support.jobs import ledger
+from tests.support.apps.jobs import ledger
 
 async def hold_loop(task):
     with ledger.run(task.id, task.attempt):

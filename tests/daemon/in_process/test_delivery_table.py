@@ -22,15 +22,15 @@ import pytest
 
 from chronosd import Chain, ChronosError, Client, Group, Inspector, State
 from chronosd.testing import RecordingClient
-from tests.support.daemon import ROOT, Daemon
-from tests.support.delivery_jobs import RUNS
-from tests.support.plain_client import connect
+from tests.support.apps.delivery_jobs import RUNS
+from tests.support.daemons.daemon import ROOT, Daemon
 from tests.support.processes import OF_THE_SESSION, paused
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 FORMS = ("daemon", "worker", "inline")
 CONFIG = {
-    "handlers": ["tests.support.delivery_jobs"],
+    "handlers": ["tests.support.apps.delivery_jobs"],
     "queues": {"default": {}, "serial": {"max_in_flight": 1}},
     "declarations": False,  # or the client would reject wrong arguments
     "retry": {"base": "10ms", "cap": "10ms"},
@@ -91,7 +91,7 @@ def forms(server, tmp_path_factory) -> Iterator[Callable[[str], Form]]:
 def start(name: str, stack: ExitStack, directory: Path, url: str, **keys: Any) -> Form:
     runs_file, namespace = directory / "runs", f"t{uuid.uuid4().hex}"
     runs_file.touch()
-    program = ("tests.support.worker_host",) if name == "worker" else ("chronosd", "run")
+    program = ("tests.support.daemons.worker_host",) if name == "worker" else ("chronosd", "run")
     given = {"config": CONFIG | keys, "env": {RUNS: str(runs_file)}, "program": program}
     process = stack.enter_context(Daemon(directory, redis_url=url, namespace=namespace, **given))
     if name == "inline":

@@ -9,10 +9,10 @@ import pytest
 
 from chronosd import Inspector
 from tests.daemon.in_process.conftest import StartProgram, output_of
-from tests.support.cluster import Cluster
-from tests.support.django_project import write_project
-from tests.support.other_systems import NOT_LINUX
-from tests.support.proxy import Proxy
+from tests.support.apps.django_project import write_project
+from tests.support.daemons.other_systems import NOT_LINUX
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 TOUR = """

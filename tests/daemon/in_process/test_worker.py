@@ -34,9 +34,9 @@ from chronosd.in_process import engine
 from chronosd.supervisor.in_process import InProcessSupervisor
 from chronosd.worker import loop as worker_loop
 from tests.daemon.in_process.conftest import MakeWorker
-from tests.support.outboxes import Shop
-from tests.support.proxy import Proxy
-from tests.support.sentinels import Sentinels
+from tests.support.apps.outboxes import Shop
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 events: list[Any] = []

@@ -5,10 +5,10 @@ import json
 import httpx
 import pytest
 
-from tests.support.documents import blocks
-from tests.support.ports import free_ports
+from tests.support.daemons.running import Application
+from tests.support.manual.documents import blocks
 from tests.support.processes import wait_gone
-from tests.support.running import Application
+from tests.support.servers.ports import free_ports
 from tests.support.waiting import LONG_S
 
 HANDLERS = """

@@ -20,10 +20,10 @@ import redis as redis_py
 from chronosd import Client
 from chronosd.broker.message import decode
 from chronosd.task import State
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.scrape import Scraper, address, scrape, total
 from tests.support.processes import busy_workers
-from tests.support.queue_view import QueueView
-from tests.support.scrape import Scraper, address, scrape, total
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 SECONDS = float(os.environ.get("CHRONOSD_TEST_SCRAPE_S", "5"))

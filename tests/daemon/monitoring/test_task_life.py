@@ -13,9 +13,9 @@ from typing import Any
 
 from chronosd import Client, Inspector
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
-from tests.support.scrape import address, get
+from tests.support.daemons.daemon import Daemon
+from tests.support.interfaces.scrape import address, get
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"

@@ -10,7 +10,7 @@ from opentelemetry import trace as api
 from opentelemetry.sdk.trace import TracerProvider
 
 from chronosd import Client, trace
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
 
 HANDLERS = """

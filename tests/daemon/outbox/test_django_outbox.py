@@ -7,8 +7,8 @@ from pathlib import Path
 
 from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.support.daemon import ROOT, Daemon
-from tests.support.django_outbox import python as python
+from tests.support.apps.django_outbox import python as python
+from tests.support.daemons.daemon import ROOT, Daemon
 from tests.support.waiting import wait_until
 
 SAVE = """

@@ -17,9 +17,9 @@ from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.conftest import connect as connect_redis
-from tests.support.daemon import ROOT
-from tests.support.databases import Database, database
+from tests.support.daemons.daemon import ROOT
 from tests.support.processes import OF_THE_SESSION
+from tests.support.servers.databases import Database, database
 from tests.support.waiting import LONG_S, wait_until
 
 SERVERS = [pytest.param(kind, marks=pytest.mark.databases) for kind in ("postgresql", "mysql")]
@@ -120,7 +120,7 @@ def test_each_order_has_its_task_once_while_writers_relays_and_redis_are_killed(
 ) -> None:
     words = (shop.kind, shop.folder, fresh_server.url, namespace, str(outbox_seconds))
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.support.shop", *words],
+        [sys.executable, "-m", "tests.support.apps.shop", *words],
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from chronosd import Inspector
 from chronosd.client.outbox.relay import Relay
 from chronosd.contrib.outbox import Outbox
-from tests.support.outboxes import ASYNC, drivers, result, rows, url_of
-from tests.support.outboxes import shop as shop
-from tests.support.outboxes import sqlite as sqlite
+from tests.support.apps.outboxes import ASYNC, drivers, result, rows, url_of
+from tests.support.apps.outboxes import shop as shop
+from tests.support.apps.outboxes import sqlite as sqlite
 from tests.support.waiting import LONG_S, wait_until
 
 ARGS = {"note": "100 %s ? :p1 $1 '; -- Zoë"}
@@ -206,7 +206,7 @@ def test_a_daemon_relays_with_the_async_engine_of_its_handlers(shop, driver, dae
         workers=1,
         lifespan="handlers:lifespan",
         outbox={"connect": "handlers:connect", "every": "100ms"},
-        config={"handlers": {"order": "handlers:order", "count": "tests.support.jobs:count"}},
+        config={"handlers": {"order": "handlers:order", "count": "tests.support.apps.jobs:count"}},
     ).start()
     client.enqueue("order")
     wait_until(lambda: one.ledger.ends() and not rows(shop), what="the relayed task")

@@ -2,9 +2,9 @@
 
 from contextlib import closing
 
-from tests.support.django_project import manage, write_project
-from tests.support.outboxes import Shop
-from tests.support.pools import HEAVY, TWO_POOLS
+from tests.support.apps.django_project import manage, write_project
+from tests.support.apps.outboxes import Shop
+from tests.support.daemons.pools import HEAVY, TWO_POOLS
 from tests.support.waiting import wait_until
 
 DISTANT_DATABASE = """

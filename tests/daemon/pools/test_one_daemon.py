@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.pools import HEAVY, TWO_POOLS, pool_serving, pools_by_pid, sizes, wait_for
+from tests.support.daemons.pools import HEAVY, TWO_POOLS, pool_serving, pools_by_pid, sizes, wait_for
 from tests.support.waiting import wait_until
 
 APPLICATION = """

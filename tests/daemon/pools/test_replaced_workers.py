@@ -1,7 +1,7 @@
 """Replaced workers that still run long tasks hold up no other pool."""
 
-from tests.support.kinds import KINDS
-from tests.support.pools import HEAVY, TWO_POOLS, wait_for
+from tests.support.apps.kinds import KINDS
+from tests.support.daemons.pools import HEAVY, TWO_POOLS, wait_for
 from tests.support.processes import gone
 from tests.support.waiting import wait_until
 

@@ -7,9 +7,9 @@ import shlex
 import pytest
 
 from chronosd import Inspector
-from tests.support.daemon import Daemon
-from tests.support.documents import DOCUMENTS
-from tests.support.pools import TWO_POOLS, wait_for
+from tests.support.daemons.daemon import Daemon
+from tests.support.daemons.pools import TWO_POOLS, wait_for
+from tests.support.manual.documents import DOCUMENTS
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.daemon.recovery import test_finished, test_killed_daemon
 from tests.daemon.reload import test_reload_code
 from tests.daemon.systemd import test_systemd_life
-from tests.support import shapes
+from tests.support.daemons import shapes
 
 
 @pytest.fixture(autouse=True, params=["pools", "preload"])

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from tests.support.browser import expect, log_in
-from tests.support.pools import HEAVY, TWO_POOLS, sizes, wait_for
-from tests.support.scrape import address, get, scrape, total
+from tests.support.daemons.pools import HEAVY, TWO_POOLS, sizes, wait_for
+from tests.support.interfaces.browser import expect, log_in
+from tests.support.interfaces.scrape import address, get, scrape, total
 from tests.support.waiting import wait_until
 
 

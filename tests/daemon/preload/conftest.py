@@ -2,13 +2,13 @@ import textwrap
 
 import pytest
 
-from tests.support.kinds import KINDS
-from tests.support.running import Application
+from tests.support.apps.kinds import KINDS
+from tests.support.daemons.running import Application
 from tests.support.waiting import wait_until
 
 PRELUDE = """\
 import os, time
-from tests.support.jobs import ledger
+from tests.support.apps.jobs import ledger
 ledger.write("import", "-")
 """
 

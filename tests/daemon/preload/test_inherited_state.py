@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.django_project import write_project
+from tests.support.apps.django_project import write_project
 from tests.support.processes import wait_gone
 from tests.support.waiting import wait_until
 

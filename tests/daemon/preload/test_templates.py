@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.linked_releases import call, daemon_in, deploy
+from tests.support.daemons.linked_releases import call, daemon_in, deploy
 from tests.support.processes import wait_gone
 from tests.support.waiting import wait_until
 

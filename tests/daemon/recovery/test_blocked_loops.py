@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from chronosd import Client
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import wait_until
 
 LEASE_S = 2.0
@@ -16,7 +16,7 @@ BLOCK_S = 3 * LEASE_S
 SOURCE = """
 import asyncio, math, re, time
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -7,14 +7,14 @@ import signal
 from collections.abc import Callable
 
 from chronosd import Client
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 HOOK = """
 import os, signal
 from chronosd.ipc.board import Board
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

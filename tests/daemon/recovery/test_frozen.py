@@ -12,9 +12,9 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import State
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.processes import paused
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 LEASE_S = 2.0
@@ -23,7 +23,7 @@ LEASES = {"recover_min_idle": "2s", "heartbeat_interval": "300ms", "recover_inte
 SOURCE = """
 import asyncio, os, time
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 HOST = os.environ["HOST"]

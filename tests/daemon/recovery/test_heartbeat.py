@@ -9,8 +9,8 @@ import time
 from collections import Counter
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 LEASE_S = 1.5

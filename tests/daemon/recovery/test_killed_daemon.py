@@ -12,9 +12,9 @@ import pytest
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 ROUNDS = int(os.environ.get("CHRONOSD_TEST_ROUNDS", "4"))

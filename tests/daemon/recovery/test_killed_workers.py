@@ -13,9 +13,9 @@ import psutil
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import busy_workers
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 

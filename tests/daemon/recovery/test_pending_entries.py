@@ -14,9 +14,9 @@ import pytest
 
 from chronosd import Client
 from chronosd.supervisor.processes.run_directory import RunDirectory
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
 from tests.support.processes import wait_gone
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 LEASES = {"recover_min_idle": "1s", "heartbeat_interval": "300ms", "recover_interval": "300ms"}

@@ -11,15 +11,15 @@ import pytest
 from chronosd import Client
 from chronosd.broker.tasks.decide import MAX_REQUEUES
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.daemons.worker import WorkerProcess
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
-from tests.support.worker import WorkerProcess
 
 SOURCE = """
 import asyncio, ctypes, os, signal, time
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 
@@ -54,7 +54,7 @@ CONFIG = {
     "retry": {"base": "100ms", "cap": "200ms"},
     "handlers": {
         **{kind: f"handlers:{kind}" for kind in ("segfault", "in_thread", "in_thread_later", "oom", "lasts")},
-        **{kind: f"tests.support.jobs:{kind}" for kind in ("count", "block")},
+        **{kind: f"tests.support.apps.jobs:{kind}" for kind in ("count", "block")},
     },
 }
 

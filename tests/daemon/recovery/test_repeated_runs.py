@@ -16,9 +16,9 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Retained
 from chronosd.broker.tasks.recover import Recovered, recover
 from chronosd.task import State
-from tests.support.bench import Bench
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 LEASES = {"recover_min_idle": "1500ms", "heartbeat_interval": "300ms", "recover_interval": "300ms"}

@@ -15,9 +15,9 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerUnavailable
 from tests.conftest import connect
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone, paused, wait_gone
-from tests.support.proxy import Proxy
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 

@@ -10,16 +10,16 @@ from pathlib import Path
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
 from tests.support.processes import wait_gone
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 HOLD = """
     import asyncio
     from pathlib import Path
 
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

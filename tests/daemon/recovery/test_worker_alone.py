@@ -14,8 +14,8 @@ from chronosd.ipc.board import Cell, SlotState
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
 from chronosd.worker.state import isolation
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 PUT_OFF = "task postponed, it has to run alone"
 HANDLERS = """

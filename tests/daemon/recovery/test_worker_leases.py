@@ -10,8 +10,8 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, finish
 from chronosd.ipc.board import Cell, SlotState
 from chronosd.task import State
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 GONE = "task is not in redis: another worker has ended it, or redis has lost it"
 

@@ -5,8 +5,8 @@ import textwrap
 
 import pytest
 
-from tests.support.reloading import kill_children
-from tests.support.running import Application
+from tests.support.daemons.reloading import kill_children
+from tests.support.daemons.running import Application
 from tests.support.waiting import wait_until
 
 HANDLERS = """

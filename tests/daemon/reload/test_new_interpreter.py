@@ -6,7 +6,7 @@
 import pytest
 
 from tests.daemon.reload import test_kept_source, test_reload_code
-from tests.support import shapes
+from tests.support.daemons import shapes
 
 start = test_kept_source.start
 

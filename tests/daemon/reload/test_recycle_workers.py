@@ -9,15 +9,15 @@ from collections import Counter
 from pathlib import Path
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
-from tests.support.kinds import KINDS
-from tests.support.queue_view import QueueView
-from tests.support.reloading import dummy, plan, watched
+from tests.support.apps.kinds import KINDS
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import dummy, plan, watched
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 LEAKING = """
     import asyncio
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
     ledger = Ledger.of_environment()
     kept = []
 

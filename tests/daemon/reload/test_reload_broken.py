@@ -12,10 +12,20 @@ from pathlib import Path
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import (
+    KIND,
+    QUIET,
+    Load,
+    dummy,
+    last_reload,
+    pairs,
+    plan,
+    watched,
+    write_version,
+)
 from tests.support.processes import wait_gone
-from tests.support.queue_view import QueueView
-from tests.support.reloading import KIND, QUIET, Load, dummy, last_reload, pairs, plan, watched, write_version
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 BROKEN = {
@@ -87,7 +97,7 @@ def test_an_import_that_hangs_ends_the_reload_when_its_time_is_over(daemon: Make
 STAGE = """
     import contextlib, os, signal, sys, time
     from pathlib import Path
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
     ledger = Ledger.of_environment()
     HERE = Path(__file__).parent
     NEW = (b"chronosd: worker 1", b"chronosd: template")

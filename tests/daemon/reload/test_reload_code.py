@@ -7,9 +7,9 @@ import time
 from collections import Counter
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.reloading import KIND, QUIET, Load, last_reload, pairs, watched, write_version
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import KIND, QUIET, Load, last_reload, pairs, watched, write_version
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 ROUNDS = 30
@@ -48,7 +48,7 @@ def test_thirty_reloads_in_a_row_under_load_lose_nothing_and_each_runs_its_code(
 def test_a_changed_module_that_the_handlers_import_is_new_as_well(daemon: MakeDaemon, client: Client) -> None:
     """gunicorn #606: modules imported in the parent stay what they were."""
     one = daemon(handlers="from inner import version\n", workers=1, config={"handlers": KIND})
-    source = "from tests.support.ledger import Ledger\nledger = Ledger.of_environment()\n"
+    source = "from tests.support.apps.ledger import Ledger\nledger = Ledger.of_environment()\n"
     source += "async def version(task):\n    ledger.write('start', task.id, 0, '{}')\n"
     (one.directory / "inner.py").write_text(source.format("first"))
     one.start()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.reloading import last_reload
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.daemons.reloading import last_reload
 from tests.support.waiting import PROMPT_S, wait_until
 
 

@@ -6,8 +6,13 @@ import zipfile
 
 import pytest
 
-from tests.support.environments import LIBRARY_VERSION, SITE_PACKAGES, create_environment, install_library
-from tests.support.running import Application
+from tests.support.daemons.environments import (
+    LIBRARY_VERSION,
+    SITE_PACKAGES,
+    create_environment,
+    install_library,
+)
+from tests.support.daemons.running import Application
 
 SHOP = f"import os, shutil, sys\n{LIBRARY_VERSION}\ndef run(task): return eval(task.args)\n"
 DEPLOYED = "RELEASE, library_version()"

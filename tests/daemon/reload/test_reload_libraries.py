@@ -7,11 +7,11 @@ import signal
 import psutil
 import pytest
 
-from tests.support.daemon import ROOT
-from tests.support.environments import LIBRARY_VERSION, create_environment, install_library
-from tests.support.reloading import kill_children
-from tests.support.running import Application
-from tests.support.scrape import address, get
+from tests.support.daemons.daemon import ROOT
+from tests.support.daemons.environments import LIBRARY_VERSION, create_environment, install_library
+from tests.support.daemons.reloading import kill_children
+from tests.support.daemons.running import Application
+from tests.support.interfaces.scrape import address, get
 from tests.support.waiting import wait_until
 
 HANDLERS = f"import os, sys, time\n{LIBRARY_VERSION}\ndef run(task): return eval(task.args)\n"
@@ -126,7 +126,7 @@ def test_the_supervisor_logs_in_with_the_deployed_credential_provider(start, sit
     provider = tmp_path / "code/login.py"
     provider.parent.mkdir()
     provider.write_text(
-        f"import setproctitle\nfrom tests.support.jobs import ledger\n{LIBRARY_VERSION}\n"
+        f"import setproctitle\nfrom tests.support.apps.jobs import ledger\n{LIBRARY_VERSION}\n"
         "def get():\n"
         "    ledger.write(setproctitle.getproctitle().split()[1], library_version())\n"
         "    return 'default', 'any'\n"

@@ -12,9 +12,9 @@ import yaml
 
 from chronosd import Client
 from chronosd.broker.keys import GROUP
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.reloading import dummy, last_reload
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import dummy, last_reload
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 
@@ -67,9 +67,9 @@ def test_a_removed_queue_keeps_what_it_has_and_resumes_when_it_is_put_back(
 
 def test_a_removed_kind_with_waiting_tasks_is_named(daemon: MakeDaemon, client: Client) -> None:
     kinds = {
-        "count": "tests.support.jobs:count",
-        "noop": "tests.support.jobs:noop",
-        "sync": "tests.support.jobs:sync",
+        "count": "tests.support.apps.jobs:count",
+        "noop": "tests.support.apps.jobs:noop",
+        "sync": "tests.support.apps.jobs:sync",
     }
     one = daemon(workers=1, config={"handlers": kinds}).start()
     for _ in range(3):

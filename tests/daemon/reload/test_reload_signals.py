@@ -14,10 +14,10 @@ import psutil
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import KIND, dummy, pairs, plan, write_version
 from tests.support.processes import gone
-from tests.support.queue_view import QueueView
-from tests.support.reloading import KIND, dummy, pairs, plan, write_version
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 ROUNDS = int(os.environ.get("CHRONOSD_TEST_ROUNDS", "5"))

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.reloading import dummy, plan
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.daemons.reloading import dummy, plan
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -12,17 +12,17 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.inspector.inspector import Inspector
-from tests.support.bench import Bench
-from tests.support.clocks import Clock
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.schedules import fired, keys, last, make, once, scheduler, server_now
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.faults.clocks import Clock
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
+from tests.support.queues.schedules import fired, keys, last, make, once, scheduler, server_now
 from tests.support.waiting import LONG_S, wait_until
 
 HANG = """
     import asyncio
 
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

@@ -9,13 +9,13 @@ from collections import Counter
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import MakeDaemon
+from tests.support.daemons.daemon import MakeDaemon
 from tests.support.processes import paused
-from tests.support.queue_view import QueueView
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
 
 MARK = """
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

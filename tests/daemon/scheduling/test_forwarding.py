@@ -14,9 +14,9 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.finish import Retried
 from chronosd.task import State
 from chronosd.values.payload import encode_args
-from tests.support.bench import Bench
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 

@@ -12,8 +12,8 @@ from chronosd.broker.tasks.polling import LEASE_MS
 from chronosd.config.load import load
 from chronosd.ipc.board import Board, Cell
 from chronosd.supervisor.maintenance.polling import PollingLease
-from tests.support.monitor import Monitor
 from tests.support.processes import paused
+from tests.support.servers.monitor import Monitor
 from tests.support.waiting import LONG_S, wait_until
 
 QUEUES = {

@@ -14,9 +14,9 @@ import pytest
 import redis as redis_py
 
 from chronosd import Client, Inspector
-from tests.support.clocks import Clock
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.faults.clocks import Clock
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 SECONDS = float(os.environ.get("CHRONOSD_TEST_SCHEDULE_S", "10"))
@@ -26,7 +26,7 @@ KILL_EVERY_S = 7.0
 TICK = """
     import asyncio, os
 
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

@@ -15,12 +15,12 @@ import pytest
 from chronosd import Client, DuplicateTask, Inspector, State, TaskFailed
 from chronosd.broker.keys import Namespace
 from chronosd.worker.state.connections import CYCLE_TIMEOUT_S
-from tests.support.cluster import Cluster
-from tests.support.daemon import Daemon
-from tests.support.five_steps import HANDLERS, KINDS, PARTS, five_steps
-from tests.support.limits import most_at_once
+from tests.support.daemons.daemon import Daemon
 from tests.support.processes import paused
-from tests.support.proxy import Proxy
+from tests.support.queues.five_steps import HANDLERS, KINDS, PARTS, five_steps
+from tests.support.queues.limits import most_at_once
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 
@@ -189,7 +189,7 @@ def test_dead_letters_are_followed_by_a_task_on_another_node(
 
 
 TICK = """
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

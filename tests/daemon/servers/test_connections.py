@@ -12,10 +12,10 @@ from chronosd import Client
 from chronosd.broker.admin import inspect
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.tasks import consume, settle
-from tests.support.bench import Bench
-from tests.support.daemon import MakeDaemon
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.conftest import connect
-from tests.support.cluster import Cluster
+from tests.support.servers.cluster import Cluster
 from tests.support.waiting import wait_until
 
 PROVIDER = """

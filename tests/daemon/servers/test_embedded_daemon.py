@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from chronosd import BrokerUnavailable, Client
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone, wait_gone
 from tests.support.waiting import wait_until
 

@@ -4,8 +4,8 @@ import pytest
 
 from chronosd import Client
 from tests.conftest import connect
-from tests.support.cluster import PRIMARIES, Cluster
-from tests.support.sentinels import Sentinels
+from tests.support.servers.cluster import PRIMARIES, Cluster
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -15,8 +15,8 @@ import pytest
 from chronosd import Chain, Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.conftest import connect
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
 
 GONE = "task is not in redis: another worker has ended it, or redis has lost it"

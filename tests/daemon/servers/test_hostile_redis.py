@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.proxy import Mode, Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Mode, Proxy
 from tests.support.waiting import TOLERANCE, wait_until
 
 MODES: tuple[Mode, ...] = ("mute", "drip", "reset")

@@ -12,8 +12,8 @@ from chronosd.cli.main import main
 from chronosd.config.load import parse
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
-from tests.support.cluster import Cluster
-from tests.support.visitor import Visitor
+from tests.support.interfaces.visitor import Visitor
+from tests.support.servers.cluster import Cluster
 from tests.support.waiting import LONG_S, wait_until
 
 SHARED = ("queues", "paused", "daemons", "actions")

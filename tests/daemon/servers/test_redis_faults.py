@@ -24,8 +24,8 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
 from tests.conftest import connect
-from tests.support.daemon import Daemon
-from tests.support.proxy import Proxy
+from tests.support.daemons.daemon import Daemon
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 LASTS_S = 0.8

@@ -13,8 +13,8 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.task import State
 from tests.conftest import connect
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import TOLERANCE, wait_until
 
 

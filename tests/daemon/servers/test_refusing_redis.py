@@ -14,9 +14,9 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.errors import BrokerError
 from chronosd.task import State
 from tests.conftest import connect
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import wait_until
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from chronosd import Client
 from tests.conftest import connect
-from tests.support.daemon import Daemon
-from tests.support.sentinels import Sentinels
+from tests.support.daemons.daemon import Daemon
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -3,7 +3,7 @@
 import json
 
 from chronosd import Client
-from tests.support.plain_client import connect
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """

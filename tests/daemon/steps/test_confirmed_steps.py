@@ -3,12 +3,12 @@
 from chronosd import Client
 from tests.conftest import connect
 from tests.support.processes import paused
-from tests.support.queue_view import QueueView
-from tests.support.replication import replicated
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.replication import replicated
 from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -11,7 +11,7 @@ from tests.support.waiting import LONG_S, wait_until
 LEASE_S = 2
 SOURCE = """
 import asyncio, os, time
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

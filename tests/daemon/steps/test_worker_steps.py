@@ -12,10 +12,10 @@ from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.message import decode
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.proxy import Proxy
+from tests.support.daemons.daemon import Daemon
+from tests.support.daemons.worker import MakeWorker
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
-from tests.support.worker import MakeWorker
 
 HANDLERS = """
 def _call(task, name):
@@ -138,7 +138,7 @@ def loses(task: Task[Any]) -> None:
 KILLED = """
 import os, signal
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

@@ -11,9 +11,9 @@ import redis as redis_py
 
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import SET_STATES, State
-from tests.support.daemon import MakeDaemon
-from tests.support.golden import NAMES, Loaded
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.golden import NAMES, Loaded
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 LEASES = {"recover_min_idle": "1s", "heartbeat_interval": "300ms", "recover_interval": "300ms"}
@@ -22,7 +22,7 @@ HANDLERS = """
     import json
     from typing import Any
     from chronosd import SkipRetry, Task
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

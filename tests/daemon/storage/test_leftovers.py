@@ -18,11 +18,11 @@ from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.loop import MaintenanceLoop
 from chronosd.supervisor.processes.blame import Settlement
 from chronosd.task import State
-from tests.support.bench import Bench
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
+from tests.support.queues.bench import Bench
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 EVERY_END = """
 from dataclasses import dataclass

@@ -18,8 +18,8 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.task import State
 from tests.conftest import connect
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, wait_until
 
 COUNT = int(os.environ.get("CHRONOSD_KEPT_TASKS", "4000"))

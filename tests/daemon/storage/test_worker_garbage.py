@@ -12,9 +12,9 @@ import pytest
 from chronosd import Group
 from chronosd.ipc.board import Cell
 from chronosd.task import State
-from tests.support.garbage import nested_groups
+from tests.support.daemons.worker import MakeWorker
+from tests.support.faults.garbage import nested_groups
 from tests.support.waiting import wait_until
-from tests.support.worker import MakeWorker
 
 HANDLERS = """
 async def probe(task: Task[Any]) -> None:

@@ -13,9 +13,9 @@ import time
 from pathlib import Path
 
 from chronosd import Client
-from tests.support.daemon import MakeDaemon
-from tests.support.queue_view import QueueView
-from tests.support.reloading import KIND, dummy, write_version
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.daemons.reloading import KIND, dummy, write_version
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
@@ -46,7 +46,7 @@ def test_a_reload_that_hangs_in_an_import_makes_way_for_the_one_that_mends_it(
 
 SUBPROCESS = """
     import asyncio, subprocess
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
     ledger = Ledger.of_environment()
 
     async def run(task):
@@ -103,7 +103,7 @@ def test_no_child_of_hundreds_hangs_whatever_the_supervisor_was_doing(
 
 
 LOUD = """
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
     ledger = Ledger.of_environment()
 
     async def loud(task):

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 HANDLERS = """
 import asyncio, concurrent.futures, contextlib, os, subprocess, time
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 own_pool = concurrent.futures.ThreadPoolExecutor()
@@ -80,7 +80,7 @@ def test_a_stop_gives_an_ordered_key_to_another_host_only_after_its_threads_have
     threads = ("default_thread", "own_thread")
     lines = [[client.enqueue(kind, {}, key=kind, max_retry=0).id for _ in range(2)] for kind in threads]
     wait_until(lambda: len(stopping.ledger.starts()) == 2, what="the threads")
-    quick = dict.fromkeys(threads, "tests.support.jobs:count")
+    quick = dict.fromkeys(threads, "tests.support.apps.jobs:count")
     other = daemon(config={"handlers": quick, "queues": CONFIG["queues"]}).start()
     assert stopping.stop() == 0
     wait_until(lambda: len(other.ledger.ends()) == 4, what="all tasks on the other host")

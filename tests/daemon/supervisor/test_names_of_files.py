@@ -7,7 +7,7 @@ from pathlib import Path
 
 from chronosd import Inspector
 from chronosd.supervisor.processes.worker import EXIT_BAD_CONFIG
-from tests.support.daemon import Daemon
+from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S, wait_until
 
 NAME = os.fsdecode(b"caf\xe9")

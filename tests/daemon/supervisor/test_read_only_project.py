@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
+from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import OBEYING
 from tests.support.waiting import LONG_S, wait_until
 

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 HANDLERS = """
 import asyncio, os, subprocess, tempfile, time
 from chronosd import SkipRetry
-from tests.support.jobs import ledger
+from tests.support.apps.jobs import ledger
 
 SHARED = tempfile.TemporaryDirectory(prefix="shared", dir=".")
 COMMAND = ["sleep", "600"]

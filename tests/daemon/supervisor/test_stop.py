@@ -9,9 +9,9 @@ import time
 from collections import Counter
 
 from chronosd import Client
-from tests.support.daemon import Daemon, MakeDaemon
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import PROMPT_S, wait_until
 
 

@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 from chronosd.supervisor.processes import fork
-from tests.support.daemon import ROOT, Daemon, MakeDaemon
+from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.processes import gone, wait_gone
-from tests.support.proxy import Proxy
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
@@ -34,7 +34,7 @@ def dummies(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[MakeDaem
             namespace=namespace,
             config=config,
             env={"DUMMY": plan, **(env or {})},
-            program=("tests.support.dummy",),
+            program=("tests.support.daemons.dummy",),
         )
         made.append(one)
         return one
@@ -219,7 +219,7 @@ def test_the_workers_die_with_their_supervisor(dummies: MakeDaemon) -> None:
 def test_a_launcher_that_ignores_sigchld_hides_no_death(dummies: MakeDaemon) -> None:
     # `trap '' CHLD` in a shell: the kernel would reap the workers, and waiting for them gives ECHILD.
     daemon = dummies(workers=2)
-    command = f"{sys.executable} -m tests.support.dummy -c {daemon.config_path}"
+    command = f"{sys.executable} -m tests.support.daemons.dummy -c {daemon.config_path}"
     ignoring = f"trap '' CHLD; exec {command} 2>>{daemon.log_path}"
     fork = subprocess.Popen(
         ["bash", "-c", ignoring],

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 
 from chronosd import Client
-from tests.support.daemon import ROOT, Daemon, MakeDaemon
-from tests.support.scrape import address, get
+from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
+from tests.support.interfaces.scrape import address, get
 from tests.support.waiting import LONG_S, wait_until
 
 OLD = "0.0.1"

@@ -11,9 +11,9 @@ import pytest
 
 from chronosd.ipc.board import Cell, SlotState, WorkerStatus
 from chronosd.task import State
+from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.processes import paused
 from tests.support.waiting import PROMPT_S, wait_until
-from tests.support.worker import MakeWorker, WorkerProcess
 
 HANDLERS = """
 async def tick(task: Task[Any]) -> None:

@@ -8,14 +8,14 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.environments import LIBRARY_VERSION, SITE_PACKAGES, install_library
-from tests.support.reloading import KIND, Load
+from tests.support.daemons.environments import LIBRARY_VERSION, SITE_PACKAGES, install_library
+from tests.support.daemons.reloading import KIND, Load
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.systemd
 HANDLERS = f"""
 import asyncio
-from tests.support.jobs import ledger
+from tests.support.apps.jobs import ledger
 {LIBRARY_VERSION}
 library_version()
 

@@ -10,9 +10,9 @@ from collections import Counter
 import pytest
 
 from chronosd import Client
+from tests.support.daemons.service import MakeService, Service
 from tests.support.processes import gone, wait_gone
-from tests.support.proxy import Proxy
-from tests.support.service import MakeService, Service
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import PROMPT_S, wait_until
 
 pytestmark = pytest.mark.systemd
@@ -199,7 +199,7 @@ def test_handlers_that_cannot_be_loaded_just_now_are_tried_again(
     one.systemctl("start", "--no-block")
     wait_until(lambda: int(one.show("NRestarts")[0]) >= 1, what="a second try")
     assert "the database is away" in one.journal_text("-p", "err")
-    one.write_handlers("from tests.support.jobs import count")
+    one.write_handlers("from tests.support.apps.jobs import count")
     one.wait_show(ActiveState="active", SubState="running")
     wait_ended(one, enqueue(client, 1))
 
@@ -215,7 +215,7 @@ def test_a_start_that_has_to_wait_waits_and_says_for_what(
     limit_s = round(PROMPT_S)
     one.drop_in("impatient", f"TimeoutStartSec={limit_s}", f"WatchdogSec={limit_s}")
     one.write_config(handlers={"count": "handlers:count"})
-    one.write_handlers(f"import time\ntime.sleep({limit_s + 1})\nfrom tests.support.jobs import count")
+    one.write_handlers(f"import time\ntime.sleep({limit_s + 1})\nfrom tests.support.apps.jobs import count")
     ids = enqueue(client, 4)
     one.systemctl("start", "--no-block")
     wait_until(lambda: "redis unavailable" in one.show("StatusText")[0], what="the reason in the status")

@@ -1,7 +1,7 @@
 """The manual's page on systemd, followed from `init` to a task that another user enqueues.
 
 The commands and the YAML come from the page. Only the virtual environment is made differently (see
-`tests.support.systemd`), and the port is replaced by a free one.
+`tests.support.daemons.systemd`), and the port is replaced by a free one.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.documents import DOCUMENTS, blocks
-from tests.support.ports import free_ports
+from tests.support.daemons.systemd import Machine
+from tests.support.manual.documents import DOCUMENTS, blocks
 from tests.support.processes import OF_THE_SESSION
-from tests.support.systemd import Machine
+from tests.support.servers.ports import free_ports
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.systemd

@@ -7,12 +7,12 @@ import time
 import pytest
 
 from chronosd import Client
-from tests.support.service import MakeService, Service
+from tests.support.daemons.service import MakeService, Service
 from tests.support.waiting import PROMPT_S, wait_until
 
 pytestmark = pytest.mark.systemd
 HANDLERS = """\
-from tests.support.jobs import ledger
+from tests.support.apps.jobs import ledger
 
 async def say(task):
     ledger.write("{word}", task.id, task.attempt)

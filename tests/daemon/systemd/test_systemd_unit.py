@@ -11,8 +11,8 @@ import signal
 import pytest
 
 from chronosd import Client
-from tests.support.service import MakeService
-from tests.support.systemd import SHIPPED, Machine
+from tests.support.daemons.service import MakeService
+from tests.support.daemons.systemd import SHIPPED, Machine
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.systemd

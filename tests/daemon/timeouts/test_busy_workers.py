@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import Daemon
+from tests.support.daemons.worker import WorkerProcess
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import PROMPT_S, wait_until
-from tests.support.worker import WorkerProcess
 
 
 def test_names_are_looked_up_while_every_thread_of_the_handlers_is_taken(
@@ -50,7 +50,7 @@ def test_a_shielded_part_outlives_the_timeout_and_neither_the_slot_nor_the_worke
         handlers="""
         import asyncio
         from chronosd import Task
-        from tests.support.ledger import Ledger
+        from tests.support.apps.ledger import Ledger
         ledger = Ledger.of_environment()
 
         async def shielding(task: Task[dict]) -> None:
@@ -67,7 +67,7 @@ def test_a_shielded_part_outlives_the_timeout_and_neither_the_slot_nor_the_worke
             "handlers": {
                 "shielding": {"import": "handlers:shielding", "timeout": "500ms"},
                 "cancelling": "handlers:cancelling",
-                "count": "tests.support.jobs:count",
+                "count": "tests.support.apps.jobs:count",
             }
         },
     ).start()

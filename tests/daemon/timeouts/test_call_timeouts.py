@@ -13,8 +13,8 @@ from chronosd import Chain, Group, InvalidTask, State, TaskFailed
 from chronosd.client.outbox import draft_of_row
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
-from tests.support import limited_jobs as jobs
-from tests.support.forms import FORMS, client_in_form
+from tests.support.apps import limited_jobs as jobs
+from tests.support.daemons.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": [jobs.__name__], "workers": 1}
@@ -83,7 +83,7 @@ def test_an_outbox_row_has_the_limit(form):
 
 def test_schedules_and_the_command_set_the_limit(daemon, client, queue):
     source = """
-from tests.support.limited_jobs import _hours_left
+from tests.support.apps.limited_jobs import _hours_left
 from chronosd import handler
 
 @handler("declared", timeout="1h", retention="1h")

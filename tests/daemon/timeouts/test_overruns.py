@@ -12,15 +12,15 @@ import pytest
 from chronosd import Client
 from chronosd.supervisor.processes.stacks import handler_threads
 from chronosd.task import State
-from tests.support.daemon import Daemon
-from tests.support.idle_threads import leave_idle_threads
-from tests.support.queue_view import QueueView
+from tests.support.apps.idle_threads import leave_idle_threads
+from tests.support.daemons.daemon import Daemon
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 SOURCE = """
 import asyncio, time
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 
@@ -53,7 +53,7 @@ def test_it_is_ended_with_its_worker_and_no_other_task_is_charged_or_kept_waitin
         workers=2,
         concurrency=8,
         kill_grace="300ms",
-        config={"handlers": {**overrunning, "count": "tests.support.jobs:count"}},
+        config={"handlers": {**overrunning, "count": "tests.support.apps.jobs:count"}},
     ).start()
     siblings = [info.id for info in client.enqueue_many([("count", {"sleep": 3.0}, {"max_retry": 0})] * 6)]
     wait_until(lambda: len(one.ledger.starts()) == 6, what="the siblings")
@@ -103,7 +103,7 @@ def test_it_is_ended_with_its_worker_and_no_other_task_is_charged_or_kept_waitin
 def test_the_stack_of_a_killed_worker_leaves_out_threads_that_only_wait(daemon, client):
     handlers = {
         "thread": {"import": "handlers:thread", "timeout": "300ms"},
-        "sync": "tests.support.jobs:sync",
+        "sync": "tests.support.apps.jobs:sync",
     }
     one = daemon(
         handlers=SOURCE, workers=1, concurrency=4, kill_grace="100ms", config={"handlers": handlers}
@@ -126,7 +126,7 @@ def test_a_stuck_thread_takes_no_capacity_for_good(
         config={
             "handlers": {
                 "thread": {"import": "handlers:thread", "timeout": "300ms"},
-                "sync": "tests.support.jobs:sync",
+                "sync": "tests.support.apps.jobs:sync",
             }
         },
     ).start()

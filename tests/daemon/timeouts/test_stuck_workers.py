@@ -6,7 +6,7 @@ import pytest
 
 from chronosd import State
 from chronosd.broker.keys import GROUP
-from tests.support.kinds import KINDS
+from tests.support.apps.kinds import KINDS
 from tests.support.processes import gone, wait_gone
 from tests.support.waiting import LONG_S, wait_until
 
@@ -19,7 +19,7 @@ def hold_interpreter(task):
 """
 HANDLERS = {
     **KINDS,
-    "slow": {"import": "tests.support.jobs:sync", "timeout": "100ms"},
+    "slow": {"import": "tests.support.apps.jobs:sync", "timeout": "100ms"},
     "hold_interpreter": {"import": "handlers:hold_interpreter", "timeout": "100ms"},
 }
 

@@ -13,8 +13,8 @@ from chronosd import State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.options import warn_of_unix_time
 from chronosd.broker.tasks.steps import FORGOTTEN, error_field
 from chronosd.testing import RecordingClient
+from tests.support.apps.waiting_jobs import KEPT, approve, async_approve, fetch, read, text
 from tests.support.waiting import LONG_S, wait_until
-from tests.support.waiting_jobs import KEPT, approve, async_approve, fetch, read, text
 
 effects: list[str] = []
 released = threading.Event()

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from chronosd import State
-from tests.support.browser import expect, log_in
-from tests.support.scrape import address, scrape, total
+from tests.support.interfaces.browser import expect, log_in
+from tests.support.interfaces.scrape import address, scrape, total
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """

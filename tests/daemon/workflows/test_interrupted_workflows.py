@@ -17,9 +17,9 @@ import redis as redis_py
 from chronosd import Chain, Client, Group, Inspector
 from chronosd.broker.keys import Namespace
 from chronosd.task import State
-from tests.support.daemon import ROOT, Daemon, MakeDaemon
-from tests.support.proxy import Proxy
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
+from tests.support.queues.queue_view import QueueView
+from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
@@ -27,7 +27,7 @@ HANDLERS = """
     import asyncio
     import json
     from chronosd import SkipRetry, Task
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

@@ -6,9 +6,9 @@ import asyncio
 from urllib.parse import unquote, urlsplit
 
 from chronosd import Chain, Client, Group, TaskFailed, Worker, current_task, handler
-from tests.support.monitor import Monitor
+from tests.support.apps.waiting_jobs import KEPT, fetch
+from tests.support.servers.monitor import Monitor
 from tests.support.waiting import LONG_S
-from tests.support.waiting_jobs import KEPT, fetch
 
 NEVER = "1h"
 SHAPES = (
@@ -68,7 +68,7 @@ def check(client, here, there):
 
 
 def config(*queues):
-    handlers = [__name__, "tests.support.waiting_jobs"]
+    handlers = [__name__, "tests.support.apps.waiting_jobs"]
     return {"handlers": handlers, "queues": [*queues], "forward_interval": NEVER}
 
 

@@ -12,12 +12,12 @@ import pytest
 
 from chronosd import Inspector, State, TaskFailed, Worker
 from chronosd.testing import RecordingClient, assert_idempotent, run
-from tests.support import racing_jobs as jobs
-from tests.support.forms import FORMS, client_in_form
+from tests.support.apps import racing_jobs as jobs
+from tests.support.daemons.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 QUEUES = {"default": {}, "other": {}, "another": {}}
-CONFIG = {"handlers": [jobs.__name__, "tests.support.waiting_jobs"], "queues": QUEUES, "workers": 1}
+CONFIG = {"handlers": [jobs.__name__, "tests.support.apps.waiting_jobs"], "queues": QUEUES, "workers": 1}
 
 
 @pytest.fixture(params=FORMS)

@@ -14,8 +14,8 @@ import pytest
 from chronosd import Signal, State, Worker, current_task, handler
 from chronosd.errors import TaskActive
 from chronosd.testing import RecordingClient
+from tests.support.apps.waiting_jobs import KEPT
 from tests.support.waiting import LONG_S, wait_until
-from tests.support.waiting_jobs import KEPT
 
 APPROVERS = ("ada", "bob", "cy")
 UNTAKEN = "without having taken the value"

@@ -8,7 +8,7 @@ from tests.support.waiting import LONG_S, wait_until
 HANDLERS = """
     import os
     import time
-    from tests.support.ledger import Ledger
+    from tests.support.apps.ledger import Ledger
 
     ledger = Ledger.of_environment()
 

@@ -11,8 +11,8 @@ from chronosd import Chain, ResultTimeout, State, TaskFailed, TaskNotFound, Work
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Wait
 from chronosd.testing import RecordingClient
+from tests.support.apps.waiting_jobs import KEPT, async_approve, fetch, read, text
 from tests.support.waiting import LONG_S, wait_until
-from tests.support.waiting_jobs import KEPT, async_approve, fetch, read, text
 
 
 @handler("branches:answer")

@@ -20,8 +20,8 @@ from chronosd import (
     Worker,
 )
 from chronosd.testing import RecordingClient
-from tests.support import waiting_jobs as jobs
-from tests.support.forms import FORMS, client_in_form
+from tests.support.apps import waiting_jobs as jobs
+from tests.support.daemons.forms import FORMS, client_in_form
 from tests.support.waiting import LONG_S, wait_until
 
 QUEUES = {"default": {}, "ordered": {"per_key": {"ordered": True}}}

@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from chronosd import Client, Group, Inspector, State, TaskFailed, TaskNotFound
+from tests.support.apps.workflow_model import KINDS, Generator, build, expect
 from tests.support.waiting import LONG_S, wait_until
-from tests.support.workflow_model import KINDS, Generator, build, expect
 
 SEED = int(os.environ.get("CHRONOSD_TEST_SEED", "49"))
 EXPIRING = (-2, *range(61))

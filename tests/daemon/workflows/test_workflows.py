@@ -13,9 +13,9 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.task import State
-from tests.support.daemon import MakeDaemon
-from tests.support.five_steps import HANDLERS, KINDS, PARTS, five_steps
-from tests.support.queue_view import QueueView
+from tests.support.daemons.daemon import MakeDaemon
+from tests.support.queues.five_steps import HANDLERS, KINDS, PARTS, five_steps
+from tests.support.queues.queue_view import QueueView
 from tests.support.waiting import LONG_S
 
 CHAINS = int(os.environ.get("CHRONOSD_TEST_CHAINS", "150"))

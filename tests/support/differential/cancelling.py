@@ -15,11 +15,11 @@ from typing import Any
 
 from chronosd import Client, Inspector, State, TaskNotFound
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN
+from tests.support.apps.ledger import Entry, Ledger
 from tests.support.differential import jobs
 from tests.support.differential.comparison import NEVER_ENDS, Disagreement
 from tests.support.differential.programs import Program
 from tests.support.differential.world import answers
-from tests.support.ledger import Entry, Ledger
 from tests.support.waiting import LONG_S, wait_until
 
 _RELEASE = "release#1"

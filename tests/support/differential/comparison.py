@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from chronosd import Client, State
+from tests.support.apps.ledger import Entry, Ledger
 from tests.support.differential import jobs
 from tests.support.differential.blocking import run_blocking
 from tests.support.differential.programs import Program, are_concurrent
 from tests.support.differential.world import answer, answers
-from tests.support.ledger import Entry, Ledger
 from tests.support.waiting import LONG_S
 
 NEVER_ENDS = "never ends"

@@ -23,7 +23,7 @@ from types import CodeType, SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 _LARGE = 100_000
 

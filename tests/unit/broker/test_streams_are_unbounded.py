@@ -9,7 +9,7 @@ from chronosd.broker import commands
 
 def test_no_script_ever_bounds_a_stream() -> None:
     """A stream was cut to a length, and what was cut off were tasks that nobody had run yet. A queue has no
-    such bound here: a server that is full refuses the producer (tests/broker/enqueueing/test_client.py)."""
+    such bound here: a server that is full refuses the producer (tests/broker/client/test_client.py)."""
     folder = Path(commands.__file__).parent / "lua"
     scripts = {path.name: path.read_text() for path in folder.rglob("*.lua")}
     assert scripts

@@ -5,8 +5,8 @@ import pytest
 from chronosd.cli.check_meaning import describe
 from chronosd.config.load import load
 from chronosd.handlers.loading.check import check_imports
-from tests.support.application import own_application as own_application
-from tests.support.config_text import MINIMAL, read
+from tests.support.apps.application import own_application as own_application
+from tests.support.rigs.config_text import MINIMAL, read
 
 CRON = "schedules: {s: {kind: k, cron: '%s'}}"
 ARGS = "schedules: {s: {kind: k, every: 1h, args: %s}}"

@@ -19,7 +19,7 @@ from chronosd.cli.main import main
 from chronosd.cli.top.data import Collector
 from chronosd.config.load import load
 from chronosd.contrib import django as ours
-from tests.support.django_project import write_project
+from tests.support.apps.django_project import write_project
 from tests.support.waiting import LONG_S
 
 pytestmark = pytest.mark.integration

@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from chronosd.cli.main import main
-from tests.support.django_project import write_project
+from tests.support.apps.django_project import write_project
 
 pytestmark = pytest.mark.integration
 

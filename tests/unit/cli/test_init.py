@@ -11,7 +11,7 @@ import pytest
 from chronosd.cli.init import FILES
 from chronosd.cli.main import main
 from chronosd.config.load import load
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 
 
 @pytest.mark.integration

@@ -12,8 +12,8 @@ import pytest
 from chronosd.cli.commands import COMMANDS, chronosd
 from chronosd.cli.main import main
 from chronosd.cli.manual import READ_FIRST, SECTIONS, pages, title
-from tests.support.documents import DOCUMENTS
-from tests.support.terminal import Terminal
+from tests.support.interfaces.terminal import Terminal
+from tests.support.manual.documents import DOCUMENTS
 
 PAGES = pages()
 EACH_PAGE = pytest.mark.parametrize("name", PAGES)

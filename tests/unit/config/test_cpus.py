@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from chronosd.config.cpus import cpu_quota, usable_cpus
-from tests.support.config_text import MINIMAL, read
+from tests.support.rigs.config_text import MINIMAL, read
 
 
 def v1(directory, quota):

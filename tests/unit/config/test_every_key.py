@@ -20,9 +20,9 @@ from chronosd.config.load import parse
 from chronosd.config.schema import Config
 from chronosd.config.shorthand import MODULES
 from chronosd.errors import ConfigError
-from tests.support.config_table import KEYS, SECTIONS
-from tests.support.config_writer import STYLES, Pairs, Written, pairs, write
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
+from tests.support.rigs.config_table import KEYS, SECTIONS
+from tests.support.rigs.config_writer import STYLES, Pairs, Written, pairs, write
 
 Expected = list[tuple[str, re.Pattern[str]]]
 

@@ -12,8 +12,8 @@ import yaml
 
 from chronosd.config.load import compose, load
 from chronosd.errors import ConfigError
-from tests.support.config_text import MINIMAL, problems
 from tests.support.paths import CHECKOUT
+from tests.support.rigs.config_text import MINIMAL, problems
 
 
 def test_a_file_is_called_in_messages_as_it_was_named(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chronosd.config.cpus import usable_cpus
-from tests.support.config_text import MINIMAL, problems, read
+from tests.support.rigs.config_text import MINIMAL, problems, read
 
 
 def test_queues_and_handlers_are_enough_and_the_rest_has_the_documented_defaults() -> None:

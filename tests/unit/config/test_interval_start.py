@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from chronosd import InvalidTask
 from chronosd.config import cron
 from chronosd.handlers.schedules import checked_config
-from tests.support.config_text import MINIMAL, read
+from tests.support.rigs.config_text import MINIMAL, read
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

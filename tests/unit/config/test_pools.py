@@ -8,7 +8,7 @@ from chronosd.config.pitfalls import pitfalls
 from chronosd.config.pools import pool_of, pools_of, select_pools, worker_config
 from chronosd.errors import ConfigError
 from chronosd.supervisor.processes.places import Layout
-from tests.support.config_text import problems, read
+from tests.support.rigs.config_text import problems, read
 
 TOP = "queues: [default, mail, ocr]\nhandlers: [app]\n"
 

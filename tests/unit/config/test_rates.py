@@ -11,7 +11,7 @@ from chronosd.broker.tasks.limits import Limit
 from chronosd.cli.check_meaning import describe
 from chronosd.config.pitfalls import pitfalls
 from chronosd.config.rates import Rate
-from tests.support.config_text import problems, read
+from tests.support.rigs.config_text import problems, read
 
 QUEUE = "handlers: {k: 'app:k'}\nqueues: {q: %s}"
 

@@ -14,7 +14,7 @@ from chronosd.cli.check import check
 from chronosd.config.load import load as load_config
 from chronosd.handlers.loading.load import load
 from chronosd.worker.declared import declared_options
-from tests.support.application import own_application as own_application
+from tests.support.apps.application import own_application as own_application
 
 TASKS = """
 from zoneinfo import ZoneInfo

@@ -9,8 +9,8 @@ from chronosd.config.load import load as load_config
 from chronosd.config.schema import ScheduleConfig
 from chronosd.handlers.loading.load import load
 from chronosd.handlers.schedules import schedule_warnings
-from tests.support.application import own_application as own_application
-from tests.support.application import write_files
+from tests.support.apps.application import own_application as own_application
+from tests.support.apps.application import write_files
 
 APPLICATION = """
     from chronosd import handler

@@ -7,7 +7,7 @@ import pytest
 from chronosd.broker.tasks.schedule import schedules_of
 from chronosd.config.cron import Cron, Every
 from chronosd.config.diff import difference
-from tests.support.config_text import MINIMAL, problems, read
+from tests.support.rigs.config_text import MINIMAL, problems, read
 
 
 def with_schedules(*lines: str) -> str:

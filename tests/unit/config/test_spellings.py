@@ -7,7 +7,7 @@ import pytest
 
 from chronosd.config import cron
 from chronosd.config.users import read_users
-from tests.support.config_text import MINIMAL, problems, read
+from tests.support.rigs.config_text import MINIMAL, problems, read
 
 ZONE = MINIMAL + "schedules: {s: {kind: k, cron: '0 3 * * *', timezone: '%s'}}"
 QUEUE = "handlers: [app]\nqueues: {a: %s}"

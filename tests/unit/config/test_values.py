@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.config.schema import RedisConfig
 from chronosd.errors import ConfigError
-from tests.support.config_text import MINIMAL, problems, read
+from tests.support.rigs.config_text import MINIMAL, problems, read
 
 
 def test_scalars_have_the_types_of_yaml_1_2() -> None:

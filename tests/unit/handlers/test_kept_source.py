@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.integration

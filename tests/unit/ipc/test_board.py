@@ -24,7 +24,7 @@ from chronosd.ipc.board import (
     SlotState,
     WorkerStatus,
 )
-from tests.support.dying import DyingCells, dies_in
+from tests.support.faults.dying import DyingCells, dies_in
 from tests.support.waiting import LONG_S
 
 QUEUES = ("critical", "default", "löw")

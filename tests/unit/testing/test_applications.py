@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from tests.support.application import run_pytest, run_python, write_files
-from tests.support.django_testing import DJANGO
-from tests.support.documents import blocks
+from tests.support.apps.application import run_pytest, run_python, write_files
+from tests.support.apps.django_testing import DJANGO
+from tests.support.manual.documents import blocks
 
 pytestmark = pytest.mark.integration
 

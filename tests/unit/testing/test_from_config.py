@@ -11,8 +11,8 @@ from chronosd import ConfigError, PayloadTooLarge, RetryIn, TaskFailed, connect,
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.errors import InvalidPayload
 from chronosd.testing import AsyncRecordingClient, Failed, Postponed, RecordingClient, Rejected, Succeeded
-from tests.support.application import own_application as own_application
-from tests.support.application import write_files
+from tests.support.apps.application import own_application as own_application
+from tests.support.apps.application import write_files
 
 APP = """
     import asyncio, threading

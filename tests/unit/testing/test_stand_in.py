@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.application import run_pytest, run_python, write_files
+from tests.support.apps.application import run_pytest, run_python, write_files
 
 pytestmark = pytest.mark.integration
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.application import run_pytest
-from tests.support.django_testing import DJANGO
+from tests.support.apps.application import run_pytest
+from tests.support.apps.django_testing import DJANGO
 
 pytestmark = pytest.mark.integration
 

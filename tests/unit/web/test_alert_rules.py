@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 import yaml
 
-from tests.support.daemon import ROOT
+from tests.support.daemons.daemon import ROOT
 
 RULES = ROOT / "config" / "prometheus-rules.yaml"
 ALERTS = [rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]

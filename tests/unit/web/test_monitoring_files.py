@@ -15,7 +15,7 @@ import yaml
 from chronosd.config.paths import __file__ as inside
 from chronosd.ipc.metrics import FAMILIES
 from chronosd.task import State
-from tests.support.documents import DOCUMENTS
+from tests.support.manual.documents import DOCUMENTS
 
 CONFIG = Path(inside).resolve().parents[2] / "config"
 RULES = CONFIG / "prometheus-rules.yaml"

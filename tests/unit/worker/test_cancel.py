@@ -26,7 +26,7 @@ from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
 from chronosd.worker.held import HOARD_S
 from chronosd.worker.start import start
-from tests.support.state import make_worker
+from tests.support.rigs.state import make_worker
 from tests.support.waiting import LONG_S
 
 SLOTS = 8

@@ -15,7 +15,7 @@ from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import compose
 from chronosd.worker.state.controls import YIELD_S
 from chronosd.worker.state.writes import Batch
-from tests.support.state import make_worker
+from tests.support.rigs.state import make_worker
 
 FREE, CAPPED, RATED = 0, 1, 2
 

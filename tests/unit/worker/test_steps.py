@@ -24,7 +24,7 @@ from chronosd.worker.replies import apply
 from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import MAX_RESULTS, RunSteps
-from tests.support.state import make_worker
+from tests.support.rigs.state import make_worker
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import structlog
 from pydantic import AfterValidator
 
 from chronosd import Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 TENANT = ContextVar("tenant", default="unset")

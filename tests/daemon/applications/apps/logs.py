@@ -6,7 +6,7 @@ import logging.config
 import time
 
 from chronosd import RetryIn, SkipRetry, Task
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 

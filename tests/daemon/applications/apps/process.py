@@ -14,7 +14,7 @@ import time
 import weakref
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 FORK = multiprocessing.get_context("fork")

@@ -9,7 +9,7 @@ import time
 
 from asgiref.sync import async_to_sync
 
-from tests.support.ledger import Ledger
+from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
 BARRIER = threading.Barrier(50)

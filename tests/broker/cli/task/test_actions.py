@@ -1,0 +1,328 @@
+"""``chronosd task run|run-all|rm`` and ``queue purge``, called within this process."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chronosd import Inspector
+from chronosd.broker.tasks import finish
+from chronosd.broker.tasks.enqueue import register_queues
+from chronosd.broker.tasks.finish import Archived, Retained, Retried
+from chronosd.broker.tasks.steps import CANCELLED_NOTE
+from chronosd.cli.main import main
+from chronosd.task import State
+from tests.support.queues.bench import Bench
+from tests.support.waiting import LONG_S, wait_until
+
+
+@dataclass
+class Said:
+    code: int
+    out: str
+    err: str
+
+    @property
+    def json(self) -> Any:
+        assert self.code == 0, self.err
+        return json.loads(self.out)
+
+
+Call = Callable[..., Said]
+
+
+@pytest.fixture
+def call(bench: Bench, bench_url: str, capsys: pytest.CaptureFixture[str]) -> Call:
+    def say(*words: str) -> Said:
+        code = main([*words, "--redis", bench_url, "--namespace", bench.namespace.prefix])
+        captured = capsys.readouterr()
+        return Said(code, captured.out, captured.err)
+
+    bench.group()
+    bench.run(register_queues(bench.namespace, ["q"]))
+    return say
+
+
+def dead(bench: Bench, *ids: str, **changes: Any) -> None:
+    bench.add(*ids, **changes)
+    made = [
+        Archived(
+            run.entry, run.task_id, bench.message(run.task_id, last_err="boom: " + run.task_id, **changes)
+        )
+        for run in bench.fetch()
+    ]
+    bench.run(finish.archive(bench.queue, made))
+
+
+def test_a_task_is_run_and_deleted_wherever_it_is(bench: Bench, call: Call) -> None:
+    dead(bench, "a", "b")
+    said = call("task", "run", "a")
+    assert (said.code, said.out) == (0, "task a in queue q: now pending (was archived)\n")
+    assert call("task", "run", "q", "a", "--json").json == {
+        "id": "a",
+        "queue": "q",
+        "moved": False,
+        "was": "pending",
+    }
+    assert bench.look().waiting == ["a"]
+    assert call("task", "rm", "b", "--yes", "--json").json["was"] == "archived"
+    assert set(bench.look().hashes) == {"a"}
+    gone = call("task", "rm", "q", "b", "--yes")
+    assert gone.code == 1
+    assert "no task 'b'" in gone.err
+
+
+def test_steps_that_are_done_are_only_called_again_if_that_is_confirmed(bench: Bench, call: Call) -> None:
+    dead(bench, "a")
+    bench.redis.hset(bench.queue.task("a"), mapping={"steps": "1", "step:charge": "1"})
+    said = call("task", "run", "a", "--from-start")
+    assert (said.code, bench.look().waiting) == (2, [])
+    assert "refusing to repeat the steps of task a in queue q without confirmation" in said.err
+    assert call("task", "run", "a", "--from-start", "--yes").code == 0
+    assert "step:charge" not in bench.hash()
+
+
+def test_without_a_terminal_nothing_is_deleted_unless_told_so(bench: Bench, call: Call) -> None:
+    dead(bench, "a")
+    bench.add("b")
+    asked = call("task", "rm", "a")
+    assert asked.code == 2
+    assert "mail:send, archived" in asked.err
+    assert "--yes" in asked.err
+    assert (
+        "refusing to delete 1 task of queue q (1 pending, 0 scheduled, 0 retry) without"
+        in call("queue", "purge", "q").err
+    )
+    assert set(bench.look().hashes) == {"a", "b"}
+
+
+class Terminal(io.StringIO):
+    """Somebody who answers."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+def test_at_a_terminal_it_asks_and_does_as_it_is_told(
+    bench: Bench, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dead(bench, "a", "b")
+    monkeypatch.setattr("sys.stdin", Terminal("n\n"))
+    refused = call("task", "rm", "a")
+    assert refused.code == 1
+    assert "Delete task a in queue q (mail:send, archived)?" in refused.err + refused.out
+    monkeypatch.setattr("sys.stdin", Terminal("y\n"))
+    assert call("task", "rm", "a").code == 0
+    monkeypatch.setattr("sys.stdin", Terminal("n\n"))
+    assert call("queue", "purge", "q", "--state", "archived").code == 1
+    assert set(bench.look().hashes) == {"b"}
+
+
+def test_a_running_task_is_not_deleted_and_it_says_what_to_do(bench: Bench, call: Call) -> None:
+    bench.take("a")
+    said = call("task", "rm", "a", "--yes")
+    assert said.code == 1
+    assert "cancel it instead" in said.err
+    assert call("task", "run", "a").code == 1
+    assert call("task", "rm", "a", "--yes", "--force").code == 0
+    assert bench.look().hashes == {}
+
+
+def test_the_dead_letters_that_match_run_again_and_a_dry_run_lists_them(bench: Bench, call: Call) -> None:
+    dead(bench, "a", "b")
+    dead(bench, "c", kind="other")
+    dry = call("task", "run-all", "q", "--kind", "mail:send", "--dry-run")
+    assert "2 tasks would be run" in dry.out
+    assert "boom: a" in dry.out
+    assert bench.look().waiting == []
+    assert call("task", "run-all", "q", "--error", "BOOM: b", "--json").json == {
+        "queue": "q",
+        "run": 1,
+        "refused": 0,
+        "left_out": 0,
+    }
+    assert call("task", "run-all", "q", "--since", "1h", "--rate", "1000/sec", "--limit", "1").code == 0
+    assert sorted(bench.look().waiting) == ["a", "b"]
+    for rate in ("100/10s", "1/5m", "0.5/s", "2.5"):
+        assert call("task", "run-all", "q", "--rate", rate, "--dry-run").code == 0
+    for wrong in (
+        ("--rate", "fast"),
+        ("--rate", "0"),
+        ("--since", "lately"),
+        ("--since", "2026-01-01T00:00:00"),
+    ):
+        said = call("task", "run-all", "q", *wrong)
+        assert said.code == 2, wrong
+        assert wrong[0] in said.err
+
+
+def test_since_takes_the_times_that_json_has(bench: Bench, call: Call) -> None:
+    """They were taken for durations: every dead letter ran again, whenever it was archived."""
+    dead(bench, "a")
+    (archived_at,) = bench.look().sets[State.ARCHIVED].values()
+    assert call("task", "run-all", "q", "--since", str(archived_at + 1), "--json").json["run"] == 0
+    assert call("task", "run-all", "q", "--since", str(archived_at), "--json").json["run"] == 1
+
+
+def test_a_queue_is_purged_of_what_waits_or_of_what_is_named(bench: Bench, call: Call) -> None:
+    dead(bench, "a")
+    bench.add("b", "c")
+    bench.add("d", delay_ms=60_000)
+    said = call("queue", "purge", "q", "--yes")
+    assert said.out == "queue q: deleted 3 tasks (2 pending, 1 scheduled, 0 retry)\n"
+    assert bench.look().places("a") == [State.ARCHIVED]
+    assert call("queue", "purge", "q", "--state", "archived", "--yes", "--json").json["deleted"] == 1
+    assert bench.look().hashes == {}
+
+
+def test_with_django_a_queue_means_all_its_priorities(
+    bencher: Callable[[str], Bench],
+    bench_url: str,
+    namespace: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """`queue ls` counted the dead letters of all three, but these two commands found those of one."""
+    file = tmp_path / "chronos.yaml"
+    file.write_text(f"redis: {bench_url}\nnamespace: {namespace}\nqueues: [mails]\ndjango: shop.settings\n")
+
+    def call(*words: str) -> Any:
+        assert main([*words, "--json", "-c", str(file)]) in (0, None)
+        return json.loads(capsys.readouterr().out)
+
+    queues = [bencher(name) for name in ("mails.high", "mails", "mails.low")]
+    for queue in queues:
+        queue.group()
+        dead(queue, "a", "b")
+    found = call("task", "errors", "mails")
+    assert (found["archived"], {one["queue"] for one in found["reasons"]}) == (6, {"mails"})
+    assert call("task", "run-all", "mails", "--dry-run")["would_run"] == 6
+    assert call("task", "run-all", "mails", "--limit", "3")["run"] == 3
+    assert [len(queue.look().waiting) for queue in queues] == [2, 1, 0]
+    assert call("task", "run-all", "mails")["run"] == 3
+
+
+def test_a_second_task_of_the_same_arguments_is_refused_on_the_command_line(bench: Bench, call: Call) -> None:
+    first = call("enqueue", "mail:send", '{"n": 1}', "--queue", "q", "--unique", "1h", "--json").json
+    again = call("enqueue", "mail:send", '{"n": 1}', "--queue", "q", "--unique", "1h")
+    assert again.code == 1
+    assert first["id"] in again.err
+    assert "pending" in again.err
+    assert call("enqueue", "mail:send", '{"n": 2}', "--queue", "q", "--unique", "1h").code == 0
+    assert call("enqueue", "x", "--unique", "1h", "--count", "2").code == 2
+
+
+def test_a_queue_with_a_typo_in_it_is_not_taken_for_an_empty_one(call: Call) -> None:
+    said = call("task", "run-all", "qq")
+    assert (said.code, said.err) == (1, "chronosd: no queue 'qq' (did you mean 'q'?); nothing was changed\n")
+    assert call("task", "ls", "qq", "archived").err == "chronosd: no queue 'qq' (did you mean 'q'?)\n"
+    assert call("task", "ls", "q", "archived", "--json").json == []
+
+
+def put(bench, state, *ids, error="boom"):
+    """Adds tasks in a state; for the later states it takes along those that are pending."""
+    if ids:
+        bench.add(*ids, **({"delay_ms": 3_600_000} if state == "scheduled" else {}))
+    for run in () if state in ("pending", "scheduled") else bench.fetch(count=500):
+        message = bench.message(run.task_id, last_err=error, retention=3600)
+        if state == "retry":
+            bench.run(finish.retry(bench.queue, [Retried(run.entry, run.task_id, message, 3600)]))
+        elif state == "archived":
+            bench.run(finish.archive(bench.queue, [Archived(run.entry, run.task_id, message)]))
+        else:
+            bench.run(finish.retain(bench.queue, [Retained(run.entry, message)]))
+
+
+class SlowTerminal(Terminal):
+    """A user who confirms after something else has happened."""
+
+    def __init__(self, meanwhile):
+        super().__init__("y\n")
+        self._meanwhile = meanwhile
+
+    def readline(self):
+        self._meanwhile()
+        return super().readline()
+
+
+@pytest.mark.parametrize("state", ["pending", "scheduled", "retry", "archived", "completed"])
+def test_a_purge_deletes_only_the_tasks_that_it_has_asked_about(bench, call, monkeypatch, state):
+    later = [f"later{number}" for number in range(50)]
+
+    def arrive():
+        put(bench, state, *later)
+        bench.redis.hdel(bench.queue.task("later0"), "enqueued_at")  # as from chronos-go
+        bench.redis.hset(bench.queue.task("later1"), "enqueued_at", 1000)  # an old task, new in this state
+
+    put(bench, state, "a", "b", "c")
+    monkeypatch.setattr("sys.stdin", SlowTerminal(arrive))
+    said = call("queue", "purge", "q", "--state", state)
+    assert "Delete 3 tasks" in said.err + said.out
+    assert set(bench.look().hashes) == set(later)
+
+
+def test_a_purge_follows_a_counted_task_that_becomes_due_and_spares_a_new_one_with_a_counted_id(
+    bench, bench_url, call, monkeypatch
+):
+    def change():
+        with Inspector(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as inspector:
+            asked_at = inspector.server_time()
+            inspector.run_task("due", "q")
+            inspector.delete_task("nightly", "q")
+            wait_until(lambda: inspector.server_time() > asked_at + 0.001)
+        put(bench, "scheduled", "nightly")
+
+    put(bench, "scheduled", "due", "nightly")
+    monkeypatch.setattr("sys.stdin", SlowTerminal(change))
+    call("queue", "purge", "q")
+    assert set(bench.look().hashes) == {"nightly"}
+
+
+def test_tasks_are_purged_after_the_clock_was_set_back(bench, call):
+    put(bench, "archived", "a")
+    bench.redis.hset(bench.queue.task("a"), "enqueued_at", 4_000_000_000_000)
+    bench.redis.zadd(bench.queue.archived, {"a": 4_000_000_000})
+    assert call("queue", "purge", "q", "--state", "archived", "--yes", "--json").json["deleted"] == 1
+
+
+def test_sleeping_tasks_are_told_from_those_that_have_failed(bench, call):
+    put(bench, "retry", "a", "b")
+    put(bench, "retry", "trial", error="")
+    assert call("task", "ls", "q", "retry").out.count("(sleeping)") == 1
+    assert "3 retry including 1 sleeping" in call("queue", "purge", "q").err
+    assert call("queue", "purge", "q", "--keep-sleeping", "--yes", "--json").json["deleted"] == 2
+    assert set(bench.look().hashes) == {"trial"}
+    assert call("queue", "purge", "q", "--yes", "--json").json["sleeping"] == 1
+
+
+def test_a_completed_task_is_repeated_after_a_question_on_a_terminal_and_at_once_in_a_script(
+    bench, call, monkeypatch
+):
+    put(bench, "completed", "a")
+    monkeypatch.setattr("sys.stdin", Terminal("n\n"))
+    assert (call("task", "run", "a").code, bench.look().waiting) == (1, [])
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+    assert (call("task", "run", "a").code, bench.look().waiting) == (0, ["a"])
+
+
+def test_a_bulk_rerun_names_the_decisions_that_can_only_run_from_their_start(
+    bench: Bench, call: Call
+) -> None:
+    dead(bench, "cleaned", "asleep", "failed")
+    bench.redis.hset(bench.queue.task("asleep"), "cancel", "0-0")
+    bench.redis.hset(bench.queue.task("cleaned"), mapping={"cancel": "0-0", CANCELLED_NOTE: '{"at":["a"]}\n'})
+    for task_id in ("cleaned", "asleep"):
+        bench.redis.hset(bench.queue.task(task_id), "error", "cancelled")
+    said = call("task", "run-all", "q")
+    assert (said.out, "left out 2 decisions" in said.err) == ("queue q: 1 task now pending\n", True)
+    said = call("task", "run-all", "q", "--include-decisions")
+    assert said.out == "queue q: 1 task now pending, 1 skipped\n"
+    assert "task run q cleaned --from-start" in said.err
+    assert call("task", "run", "q", "cleaned", "--from-start", "--yes").code == 0
+    assert sorted(bench.look().waiting) == ["asleep", "cleaned", "failed"]

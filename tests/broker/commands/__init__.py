@@ -1,1 +1,0 @@
-"""What operators see and do: `Inspector` and the command line."""

@@ -1,1 +1,0 @@
-"""The console's pages and data, without a daemon."""

@@ -1,1 +1,0 @@
-"""The scripts that deliver tasks to workers."""

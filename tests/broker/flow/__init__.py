@@ -1,1 +1,0 @@
-"""Keys, priorities, limits and expiry."""

@@ -1,1 +1,0 @@
-"""How attempts end, and what they store with their task."""

@@ -1,1 +1,0 @@
-"""`doctor`, metrics and traces."""

@@ -1,1 +1,0 @@
-"""Tasks that are enqueued with a database transaction."""

@@ -1,1 +1,0 @@
-"""The tasks of dead workers, and the invariant that no task is lost."""

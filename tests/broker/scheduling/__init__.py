@@ -1,1 +1,0 @@
-"""Schedules, and the schedulers that fire them."""

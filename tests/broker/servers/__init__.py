@@ -1,1 +1,0 @@
-"""Connections to a server, Sentinel or a cluster, and their errors."""

@@ -1,1 +1,0 @@
-"""The layout in Redis, compared with chronos-go's, and backups."""

@@ -1,0 +1,1 @@
+"""The handlers and applications that tests run."""

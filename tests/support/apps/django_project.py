@@ -1,0 +1,67 @@
+"""A Django project beside a daemon's chronos.yaml, and code that runs in it as in a web process."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+
+from tests.support.daemons.daemon import Daemon
+from tests.support.waiting import LONG_S
+
+SETTINGS = """
+from pathlib import Path
+
+BASE_DIR = Path(__file__).parent.parent
+SECRET_KEY = "only for tests"
+INSTALLED_APPS = ["shop", "chronosd.contrib.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db"}}
+EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
+USE_TZ = True
+TASKS = {
+    "default": {
+        "BACKEND": "chronosd.contrib.django.TaskBackend",
+        "QUEUES": ["default", "emails"],
+        "OPTIONS": {"config": "chronos.yaml"},
+    }
+}
+"""
+
+
+def write_project(folder: Path, files: dict[str, str], settings: str = "") -> None:
+    """Writes ``mysite/settings.py``, and an app ``shop`` with these files."""
+    for package, of_package in (("mysite", {"settings.py": SETTINGS + settings}), ("shop", files)):
+        (folder / package).mkdir()
+        (folder / package / "__init__.py").touch()
+        for name, text in of_package.items():
+            (folder / package / name).write_text(textwrap.dedent(text))
+
+
+def run_in_project(one: Daemon, code: str) -> Any:
+    """Runs code in a process that has set Django up. Returns what it has put into ``found``, through JSON."""
+    before, after = "import django, json\ndjango.setup()\n", "\nprint(json.dumps(found, default=str))"
+    ended = manage(one, "-c", f"{before}{textwrap.dedent(code)}{after}")
+    assert ended.returncode == 0, ended.stderr
+    return json.loads(ended.stdout.splitlines()[-1])
+
+
+def manage(one: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
+    """Runs Python in the project's folder with these words."""
+    return subprocess.run(
+        [sys.executable, *words],
+        env={**one.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": python_path(one)},
+        cwd=one.directory,
+        capture_output=True,
+        text=True,
+        timeout=LONG_S,
+        check=False,
+    )
+
+
+def python_path(one: Daemon) -> str:
+    """With the project in front."""
+    return os.pathsep.join([str(one.directory), one.environment["PYTHONPATH"]])

@@ -1,0 +1,1 @@
+"""Starts and watches daemons, workers and the systems that they run on."""

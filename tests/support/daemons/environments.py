@@ -1,0 +1,47 @@
+"""Virtual environments, and new versions of a library that chronosd imports, without a package index."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import yaml
+
+from tests.support.daemons.daemon import ROOT
+
+SITE_PACKAGES = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+
+LIBRARY_VERSION = """
+def library_version():
+    import yaml.late
+    return f"{yaml.EDITION}/{yaml.late.EDITION}"
+"""
+"""Source for handlers. The supervisor has imported the first half of the library, but not the second."""
+
+
+def install_library(site: Path, version: int) -> None:
+    """Installs a marked copy of PyYAML as pip would: over the previous version, and with metadata."""
+    for old in (site / "yaml", *site.glob("marked_yaml-*")):
+        shutil.rmtree(old, ignore_errors=True)
+    shutil.copytree(Path(yaml.__file__).parent, site / "yaml")
+    for name in ("__init__.py", "late.py"):
+        with (site / "yaml" / name).open("a") as file:
+            file.write(f"\nEDITION = {version}\n")
+    info = site / f"marked_yaml-{version}.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: marked-yaml\nVersion: {version}\n")
+
+
+def create_environment(place: Path) -> Path:
+    """An environment that finds the tests' packages only while it exists. Returns its site-packages."""
+    venv.create(place, symlinks=True)
+    site = place / SITE_PACKAGES
+    (place / "shared").symlink_to(sysconfig.get_paths()["purelib"])
+    (site / "tests.pth").write_text(f"{ROOT}\n{place / 'shared'}\n")
+    script = place / "bin/chronosd"
+    script.write_text(f"#!{place}/bin/python\nfrom chronosd.cli.main import main\nraise SystemExit(main())\n")
+    script.chmod(0o755)
+    return site

@@ -1,0 +1,9 @@
+"""The environment of a process that appears not to run on Linux."""
+
+from __future__ import annotations
+
+import os
+
+from tests.support.daemons.daemon import ROOT
+
+NOT_LINUX = {"PYTHONPATH": f"{ROOT / 'tests/support/daemons/not_linux'}{os.pathsep}{ROOT}"}

@@ -1,0 +1,1 @@
+"""Injects faults: kills, wrong clocks and malformed messages."""

@@ -1,0 +1,1 @@
+"""Reads what people and monitoring see: pages, terminals and metrics."""

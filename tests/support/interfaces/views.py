@@ -1,0 +1,47 @@
+"""A task as `chronosd task show` and the console present it, without a daemon."""
+
+import asyncio
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from chronosd.cli.task.command import show
+from chronosd.config.load import parse
+from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.web.console.app import build
+from tests.support.interfaces.visitor import Answer, Visitor
+
+
+def console_spec(url: str, namespace: str) -> ConsoleSpec:
+    text = f"redis: {url}\nnamespace: {namespace}\nqueues: [mail]\nhandlers: {{k: m:f}}\n"
+    config = parse(text, source="chronos.yaml", base=Path("/"), env={})
+    return ConsoleSpec(config, url, b"", b"")
+
+
+def visitor(url: str, namespace: str) -> Visitor:
+    return Visitor(build(Page(), console_spec(url, namespace)))
+
+
+async def get(browser: Visitor, path: str, **headers: str) -> Answer:
+    return await browser.send("GET", path, headers, [])
+
+
+def shown(url: str, namespace: str, *words: str) -> str:
+    result = CliRunner().invoke(show, [*words, "--redis", url, "--namespace", namespace])
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+async def get_complete(browser: Visitor, path: str) -> Answer:
+    """A page with all its values: a first visit omits those that are slow to read."""
+    earlier = asyncio.all_tasks()
+    await get(browser, path)
+    while readings := asyncio.all_tasks() - earlier:
+        await asyncio.wait(readings)
+    return await get(browser, path)
+
+
+def page(url: str, namespace: str, path: str) -> str:
+    answer = asyncio.run(get_complete(visitor(url, namespace), path))
+    assert answer.status == 200
+    return answer.text

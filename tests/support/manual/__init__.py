@@ -1,0 +1,1 @@
+"""Reads the manual, runs its examples, and updates its reference tables."""

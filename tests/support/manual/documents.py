@@ -1,0 +1,40 @@
+"""README and the pages of the manual, and the code that they tell people to write, to be run."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import re
+import shlex
+from typing import Any
+
+from tests.support.daemons.daemon import ROOT
+
+SERVER = '"redis://localhost:6379/0"'
+"""How the examples name their server."""
+
+_FILES = [ROOT / "README.md", *sorted((ROOT / "chronosd" / "docs").glob("*.md"))]
+DOCUMENTS = {file.stem: file.read_text() for file in _FILES}
+"""Their text, by the name that `chronosd help` takes; and README's."""
+
+
+def blocks(name: str, language: str, section: str | None = None) -> list[str]:
+    """The code of one language in a document, or under one of its ``##`` headings, in order."""
+    text = DOCUMENTS[name]
+    if section is not None:
+        text = text.split(f"\n## {section}\n")[1].partition("\n## ")[0]
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+def execute(source: str, names: dict[str, Any]) -> None:
+    """Runs an example, which may await. It finds in ``names`` what it needs, and adds what it defines."""
+    coroutine = eval(compile(source, "<example>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    if coroutine is not None:
+        asyncio.run(coroutine)
+
+
+def acl_rules() -> list[str]:
+    """What the manual grants chronosd's user in Redis, with the password PASSWORD."""
+    (command,) = (block for block in blocks("redis", "sh") if "ACL SETUSER" in block)
+    words = shlex.split(command.replace("\\\n", ""))
+    return words[words.index("chronosd") + 1 :]

@@ -1,0 +1,178 @@
+"""Updates the manual's reference tables from the code: ``python -m tests.support.manual.reference``.
+
+The first column of each table comes from the code. The last column is written by hand, and is kept. A new row
+gets the first line of its docstring or help, or nothing.
+"""
+
+import ast
+import dataclasses
+import inspect
+import re
+from importlib import import_module
+
+import click
+
+import chronosd
+from chronosd.broker import keys
+from chronosd.cli.commands import chronosd as root_command
+from chronosd.supervisor.signals import CAUGHT
+from tests.support.daemons.daemon import ROOT
+
+CLASSES = ("Client", "Function", "Enqueued", "Task", "Chain", "Group", "Inspector", "Worker")
+CONSTRUCTED = ("Client", "AsyncClient", "Inspector", "Worker", "Kind")
+"""The classes whose rows show the parameters of their constructors."""
+MODULES = (".inspector", ".testing", ".headers", ".hooks", ".contrib.outbox", ".contrib.django")
+INTERNAL_MEMBERS = {
+    "Chain": {"check", "first", "links", "steps"},
+    "Function": {"declaration"},
+    "Group": {"callback", "check", "end", "link"},
+    "Task": {"earlier", "stored"},
+}
+DESCRIBED_ELSEWHERE = {
+    "Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"},
+    "Inspector": {
+        "cancel",
+        "close",
+        "from_config",
+        "limit_key",
+        "namespace",
+        "pause_key",
+        "resume_key",
+        "schedule",
+        "sharing",
+    },
+}
+"""Fields that the row of their class lists, and members that `Inspector` shares with `Client`."""
+COMMON_OPTIONS = {"--config", "--json", "--namespace", "--redis"}
+ORDERED_BY_CODE = {"Commands"}
+"""Tables whose rows have the code's order. The others keep the page's order, and get new rows at the end."""
+INTERNAL_VARIABLES = {"CHRONOSD_BENCH_TALLY", "PWD", "PYTHONPATH"}
+DJANGO_SETTINGS = {"CHRONOSD_IGNORE_MODULES", "CHRONOSD_IMPORT_URLCONF"}
+
+
+def tables():
+    """By page and heading, the rows that the code requires: their leading cells, and a first description."""
+    sources = [path.read_text() for path in sorted((ROOT / "chronosd").rglob("*.py"))]
+    return {
+        "api": {
+            "chronosd": _module(chronosd, lambda value: not _is_exception(value)),
+            "Exceptions": _module(chronosd, _is_exception),
+            **{f"chronosd{name}": _module(import_module(f"chronosd{name}")) for name in MODULES},
+            **{name: _members(getattr(chronosd, name)) for name in CLASSES},
+        },
+        "commands": {
+            "Commands": dict(_commands(root_command, [])),
+            "Signals": {f"`{one.name}`": "" for one in CAUGHT},
+            "Environment variables": {f"`{name}`": "" for name in _variables(sources)},
+            "Codes of doctor": {f"`{code}`": "" for code in _codes(sources)},
+        },
+        "architecture": {
+            "Redis keys": {
+                f"`{key}` | {type_}": ""
+                for key, type_ in re.findall(r"^``(P:\S+)`` +(\w+)", keys.__doc__, re.M)
+            },
+            "Fields of a task's hash": {
+                f"`{field}`": "" for name, field in vars(keys.Field).items() if name.isupper()
+            },
+        },
+    }
+
+
+def updated(page, sections):
+    """The text of a page, with the first table after each heading updated."""
+    for heading, wanted in sections.items():
+        table = re.search(rf"^#+ {re.escape(heading)}\n.*?^\|---[^\n]*\n((?:\|[^\n]*\n)*)", page, re.M | re.S)
+        missing = {_name(cells): (cells, description) for cells, description in wanted.items()}
+        rows = [
+            (missing.pop(_name(row[2:]))[0], row[:-1].rpartition("|")[2].strip())
+            for row in table[1].splitlines()
+            if _name(row[2:]) in missing
+        ]
+        described = dict([*rows, *missing.values()])
+        order = wanted if heading in ORDERED_BY_CODE else described
+        text = "".join(f"| {cells} | {described[cells]} |\n" for cells in order)
+        page = page[: table.start(1)] + text + page[table.end(1) :]
+    return page
+
+
+def _name(cells):
+    """What identifies a row: the name without parameters, arguments or options."""
+    return re.match(r"`[^ (`]+( [a-z][\w-]*)*", cells)[0]
+
+
+def _module(module, is_wanted=lambda value: True):
+    values = {name: getattr(module, name) for name in module.__all__}
+    return dict(_entry(name, value) for name, value in values.items() if is_wanted(value))
+
+
+def _is_exception(value):
+    return inspect.isclass(value) and issubclass(value, BaseException)
+
+
+def _members(class_):
+    hidden = {*INTERNAL_MEMBERS.get(class_.__name__, ()), *DESCRIBED_ELSEWHERE.get(class_.__name__, ())}
+    names = [name for name in dir(class_) if not name.startswith("_") and name not in hidden]
+    return dict(_entry(name, getattr(class_, name)) for name in names)
+
+
+def _entry(name, value):
+    if inspect.isfunction(value) or inspect.ismethod(value) or name in CONSTRUCTED:
+        name += f"({_parameters(value)})"
+    elif _is_exception(value):
+        pass
+    elif dataclasses.is_dataclass(value):
+        name += (
+            f"({', '.join(one.name for one in dataclasses.fields(value) if not one.name.startswith('_'))})"
+        )
+    elif hasattr(value, "_fields"):
+        name += f"({', '.join(value._fields)})"
+    return f"`{name}`", (inspect.getdoc(value) or "").partition("\n")[0]
+
+
+def _parameters(function):
+    """Their names. A name with ``=`` has a default."""
+    stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+    return ", ".join(
+        stars.get(one.kind, "") + name + ("" if one.default is one.empty else "=")
+        for name, one in inspect.signature(function).parameters.items()
+        if name not in ("self", "_rejected")
+    )
+
+
+def _commands(command, path):
+    context = click.Context(command)
+    is_group = isinstance(command, click.Group)
+    if path and (not is_group or command.invoke_without_command):
+        arguments = [piece for one in command.params for piece in one.get_usage_pieces(context)]
+        options = [max(one.opts, key=len) for one in command.params if isinstance(one, click.Option)]
+        words = [*path, *arguments, *(f"[{one}]" for one in options if one not in COMMON_OPTIONS)]
+        yield f"`{' '.join(words).replace('|', ', ')}`", command.get_short_help_str(100)
+    for name in command.list_commands(context) if is_group else ():
+        yield from _commands(command.get_command(context, name), [*path, name])
+
+
+def _variables(sources):
+    """Those that the code reads or sets by a literal name, and all that begin with CHRONOSD_."""
+    pattern = r'(?:environ(?:\.\w+\(|\[)"|"(?=CHRONOSD_\w))([A-Z_]+)"'
+    names = {name for source in sources for name in re.findall(pattern, source)}
+    return sorted(names - INTERNAL_VARIABLES - DJANGO_SETTINGS)
+
+
+def _codes(sources):
+    """The first argument of each `Finding` and `Defect`, and of the census's method that creates findings."""
+    calls = [
+        node
+        for source in sources
+        if "Finding(" in source or "class Defect(" in source
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call)
+        and ast.unparse(node.func) in ("Finding", "Defect", "self._warn")
+        and node.args
+    ]
+    return sorted({call.args[0].value for call in calls if isinstance(call.args[0], ast.Constant)})
+
+
+if __name__ == "__main__":
+    for name, sections in tables().items():
+        path = ROOT / "chronosd" / "docs" / f"{name}.md"
+        path.write_text(updated(path.read_text(), sections))

@@ -1,9 +1,0 @@
-"""The environment of a process that appears not to run on Linux."""
-
-from __future__ import annotations
-
-import os
-
-from tests.support.daemon import ROOT
-
-NOT_LINUX = {"PYTHONPATH": f"{ROOT / 'tests/support/not_linux'}{os.pathsep}{ROOT}"}

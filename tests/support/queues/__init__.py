@@ -1,0 +1,1 @@
+"""Drives and reads queues on a real server, without a worker."""

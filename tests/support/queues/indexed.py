@@ -1,0 +1,79 @@
+"""A queue with keys and priorities on a real server, driven as workers and a supervisor drive it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosd.broker.key_limits import KeyLimit, KeyLimits
+from chronosd.broker.tasks import consume, enqueue, finish
+from chronosd.broker.tasks.consume import Fetched
+from chronosd.broker.tasks.index import Maintained, maintain_index, store_key_limits
+from chronosd.broker.tasks.options import Flow
+from tests.support.queues.bench import Bench
+
+
+class Indexed:
+    """Task ids begin with their key: ``a1`` has the key ``a``. Those that begin with ``_`` have none."""
+
+    def __init__(self, bench: Bench) -> None:
+        self.bench, self.queue, self.redis = bench, bench.queue, bench.redis
+        self.running: dict[str, Fetched] = {}
+        self._ended: list[bytes] = []
+        bench.group()
+
+    def limit(self, per_kind: dict[str, KeyLimit] | None = None, **per_key: Any) -> None:
+        limits = KeyLimits(KeyLimit(**per_key) if per_key else None, per_kind or {})
+        self.bench.run(store_key_limits(self.queue, limits, may_replace=True))
+
+    def add(self, *ids: str, kind: str = "mail:send", **options: Any) -> None:
+        for start in range(0, len(ids), 500):
+            tasks = [
+                self.bench.new(one, kind=kind)._replace(flow=Flow(**{"key": one[0].strip("_")} | options))
+                for one in ids[start : start + 500]
+            ]
+            assert set(self.bench.run(enqueue.enqueue(self.queue, tasks))) == {"pending"}
+
+    def deliver(self, count: int = 100, **options: Any) -> consume.Delivery:
+        """A fetch, which releases the slots of the tasks that have ended since the last one."""
+        ended, self._ended = self._ended, []
+        delivery = self.bench.run(consume.fetch(self.queue, "c1", count, ended=ended, **options))
+        self.running |= {task.task_id: task for task in delivery.tasks}
+        return delivery
+
+    def fetch(self, count: int = 100, **options: Any) -> list[str]:
+        return [task.task_id for task in self.deliver(count, **options).tasks]
+
+    def end(self, task_id: str) -> Fetched:
+        """Forgets a run, whose slot the next fetch names."""
+        run = self.running.pop(task_id)
+        if run.flow.slot:
+            self._ended.append(run.flow.slot)
+        return run
+
+    def done(self, *ids: str) -> None:
+        assert self.bench.done(*map(self.end, ids)) == []
+
+    def retry(self, task_id: str, delay_s: float = 0.0) -> None:
+        run = self.end(task_id)
+        move = finish.Retried(run.entry, task_id, self.bench.stored(task_id), delay_s)
+        self.bench.run(finish.retry(self.queue, [move]))
+
+    def maintain(self) -> Maintained | None:
+        """Passes until the index has caught up. Returns the first that rebuilt it, else the last."""
+        states = [self.bench.run(maintain_index(self.queue))]
+        while states[-1] is not None and states[-1].is_behind:
+            states.append(self.bench.run(maintain_index(self.queue, checked=states[-1].checked)))
+        return next((state for state in states if state and state.is_rebuilt), states[-1])
+
+    def drain(self) -> list[str]:
+        """Runs all tasks that can start, one at a time."""
+        order = []
+        while found := self.fetch(1):
+            order += found
+            self.done(*found)
+        return order
+
+    @property
+    def index_keys(self) -> list[str]:
+        queue = self.queue
+        return [queue.flow, queue.waiting, queue.keys, queue.slots, queue.throttled]

@@ -1,0 +1,1 @@
+"""Runs single parts of chronosd in the test's process, without a server."""

@@ -1,0 +1,1 @@
+"""Real servers for tests, and relays that stand in front of them."""

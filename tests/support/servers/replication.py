@@ -1,0 +1,44 @@
+"""A primary with a replica, and a way to cut the replica off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from chronosd.broker.embedded.server import EmbeddedServer
+from tests.support.servers.plain_client import connect
+from tests.support.servers.ports import free_ports
+from tests.support.waiting import wait_until
+
+
+def server_options(port: int, primary: int = 0) -> list[str]:
+    """For a server on a TCP port; with the port of a primary, for its replica."""
+    words = ["--port", str(port), "--bind", "127.0.0.1", "--appendonly", "no"]
+    words += ["--repl-diskless-sync-delay", "0"]
+    return [*words, *(["--replicaof", "127.0.0.1", str(primary)] if primary else [])]
+
+
+@contextmanager
+def replicated(directory: Path) -> Iterator[tuple[EmbeddedServer, EmbeddedServer]]:
+    """A primary and its replica."""
+    first, second = free_ports(2)
+    with (
+        EmbeddedServer(directory / "primary", extra_args=server_options(first)) as primary,
+        EmbeddedServer(directory / "replica", extra_args=server_options(second, first)) as replica,
+    ):
+        wait_for_replica(primary.url)
+        yield primary, replica
+
+
+def wait_for_replica(primary_url: str) -> None:
+    """Waits until a replica acknowledges what the primary sends."""
+    with connect(primary_url) as redis:
+        wait_until(lambda: redis.wait(1, 100), what="replication")
+
+
+def cut_off_replicas(primary_url: str) -> None:
+    """From now on the replicas get nothing. Sentinels and other nodes still reach them."""
+    with connect(primary_url) as redis:
+        redis.execute_command("ACL SETUSER", "default", "-psync", "-sync")
+        redis.execute_command("CLIENT KILL", "TYPE", "replica")

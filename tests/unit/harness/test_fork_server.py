@@ -1,0 +1,83 @@
+"""A process from the fork server behaves like ``python -m``."""
+
+import json
+import os
+import signal
+import subprocess
+
+import pytest
+
+from tests.support.daemons import fork_server
+from tests.support.daemons.daemon import ROOT
+
+pytestmark = pytest.mark.integration
+
+FACTS = """
+import atexit, json, os, sys, threading, time
+
+atexit.register(print, "exit handler", file=sys.stderr)
+threading.Thread(target=lambda: (time.sleep(0.05), print("thread", file=sys.stderr))).start()
+facts = {
+    "argv": sys.argv,
+    "path": sys.path,
+    "cwd": os.getcwd(),
+    "environ": dict(os.environ),
+    "parent": os.getppid(),
+    "fds": sorted(os.listdir("/proc/self/fd")),
+    "encoding": sys.stdout.encoding,
+    "stdin": sys.stdin.read(),
+    "main": sys.modules["__main__"].__spec__.name,
+}
+print(json.dumps([facts, "chronosd" in sys.modules]), end="")
+sys.exit(7)
+"""
+ENV = {"PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    def run(source, *, enabled=True, timeout_s=60, **env):
+        monkeypatch.setattr(fork_server, "enabled", enabled)
+        (tmp_path / "program.py").write_text(source)
+        words = ("program", os.fsdecode(b"caf\xe9"))
+        return fork_server.run(*words, cwd=tmp_path, env=ENV | env, stdin="given", timeout_s=timeout_s)
+
+    return run
+
+
+@pytest.mark.parametrize("env", [{"OTHER": "1"}, {"PYTHONIOENCODING": "ascii"}])
+def test_it_differs_from_a_new_interpreter_only_in_its_imports(run, env):
+    forked, fresh = run(FACTS, **env), run(FACTS, enabled=False, **env)
+    facts, is_preloaded = json.loads(forked.stdout)
+    assert is_preloaded
+    assert json.loads(fresh.stdout) == [facts, False]
+    assert (facts["parent"], facts["stdin"]) == (os.getpid(), "given")
+    assert (
+        (forked.returncode, forked.stderr)
+        == (fresh.returncode, fresh.stderr)
+        == (7, "thread\nexit handler\n")
+    )
+
+
+def test_another_python_path_gets_a_new_interpreter(run, tmp_path):
+    assert json.loads(run(FACTS, PYTHONPATH=f"{tmp_path}:{ROOT}").stdout)[1] is False
+
+
+@pytest.mark.parametrize(
+    ("source", "code", "error"),
+    [
+        ("pass", 0, ""),
+        ("1 / 0", 1, "ZeroDivisionError: division by zero\n"),
+        ("raise SystemExit('why')", 1, "why\n"),
+        ("import os; os.kill(os.getpid(), 9)", -signal.SIGKILL, ""),
+    ],
+)
+def test_every_exit_has_its_usual_status(run, source, code, error):
+    done = run(source)
+    assert done.returncode == code
+    assert done.stderr.endswith(error)
+
+
+def test_a_process_that_exceeds_its_time_is_killed(run):
+    with pytest.raises(subprocess.TimeoutExpired):  # if it lived on, the teardown would fail the test
+        run("import time; time.sleep(600)", timeout_s=0.1)

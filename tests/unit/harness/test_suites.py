@@ -1,0 +1,74 @@
+"""Which tests a run selects, and what it reports, in a small project with this project's plugins."""
+
+import shlex
+
+import pytest
+
+from tests.suites import CORE
+from tests.support.apps.application import run_python, write_files
+from tests.support.daemons.daemon import ROOT
+
+PROJECT = {
+    "pytest.ini": """
+        [pytest]
+        testpaths = tests
+        addopts = -p tests.suites -p tests.quick_guard -p tests.gate_report -p no:cacheprovider -q
+        """,
+    "tests/unit/test_a.py": """
+        import os, pytest
+        def test_quick(): pass
+        @pytest.mark.integration
+        def test_process(): os.system("true")
+        """,
+    "tests/broker/flow/test_b.py": "def test_core(): pass",
+    "tests/daemon/chaos/test_c.py": "def test_other(): pass",
+}
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Runs pytest, and returns the lines of its output."""
+    write_files(tmp_path, PROJECT)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    return lambda *words: run_python(tmp_path, "-m", "pytest", *words).splitlines()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("processes", ["0", "1"])
+def test_without_arguments_the_core_suite_runs_and_the_last_line_names_the_rest(run, tmp_path, processes):
+    write_files(
+        tmp_path, {"tests/broker/flow/test_d.py": "import pytest\n@pytest.mark.root\ndef test_d(): pass"}
+    )
+    *_, summary, last = run("-n", processes)
+    assert summary.startswith("2 passed")
+    assert last == "not run: 3 tests outside the core suite; --all runs them (some need root)"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("words", "count"), [(["--all"], 4), (["tests/unit"], 2), (["-m", "quick"], 1)])
+def test_all_a_path_and_a_marker_select_their_tests(run, words, count):
+    assert run(*words)[-1].startswith(f"{count} passed")
+
+
+@pytest.mark.integration
+def test_an_unmarked_unit_test_that_connects_fails_with_a_command_that_repeats_it(run, tmp_path):
+    source = """
+        import socket, pytest
+        @pytest.mark.parametrize("path", ["it's absent"])
+        def test_connects(path):
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.connect_ex(path)
+        """
+    write_files(tmp_path, {"tests/unit/test_e.py": source})
+    lines = run("--gate-report=outcomes")
+    assert "the test calls socket.connect: mark it with pytest.mark.integration" in lines
+    assert "failed\ttests/unit/test_e.py::test_connects[it's absent]" in (tmp_path / "outcomes").read_text()
+    (command,) = [line for line in lines if line.startswith("repeat it with: ")]
+    assert run(*shlex.split(command.partition(" -m pytest ")[2]))[-1].startswith("1 passed, 1 error")
+
+
+def test_every_part_of_the_core_suite_exists():
+    for prefix in CORE:
+        path, _, test = prefix.partition("::")
+        assert (ROOT / path).exists()
+        assert not test or f"def {test}" in (ROOT / path).read_text()
