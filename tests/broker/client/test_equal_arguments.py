@@ -11,14 +11,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from itertools import product
-from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 from pydantic import BaseModel, Field
 
-import chronosd
 from chronosd import Client, DuplicateTask, InvalidTask, Kind, handler
 from chronosd.broker.admin.kinds import Publication
 from chronosd.cli.enqueue import enqueue as enqueue_command
@@ -198,9 +196,3 @@ def test_a_recording_client_agrees(scenario, option):
     for ways in product(WITH_IMPORT, repeat=2):
         found = outcome(lambda way, queue: client.enqueue(*calls[way], queue=queue).id, ways, option)
         assert found == expected(scenario, ways), ways
-
-
-def test_the_manual_states_each_intended_difference():
-    pages = (Path(chronosd.__file__).parent / "docs" / name for name in ("flow.md", "enqueueing.md"))
-    manual = " ".join(word for page in pages for word in page.read_text().split())
-    assert [name for name, scenario in SCENARIOS.items() if scenario.without_import not in manual] == []

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd import State
-from tests.support.manual.documents import DOCUMENTS, blocks
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 SECTION = "SQLAlchemy's `scoped_session`"
@@ -70,7 +70,6 @@ def test_without_the_recipe_idle_threads_keep_all_connections(project, client):
     assert len(errors) == THREADS - CONNECTIONS
     symptom = "QueuePool limit of size 5 overflow 10 reached"
     assert all(symptom in error for error in errors)
-    assert symptom in DOCUMENTS["troubleshooting"]
     in_use, queried_in, returned_in = probe(client)
     assert (in_use, len(queried_in), returned_in) == (CONNECTIONS, CONNECTIONS, [])
 

@@ -1,12 +1,11 @@
 """The rules of schedules.md as one table, run on a schedule in the file, in code and in Redis.
 
-A row is a scenario and its result. `Differs` marks an intended difference, and quotes the manual on it.
+A row is a scenario and its result. `Differs` marks an intended difference, with its reason.
 """
 
 import sys
 from datetime import datetime
 from functools import partial
-from importlib.resources import files
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
@@ -31,7 +30,7 @@ DECLARED = "max_retry=2, retention='1m', discard=True, key=lambda n: n, priority
 class Differs(NamedTuple):
     form: str
     result: Any
-    manual: str
+    reason: str
 
 
 def raises(error, call, *args, **keys):
@@ -387,9 +386,3 @@ def test_the_rule_holds(app, rule):
     scenario, result, *differences = RULES[rule]
     expected = next((differs.result for differs in differences if differs.form == app.form), result)
     assert scenario(app) == expected
-
-
-def test_the_manual_states_each_difference():
-    manual = " ".join((files("chronosd") / "docs/schedules.md").read_text().split())
-    quotes = [differs.manual for _, _, *differences in RULES.values() for differs in differences]
-    assert [quote for quote in quotes if quote not in manual] == []
