@@ -99,6 +99,16 @@ def _ends(pid: int) -> bool:
     return False
 
 
+def cpu_s(pid: int) -> float:
+    """The CPU time of a process and all its descendants, running or reaped."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+    ticks = sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
+    return ticks / os.sysconf("SC_CLK_TCK") + sum(map(cpu_s, children_of(pid)))
+
+
 def children_of(parent: int) -> list[int]:
     """The direct children of a process, as the kernel lists them (psutil would read every process)."""
     try:

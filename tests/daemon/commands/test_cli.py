@@ -39,7 +39,9 @@ class Shell:
         """Without options."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("CHRONOSD")}
         env = {**inherited, "PYTHONPATH": str(ROOT), **env}
-        return fork_server.run("chronosd", *words, cwd=self.folder, env=env, stdin=stdin, timeout_s=LONG_S)
+        return fork_server.run(
+            "-m", "chronosd", *words, cwd=self.folder, env=env, stdin=stdin, timeout_s=LONG_S
+        )
 
     def __call__(self, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         return self.plain(*words, *self.options, stdin=stdin)

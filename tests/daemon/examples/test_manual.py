@@ -142,6 +142,7 @@ def test_the_configurations_in_a_document_are_valid(
             load(file)
 
 
+@pytest.mark.fresh_interpreters
 def test_the_project_in_readme_greets(daemon: Callable[..., Daemon]) -> None:
     """README's own files, its command and its program, in an empty directory."""
     one = daemon()

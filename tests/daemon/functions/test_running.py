@@ -1,12 +1,11 @@
 """Functions in a real daemon, enqueued by real programs."""
 
-import subprocess
-import sys
 import textwrap
 
 import pytest
 
 from chronosd import Inspector, State, TaskFailed
+from tests.support.daemons import fork_server
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": ["handlers"]}
@@ -59,8 +58,7 @@ PRODUCER = """
 
 
 def python(source, cwd, env):
-    command = [sys.executable, "-c", textwrap.dedent(source)]
-    return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=LONG_S)
+    return fork_server.run("-c", textwrap.dedent(source), cwd=cwd, env=env, timeout_s=LONG_S)
 
 
 @pytest.mark.parametrize("preload", [False, True])

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from tests.support.apps.django_project import DJANGO_MODULES
+from tests.support.daemons import fork_server
 from tests.support.daemons.daemon import ROOT
+from tests.support.waiting import LONG_S
 
 SETTINGS = """
 from pathlib import Path
@@ -30,8 +31,8 @@ def python(tmp_path: Path) -> Callable[..., str]:
     (tmp_path / "settings.py").write_text(SETTINGS)
 
     def run(*words: str) -> str:
-        env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": f"{tmp_path}:{ROOT}"}
-        done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, text=True)
+        env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT)}
+        done = fork_server.run(*words, cwd=tmp_path, env=env, timeout_s=LONG_S, preload=DJANGO_MODULES)
         assert done.returncode == 0, done.stderr
         return done.stdout + done.stderr
 

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
 import textwrap
 from pathlib import Path
 from typing import Any
 
+from tests.support.daemons import fork_server
 from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
+
+DJANGO_MODULES = (
+    "django.core.management",
+    "django.db.backends.sqlite3.base",
+    "django.db.migrations",
+    "django.urls",
+)
+"""For the fork server. None of these reads the settings."""
 
 SETTINGS = """
 from pathlib import Path
@@ -51,17 +58,5 @@ def run_in_project(one: Daemon, code: str) -> Any:
 
 def manage(one: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
     """Runs Python in the project's folder with these words."""
-    return subprocess.run(
-        [sys.executable, *words],
-        env={**one.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": python_path(one)},
-        cwd=one.directory,
-        capture_output=True,
-        text=True,
-        timeout=LONG_S,
-        check=False,
-    )
-
-
-def python_path(one: Daemon) -> str:
-    """With the project in front."""
-    return os.pathsep.join([str(one.directory), one.environment["PYTHONPATH"]])
+    env = {**one.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+    return fork_server.run(*words, cwd=one.directory, env=env, timeout_s=LONG_S, preload=DJANGO_MODULES)

@@ -149,7 +149,7 @@ class Daemon:
         self.notifications.clear()
         with self.log_path.open("ab") as log:
             self._process = fork_server.start(
-                *(*self._program, "-c", str(self.config_path), *self._args),
+                *("-m", *self._program, "-c", str(self.config_path), *self._args),
                 cwd=self.directory,
                 env={**self._env, "NOTIFY_SOCKET": "@" + name},
                 stdout=log,
@@ -275,7 +275,9 @@ class Daemon:
 
     def run_command(self, *words: str, timeout_s: float = LONG_S) -> subprocess.CompletedProcess[str]:
         """Runs ``chronosd <words>`` in the daemon's directory and environment, to its end."""
-        return fork_server.run("chronosd", *words, cwd=self.directory, env=self._env, timeout_s=timeout_s)
+        return fork_server.run(
+            "-m", "chronosd", *words, cwd=self.directory, env=self._env, timeout_s=timeout_s
+        )
 
     def ask(self, command: str, *, timeout_s: float = LONG_S, **options: Any) -> dict[str, Any]:
         """One request over the control socket, without a process for it; the answer, whatever it is."""

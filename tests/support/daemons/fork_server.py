@@ -1,13 +1,13 @@
-"""Starts ``python -m MODULE`` by forking an interpreter that has already imported chronosd.
+"""Runs ``python -m MODULE``, ``-c CODE`` or ``SCRIPT`` by forking an interpreter that has chronosd loaded.
 
 Imports cost more than everything else that most daemons and commands of the tests do. A forked process has
-its own directory, environment and standard streams, is a child of the test's process, and runs the module to
+its own directory, environment and standard streams, is a child of the test's process, and runs the program to
 its exit handlers. It differs from a new interpreter in three ways: it does not import chronosd, it shares its
 hash seed with its siblings, and it does not destroy its modules at exit. A test that depends on one of these
 has the marker ``fresh_interpreters``; the option of the same name applies to all tests.
 
-Python reads some variables only when it starts, so each set of their values has its own server. A process
-with another ``PYTHONPATH`` may import other code, and is never forked.
+Python reads some variables only when it starts, so each set of their values has its own server, as does
+each ``preload``. A process with another ``PYTHONPATH`` may import other code, and is never forked.
 """
 
 from __future__ import annotations
@@ -77,11 +77,12 @@ Process = Forked | subprocess.Popen[bytes]
 class _Server:
     """A process of ``fork_server_main``, which exits when its socket is closed."""
 
-    def __init__(self, variables: Mapping[str, str]) -> None:
+    def __init__(self, variables: Mapping[str, str], preload: Sequence[str]) -> None:
+        main = str(Path(__file__).with_name("fork_server_main.py"))
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             self.process = subprocess.Popen(
-                [sys.executable, str(Path(__file__).with_name("fork_server_main.py")), str(theirs.fileno())],
+                [sys.executable, main, str(theirs.fileno()), *preload],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -105,7 +106,7 @@ class _Server:
         OF_THE_SESSION.discard(self.process.pid)
 
 
-_servers: dict[frozenset[tuple[str, str]], _Server] = {}
+_servers: dict[object, _Server] = {}
 _lock = threading.Lock()
 
 
@@ -117,31 +118,42 @@ def start(
     stdout: IO[Any],
     stderr: IO[Any],
     launcher: Sequence[str] = (),
+    preload: Sequence[str] = (),
 ) -> Process:
-    """Starts ``python -m WORDS`` with these files as its streams. It gets SIGTERM if the tests die."""
+    """Starts ``python WORDS`` with these files as its streams. It gets SIGTERM if the tests die.
+
+    Args:
+        launcher: a command to use instead of ``python -m MODULE``.
+        preload: further modules that the server imports, because the program would.
+    """
     with open(os.devnull, "rb") as nothing:
         streams = {"stdin": stdin or nothing, "stdout": stdout, "stderr": stderr}
         if launcher or not enabled or env.get("PYTHONPATH") != str(ROOT):
             die_with_tests = partial(_die_with, os.getpid())
-            command = [*launcher, *words[1:]] if launcher else [sys.executable, "-m", *words]
+            command = [*launcher, *words[2:]] if launcher else [sys.executable, *words]
             return subprocess.Popen(command, cwd=cwd, env=env, preexec_fn=die_with_tests, **streams)
         variables = {name: value for name, value in env.items() if name.startswith(_READ_AT_START)}
         with _lock:
-            key = frozenset(variables.items())
+            key = frozenset(variables.items()), tuple(preload)
             if key not in _servers:
-                _servers[key] = _Server(variables)
+                _servers[key] = _Server(variables, preload)
             return _servers[key].fork(words, cwd, env, [stream.fileno() for stream in streams.values()])
 
 
 def run(
-    *words: str, cwd: Path, env: Mapping[str, str], stdin: str = "", timeout_s: float
+    *words: str,
+    cwd: Path,
+    env: Mapping[str, str],
+    stdin: str = "",
+    timeout_s: float,
+    preload: Sequence[str] = (),
 ) -> subprocess.CompletedProcess[str]:
-    """Runs ``python -m WORDS`` to its end, and captures its output."""
+    """Runs ``python WORDS`` to its end, and captures its output."""
     with contextlib.ExitStack() as stack:
         given, out, err = (stack.enter_context(tempfile.TemporaryFile("a+")) for _ in range(3))
         given.write(stdin)
         given.seek(0)
-        process = start(*words, cwd=cwd, env=env, stdin=given, stdout=out, stderr=err)
+        process = start(*words, cwd=cwd, env=env, stdin=given, stdout=out, stderr=err, preload=preload)
         try:
             code = process.wait(timeout_s)
         finally:

@@ -11,6 +11,7 @@ import select
 import signal
 import socket
 import sys
+import types
 
 import setproctitle
 
@@ -68,7 +69,7 @@ def fork_orphan():
 
 
 def enter(request, fds):
-    """Makes this process what ``python -m`` would have been."""
+    """Makes this process what a new interpreter would have been."""
     _prctl(1, int(signal.SIGTERM), 0, 0, 0)  # PR_SET_PDEATHSIG
     for number, fd in enumerate(fds):
         os.dup2(fd, number)
@@ -76,10 +77,29 @@ def enter(request, fds):
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
-    sys.path.insert(0, os.getcwd())
-    sys.argv = request["words"]
-    sys.orig_argv = [sys.executable, "-m", *sys.argv]
+    sys.orig_argv = [sys.executable, *request["words"]]
     setproctitle.setproctitle(os.fsencode(" ".join(sys.orig_argv)).decode(errors="replace"))
+
+
+def execute(first, *rest):
+    """Runs the program that ``python FIRST REST`` names, as a new module ``__main__``."""
+    if first == "-m":
+        sys.argv = list(rest)
+        sys.path.insert(0, os.getcwd())
+        runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
+        return
+    module = sys.modules["__main__"] = types.ModuleType("__main__")
+    if first == "-c":
+        sys.argv = [first, *rest[1:]]
+        sys.path.insert(0, "")
+        code = compile(rest[0], "<string>", "exec")
+    else:
+        sys.argv = [first, *rest]
+        sys.path.insert(0, os.path.dirname(os.path.realpath(first)))
+        module.__file__ = os.path.abspath(first)
+        with open(first, "rb") as script:
+            code = compile(script.read(), module.__file__, "exec")
+    exec(code, vars(module))
 
 
 def exit_early(codes):
@@ -96,7 +116,7 @@ def main():
     atexit.register(exit_early, codes)  # first, so that it runs last
     with socket.socket(fileno=int(sys.argv[1])) as line:
         gc.disable()
-        for name in PRELOADED:
+        for name in (*PRELOADED, *sys.argv[2:]):
             importlib.import_module(name)
         gc.freeze()  # a collection in a child would write to every object, and so copy its page
         gc.enable()
@@ -105,7 +125,8 @@ def main():
         line.send(b"%d" % os.getpid())
     enter(request, fds)
     try:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        execute(*request["words"])
+        codes.append(0)
     except SystemExit as ended:
         if isinstance(ended.code, int):
             codes.append(ended.code)

@@ -1,4 +1,4 @@
-"""A process from the fork server behaves like ``python -m``."""
+"""A process from the fork server behaves like a new interpreter."""
 
 import json
 import os
@@ -26,7 +26,8 @@ facts = {
     "fds": sorted(os.listdir("/proc/self/fd")),
     "encoding": sys.stdout.encoding,
     "stdin": sys.stdin.read(),
-    "main": sys.modules["__main__"].__spec__.name,
+    "main": [__name__, __spec__ and __spec__.name, globals().get("__file__")],
+    "is_main": vars(sys.modules["__main__"]) is globals(),
 }
 print(json.dumps([facts, "chronosd" in sys.modules]), end="")
 sys.exit(7)
@@ -34,12 +35,13 @@ sys.exit(7)
 ENV = {"PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
 
 
-@pytest.fixture
-def run(tmp_path, monkeypatch):
+@pytest.fixture(params=["module", "code", "script"])
+def run(request, tmp_path, monkeypatch):
     def run(source, *, enabled=True, timeout_s=60, **env):
         monkeypatch.setattr(fork_server, "enabled", enabled)
         (tmp_path / "program.py").write_text(source)
-        words = ("program", os.fsdecode(b"caf\xe9"))
+        program = {"module": ["-m", "program"], "code": ["-c", source], "script": ["program.py"]}
+        words = (*program[request.param], os.fsdecode(b"caf\xe9"))
         return fork_server.run(*words, cwd=tmp_path, env=ENV | env, stdin="given", timeout_s=timeout_s)
 
     return run
