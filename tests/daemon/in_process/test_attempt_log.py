@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from textwrap import dedent
 
 import pytest
 
+from tests.support.daemons import fork_server
+from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
 PROGRAM = """
@@ -37,7 +40,7 @@ PROGRAM = """
         structlog.get_logger("shop").warning("event", card="4242")
         raise ValueError
 
-    with Worker([charge], keep_logs=sys.argv[1] == "on", **KEYS) as worker:
+    with Worker([charge], keep_logs=sys.argv[1] == "on", **{keys}) as worker:
         {setup}
         task = worker.client.enqueue("charge", {{}}, max_retry=0)
         try:
@@ -100,15 +103,17 @@ SETUPS = {
 
 
 @pytest.mark.parametrize("name", SETUPS)
-def test_lines_are_kept_and_the_application_s_output_is_unchanged(program, name):
+def test_lines_are_kept_and_the_application_s_output_is_unchanged(tmp_path, redis_url, namespace, name):
     setup, expected = SETUPS[name]
-    source = PROGRAM.format(setup=setup, long_s=LONG_S)
+    keys = {"redis": redis_url, "namespace": namespace}
+    (tmp_path / "program.py").write_text(dedent(PROGRAM.format(setup=setup, long_s=LONG_S, keys=keys)))
+    env = {"PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error"}
     outputs = {}
     for mode in ("on", "off"):
-        process = program(source, mode)
-        output, errors = process.communicate(timeout=LONG_S)
-        assert process.returncode == 0, errors
-        *printed, kept = output.splitlines()
+        done = fork_server.run("program.py", mode, cwd=tmp_path, env=env, timeout_s=LONG_S)
+        errors = done.stderr
+        assert done.returncode == 0, errors
+        *printed, kept = done.stdout.splitlines()
         texts = [re.sub(r"^\d\S+ \S+ |(?<=event) +(?= card)", "", text) for text in json.loads(kept) or ()]
         assert texts == (expected if mode == "on" else [])
         outputs[mode] = [line.partition("[")[2] for line in printed], errors  # without structlog's time
