@@ -119,7 +119,8 @@ def test_a_group_whose_reply_is_lost_is_stored_once(
     proxy: Proxy, namespace: str, redis: redis_py.Redis, number: int
 ) -> None:
     with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
-        client.enqueue("warm-up")
+        client.enqueue_group(group_of(number))  # loads the scripts: a swallowed NOSCRIPT would store nothing
+        redis.delete(*redis.keys(f"{namespace}:*"))
         proxy.mode = "swallow"
         call = pool.submit(client.enqueue_group, group_of(number))
         wait_until(lambda: redis.keys(f"{namespace}:{{cbq}}:group*"), what="the first request")
@@ -127,7 +128,7 @@ def test_a_group_whose_reply_is_lost_is_stored_once(
         proxy.mode = "pass"
         group = call.result(LONG_S)
     assert redis.scard(f"{namespace}:{{cbq}}:group:{group.id}") == number
-    assert redis.xlen(f"{namespace}:{{default}}:stream") == number + 1
+    assert redis.xlen(f"{namespace}:{{default}}:stream") == number
 
 
 def test_a_group_without_an_answer_may_be_there_only_if_its_last_request_was_sent(
