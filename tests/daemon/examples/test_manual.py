@@ -78,8 +78,15 @@ class Answer(SimpleNamespace):
             raise OSError(f"status {self.status}")
 
 
+class SelfClosing(sqlite3.Connection):
+    """An example's database lives as long as its names. Since Python 3.13, an unclosed one warns."""
+
+    def __del__(self) -> None:
+        self.close()
+
+
 def database() -> sqlite3.Connection:
-    one = sqlite3.connect(":memory:")
+    one = sqlite3.connect(":memory:", factory=SelfClosing, check_same_thread=False)
     one.execute("CREATE TABLE charges (task_id TEXT PRIMARY KEY)")
     one.execute("CREATE TABLE balances (account TEXT PRIMARY KEY, cents INTEGER)")
     one.execute("INSERT INTO balances VALUES ('ada', 100)")

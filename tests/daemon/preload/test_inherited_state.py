@@ -90,16 +90,19 @@ def test_executors_clients_logging_and_signal_handlers_of_a_module_work_in_each_
             signal.raise_signal(signal.SIGUSR2)
             signal.raise_signal(signal.SIGHUP)
             run = asyncio.get_running_loop().run_in_executor
-            pids = [task.state, await run(threads, os.getpid), await run(processes, os.getppid)]
+            pids = [task.state, await run(threads, os.getpid)]
+            children = {await run(processes, os.getpid)}
             ledger.write("arrived", "-")
             while len(ledger.entries("arrived")) < 2:
                 await asyncio.sleep(0.01)
-            pids += [await run(processes, os.getppid) for _ in range(20)]
-            return set(pids) == {os.getpid()}
+            children |= {await run(processes, os.getpid) for _ in range(20)}
+            return [set(pids) == {os.getpid()}, *children]
     """
     app = preloaded(source, workers=2, recycle=ONE_TASK, lifespan="handlers:lifespan", log={"format": "json"})
     one = app.daemon.start()
-    assert [app.result(task) for task in app.backlog(["probe"], 2)] == [True, True]
+    (first, its_child), (second, other_child) = map(app.result, app.backlog(["probe"], 2))
+    assert (first, second) == (True, True)
+    assert its_child != other_child
     assert one.stop() == 0
     assert len({entry.pid for entry in one.ledger.entries("signal")}) == 2
     assert {line["worker"] for line in one.log_records("probed")} == {0, 1}
