@@ -25,7 +25,8 @@ same *turns*.
     calls           drives I/O that is written once for sync and async handlers
 
     order           the turns
-    step_errors     replays errors (``error_codec``, ``stored_stack``), and forgets them for a retry
+    step_errors     replays errors, and forgets them for a retry
+    error_codec     converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and ``remnant``
     taken_signals   gives each value of a signal to one step
 
     suspension      ends an attempt at a wait, and freezes it

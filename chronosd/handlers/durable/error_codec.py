@@ -7,15 +7,13 @@ is imported or run. An attribute that has no JSON, such as ``error.response``, c
 from __future__ import annotations
 
 import base64
-import json
-import re
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
 from pathlib import Path
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
@@ -23,6 +21,8 @@ from uuid import UUID
 
 import orjson
 
+from chronosd.handlers.durable.remnant import DYNAMIC, TEXT, LostText, Remnant
+from chronosd.handlers.durable.stored_http import encode_http, rebuild_http
 from chronosd.handlers.durable.stored_stack import encode_stack, rebuild_stack
 
 _MAX_VALUES = 1000
@@ -31,13 +31,6 @@ _MAX_TEXT = 8192
 _MAX_TEXT_OF_REMNANT = 200
 _ROOM_FOR_TEXT = 56 * 1024
 """Bytes of all longer strings of one error, as JSON."""
-
-_DYNAMIC, _TEXT = "__getattr__", "__str__"
-"""Among the names of a remnant's other attributes, where version 0.5 ignores them: its class makes up
-attributes, and it is text."""
-
-_KEPT_HEADER = re.compile(r"retry-after|content-type|rate-?limit|request-id")
-"""Other headers of a response may hold credentials, so only their names are stored."""
 
 _SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     int: (hex, lambda text: int(text, 16)),
@@ -55,120 +48,27 @@ _READERS: dict[str, Callable[[Any], Any]] = {kind.__name__: read for kind, (_, r
 _COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 
 
-class Remnant:
-    """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
-
-    It does not answer for what it lacks.
-
-    Args:
-        others: the names of its other public attributes.
-        missing: is called when one of those or its content is used, with a description of that.
-    """
-
-    def __init__(
-        self,
-        kind: str,
-        is_true: bool,
-        attributes: dict[str, Any],
-        others: str,
-        missing: Callable[[str], NoReturn],
-    ) -> None:
-        vars(self).update(attributes)
-        self._kind, self._is_true, self._others, self._missing = kind, is_true, others.split(), missing
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_") or not (name in self._others or _DYNAMIC in self._others):
-            raise AttributeError(name)
-        self._missing(f"{self._kind}.{name}")
-
-    def _use(self, *_: object) -> NoReturn:
-        self._missing(f"the content of a {self._kind}")
-
-    __getitem__ = __iter__ = __contains__ = __call__ = __len__ = __int__ = __float__ = _use
-    __lt__ = __le__ = __gt__ = __ge__ = __add__ = __radd__ = __sub__ = __rsub__ = _use
-
-    def __eq__(self, other: object) -> bool:
-        if other is not self and other is not None:
-            self._use()
-        return other is self
-
-    def __hash__(self) -> int:
-        with suppress(AttributeError):  # while the error is rebuilt, it may become a key
-            self._use()
-        return id(self)
-
-    def __bool__(self) -> bool:
-        return self._is_true
-
-    def __repr__(self) -> str:
-        return f"<{self._kind} of an earlier attempt>"
-
-
-class _LostText(Remnant):
-    """Stands for a string that was too long to store. Even printing it counts as using it."""
-
-    def __repr__(self) -> str:
-        self._use()
-
-    def __format__(self, _: str) -> str:
-        self._use()
-
-
-class _Headers(Remnant):
-    """Stands for the headers of a response. ``values`` has None for each that is not stored."""
-
-    def __init__(self, values: dict[str, str | None], missing: Callable[[str], NoReturn]) -> None:
-        super().__init__("Headers", bool(values), {}, _DYNAMIC, missing)
-        self._values = values
-
-    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # it can answer
-        return name.lower() in self._values
-
-    def __getitem__(self, name: str) -> str:  # type: ignore[override]  # it can answer
-        if (value := self._values[name.lower()]) is None:
-            self._missing(f"the header {name}")
-        return value
-
-    def get(self, name: str, default: Any = None) -> Any:
-        """Like that of a dict."""
-        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
-
-
-def encode_response(error: BaseException) -> dict[str, Any]:
-    """The headers and text of ``error.response`` from requests or httpx; empty if it has no such response.
-
-    `rebuild_error` finds them under the key "response". Nothing is read from the network.
-    """
-    response: Any = vars(error).get("response")
-    if type(response).__module__.partition(".")[0] not in ("requests", "httpx"):
-        return {}
-    headers = {name.lower(): value for name, value in response.headers.items()}
-    form: dict[str, Any] = {
-        "headers": {name: value if _KEPT_HEADER.search(name) else None for name, value in headers.items()}
-    }
-    content = vars(response).get("_content")  # the public attribute would read a stream
-    if type(content) is bytes and len(content) <= _ROOM_FOR_TEXT and response.text.encode() == content:
-        form["text"] = response.text
-    return form
-
-
-def encode_error(error: BaseException, *, with_details: bool) -> dict[str, Any]:
+def encode_error(error: BaseException, *, with_details: bool, with_bodies: bool) -> dict[str, Any]:
     """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
 
     Args:
         with_details: include its stack, and long strings as far as there is room.
+        with_bodies: include the body of an HTTP response even if it is not a short string.
     """
-    return _Encoder(with_details).error(error, 0)
+    return _Encoder(with_details, with_bodies).error(error, 0)
 
 
 class _Encoder:
-    def __init__(self, with_details: bool) -> None:
+    def __init__(self, with_details: bool, with_bodies: bool) -> None:
         self._left = _MAX_VALUES
         self._open: set[int] = set()
         self._with_details = with_details
         self._room = _ROOM_FOR_TEXT if with_details else 0
+        self._longest_body = _ROOM_FOR_TEXT if with_bodies else _MAX_TEXT_OF_REMNANT
+        self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
+        """A decoded body may be an OrderedDict, as in Stripe's library. It comes back as a dict."""
         self._hidden: set[str | bytes] = set()
-        """Hidden SQL parameters. The error that SQLAlchemy wraps may hold one, as a UnicodeError does."""
+        """The strings in withheld attributes. The error's arguments or its cause may hold them too."""
 
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
         self._open.add(id(error))
@@ -177,10 +77,10 @@ class _Encoder:
             members.pop("obj", None)  # Python attaches it, and it may be the application's settings
         attributes, text = members | vars(error), str(error)[:_MAX_TEXT]
         withheld = {}
-        if attributes.get("hide_parameters") and attributes.get("params"):  # SQLAlchemy's StatementError
-            parameters = attributes.pop("params")
-            self._hidden.update(string for string in _strings(parameters) if str(string) not in text)
-            withheld["params"] = _remnant(parameters, {})
+        for name in _secrets_of_error(attributes):
+            secret = attributes.pop(name)
+            self._hidden.update(string for string in _strings(secret) if str(string) not in text)
+            withheld[name] = _remnant(secret, {})
         form: dict[str, Any] = {
             "classes": [_name_of(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
             "text": text.encode(errors="backslashreplace").decode(),
@@ -197,7 +97,7 @@ class _Encoder:
         if cause is not None and id(cause) not in self._open and depth < _MAX_DEPTH:
             form["cause"] = self.error(cause, depth + 1)
         self._open.discard(id(error))
-        return form
+        return form | encode_http(error, attributes, self._longest_body)
 
     def value(self, value: Any, depth: int) -> Any:
         """A JSON scalar, or a list of a tag and its values."""
@@ -216,7 +116,7 @@ class _Encoder:
         if depth < _MAX_DEPTH and id(value) not in self._open:
             if isinstance(value, BaseException):
                 return ["error", self.error(value, depth + 1)]
-            if kind is dict and len(value) < self._left:
+            if kind in self._dicts and len(value) < self._left:
                 return ["dict", [[self.value(part, depth + 1) for part in pair] for pair in value.items()]]
             if kind in _COLLECTIONS.values() and len(value) < self._left:
                 return [kind.__name__, [self.value(item, depth + 1) for item in value]]
@@ -230,6 +130,7 @@ class _Encoder:
             if not name.startswith("_")
             and _is_plain(attribute, _MAX_TEXT_OF_REMNANT)
             and not self._is_hidden(attribute)
+            and not (attribute and _is_secret_of_object(value, name))
         }
         return _remnant(value, attributes)
 
@@ -247,16 +148,29 @@ class _Encoder:
         return form
 
 
+def _secrets_of_error(attributes: Mapping[str, Any]) -> Iterator[str]:
+    """The names of an error's own attributes that are not stored."""
+    if attributes.get("api_key"):
+        yield "api_key"
+    if attributes.get("hide_parameters") and attributes.get("params"):  # SQLAlchemy's StatementError
+        yield "params"
+
+
+def _is_secret_of_object(value: Any, name: str) -> bool:
+    """Whether an attribute of an attached object is not stored. A request's body may hold credentials."""
+    return name == "api_key" or (name == "body" and "method" in dir(value))
+
+
 def _remnant(value: Any, attributes: dict[str, Any]) -> list[Any]:
     """The form of a `Remnant` that has only these attributes of a value."""
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
-    others += [_DYNAMIC] if hasattr(type(value), "__getattr__") else []
-    others += [_TEXT] if isinstance(value, str | bytes | bytearray) else []
+    others += [DYNAMIC] if hasattr(type(value), "__getattr__") else []
+    others += [TEXT] if isinstance(value, str | bytes | bytearray) else []
     return ["remnant", type(value).__qualname__, _is_true(value), attributes, " ".join(others)]
 
 
 def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
-    """The strings among SQL parameters, which are one row or a list of rows."""
+    """A string itself, or the strings among SQL parameters, which are one row or a list of rows."""
     if type(parameters) in (str, bytes):
         yield parameters
     elif levels and isinstance(parameters, Mapping | list | tuple):
@@ -289,7 +203,7 @@ def _members(value: object) -> Iterator[tuple[str, Any]]:
 
 def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
     """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
-    if not hasattr(type(value), "__getattr__"):
+    if isinstance(value, Remnant) or not hasattr(type(value), "__getattr__"):
         return
     for holder in (value, *getattr(value, "__dict__", {}).values()):
         if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
@@ -320,20 +234,8 @@ def rebuild_error(
         raise AttributeError(what)
 
     error = _Decoder(lacks, warn).error(form)
-    if "response" in form and type(response := vars(error).get("response")) is Remnant:
-        vars(response).update(_response_attributes(form["response"], lacks))
     is_built = True
     return error
-
-
-def _response_attributes(form: Mapping[str, Any], missing: Callable[[str], NoReturn]) -> dict[str, Any]:
-    attributes: dict[str, Any] = {"headers": _Headers(form["headers"], missing)}
-    if (text := form.get("text")) is not None:
-        attributes |= {"text": text, "content": text.encode()}
-        with suppress(ValueError, RecursionError):  # each library has its own error for that
-            json.loads(text)
-            attributes["json"] = partial(json.loads, text)
-    return attributes
 
 
 class _Decoder:
@@ -344,7 +246,7 @@ class _Decoder:
         kind, text = self._class(form["classes"]), form["text"]
         error = self._instance(kind, form)
         # `re` and `json` would reject a stand-in with a TypeError, so reading the attribute counts as its use
-        lost = {name: attribute for name, attribute in vars(error).items() if type(attribute) is _LostText}
+        lost = {name: attribute for name, attribute in vars(error).items() if type(attribute) is LostText}
         overrides: dict[str, Any] = {name: property(text._use) for name, text in lost.items()}
         if overrides:
             error = self._instance(kind := _subclass(form["classes"][0], [kind], **overrides), form)
@@ -361,11 +263,12 @@ class _Decoder:
         else:
             error = new(kind)
             object.__setattr__(error, "args", tuple(map(self.value, form["args"])))
-        for name, value in form["attributes"].items():
+        attributes = {name: self.value(value) for name, value in form["attributes"].items()}
+        for name, value in (attributes | rebuild_http(form, attributes)).items():
             if type(member := getattr(kind, name, None)) is MemberDescriptorType:
-                member.__set__(error, self.value(value))
+                member.__set__(error, value)
             else:
-                vars(error)[name] = self.value(value)
+                vars(error)[name] = value
         if "cause" in form:
             try:
                 object.__setattr__(error, "__cause__", self.error(form["cause"]))
@@ -391,8 +294,8 @@ class _Decoder:
             case ["enum", name, value]:
                 return _loaded(name, Enum)[0](self.value(value))
             case ["remnant", kind, is_true, attributes, others]:
-                is_text = kind in ("str", "bytes") or _TEXT in others.split()  # version 0.5 has no mark
-                return (_LostText if is_text else Remnant)(kind, is_true, attributes, others, self._missing)
+                is_text = kind in ("str", "bytes") or TEXT in others.split()  # version 0.5 has no mark
+                return (LostText if is_text else Remnant)(kind, is_true, attributes, others, self._missing)
             case [tag, values] if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](map(self.value, values))
             case [tag, value]:

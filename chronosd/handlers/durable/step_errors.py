@@ -18,7 +18,6 @@ import weakref
 import zlib
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from traceback import walk_tb
@@ -28,7 +27,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn
 import orjson
 
 from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field, is_note_field, note_field
-from chronosd.handlers.durable.error_codec import encode_error, encode_response, rebuild_error
+from chronosd.handlers.durable.error_codec import encode_error, rebuild_error
 from chronosd.handlers.frames import is_of_handlers
 from chronosd.handlers.outcome import describe
 from chronosd.wording import shortened
@@ -36,12 +35,12 @@ from chronosd.wording import shortened
 _log = logging.getLogger("chronosd.worker")
 
 MAX_ERROR_BYTES: Final = 64 * 1024
-MAX_ERRORS_BYTES: Final = 1024 * 1024
+MAX_ERRORS_BYTES: Final = 2 * 1024 * 1024
 MAX_ERRORS: Final = 1000
 """Limits for one error, and for all of a task. They do not count towards the limit for results."""
 
-_DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""Beyond this total, errors are stored without their stacks and long strings, so that more of them fit."""
+_DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 4
+"""Beyond this total, errors are stored without stacks, long strings and bodies, so that more of them fit."""
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
@@ -224,14 +223,20 @@ class StepErrors:
         facts = {"turn": turn, "call": called}
         form = {"error": shortened(describe(error), 500)} | {key: fact for key, fact in facts.items() if fact}
         try:
-            raw = _encoded(form | {"raised": encode_error(error, with_details=True)})
-            if len(raw) > MAX_ERROR_BYTES or self._size + len(raw) > _DETAILS_BYTES:
-                raw = _encoded(form | {"raised": encode_error(error, with_details=False)})
+            raw = self._with_error(form, error)
         except Exception as problem:
             raw = _encoded(form | {"repeats": f"it cannot be stored ({describe(problem)})"})
         if len(raw) > MAX_ERROR_BYTES:
             raw = _encoded(form | {"repeats": f"it is larger than {MAX_ERROR_BYTES >> 10} KiB"})
         return self._admitted(call, raw)
+
+    def _with_error(self, form: dict[str, Any], error: Exception) -> bytes:
+        """The value to store, with as much of the error as there is room for."""
+        for with_bodies in (True, False):
+            raw = _encoded(form | {"raised": encode_error(error, with_details=True, with_bodies=with_bodies)})
+            if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= _DETAILS_BYTES:
+                return raw
+        return _encoded(form | {"raised": encode_error(error, with_details=False, with_bodies=False)})
 
     def record_cancellation(self, call: Call, after_s: float) -> bytes | None:
         """Like `record`, for a step or wait that the handler has cancelled."""
@@ -286,26 +291,16 @@ class StepErrors:
             return {}
         self._begun[place] = len(self._raised)
         fields = {}
-        for raised, error in self._in_hand().items():
+        for raised in self._in_hand():
             if raised.sort == "child":  # the step may end in another branch, as with ``gather``
                 self._note_handled(raised)
             elif raised.sort == "error" and not raised.is_acted_on:
                 raised.is_acted_on = True
                 if (form := self._form(raised.field)) and "acted" not in form:
-                    raw = self._with_reaction(form, error)
+                    raw = _encoded(form | {"acted": True})
                     self._size += len(raw) - len(self._stored[raised.field])
                     fields[raised.field] = self._stored[raised.field] = raw
         return fields
-
-    def _with_reaction(self, form: dict[str, Any], error: BaseException) -> bytes:
-        """An error that is acted on also keeps its HTTP response: a repeated call might leave the path."""
-        form = form | {"acted": True}
-        with suppress(Exception):  # it is the library's code
-            if "raised" in form and (response := encode_response(error)):
-                raw = _encoded(form | {"raised": form["raised"] | {"response": response}})
-                if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= _DETAILS_BYTES:
-                    return raw
-        return _encoded(form)
 
     def note_progress(self, root: object) -> None:
         """The current branch has finished a step or reached a wait, so it has handled its errors.
@@ -326,10 +321,10 @@ class StepErrors:
         raised.is_handled = True
         self.reopened.pop(raised.field, None)
 
-    def _in_hand(self) -> dict[_Raised, BaseException]:
+    def _in_hand(self) -> set[_Raised]:
         """The errors that are being handled in an ``except`` or ``finally`` block."""
         errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
-        return {raised: error for error in errors for raised in self._origins(error)}
+        return {raised for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
         """The steps and waits that have raised an exception. Their frames in its traceback have the calls."""

@@ -419,7 +419,7 @@ def test_a_header_that_is_not_stored_is_not_taken_for_absent(calls):
     assert isinstance(polling(lambda response: response.headers.get("Set-Cookie")).until_awake(), Postponed)
 
 
-def test_a_response_that_is_not_acted_on_and_private_data_are_not_stored(calls):
+def test_private_data_is_not_stored(calls):
     settings = SimpleNamespace(key="secret")
 
     def handler(task):
@@ -429,7 +429,7 @@ def test_a_response_that_is_not_acted_on_and_private_data_are_not_stored(calls):
 
     attempts = Attempts(handler)
     assert attempts.one() == Succeeded()
-    assert not re.search("queued|secret", str(attempts.fields))
+    assert "secret" not in str(attempts.fields)
 
 
 def test_calls_of_one_function_for_different_orders_are_no_polling(calls):

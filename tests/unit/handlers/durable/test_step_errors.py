@@ -129,7 +129,7 @@ def test_the_errors_of_libraries_are_replayed(func, use):
 @pytest.mark.parametrize(
     ("func", "use", "reason"),
     [
-        (fails_with_response, lambda error: error.response.json(), "the handler uses Response.json"),
+        (fails_with_response, lambda error: str(error.response.url), "the handler uses Response.url"),
         (
             lambda: pydantic.TypeAdapter(int).validate_python("x"),
             lambda error: error.title,

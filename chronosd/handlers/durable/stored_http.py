@@ -1,0 +1,180 @@
+"""Stores the headers and the response of a step's HTTP error, and gives them to the replayed error.
+
+They are recognised by their names, ``error.headers`` and ``error.response``, whatever the library. A body is
+stored only if it is in memory: no stream is read.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import copy
+from functools import partial
+from typing import Any, Final
+
+import orjson
+
+from chronosd.handlers.durable.remnant import DYNAMIC, Remnant
+
+_KEPT_HEADER: Final = re.compile(r"retry-after|content-type|rate-?limit|request-id")
+"""Other headers may hold credentials, so only their names are stored."""
+
+_MAX_HEADERS_BYTES: Final = 8192
+
+_BODY_ATTRIBUTES: Final = ("text", "content", "body", "data")
+
+_Form = dict[str, Any]
+
+
+def encode_http(error: BaseException, attributes: Mapping[str, Any], longest_body: int) -> _Form:
+    """The keys "headers" and "response" of an error's form, as far as the error has these parts.
+
+    Args:
+        attributes: those of the error, by name.
+        longest_body: in bytes. A longer body is left out.
+    """
+    encoders: dict[str, Callable[[Any], _Form]] = {
+        "headers": _encode_headers,
+        "response": partial(_encode_response, longest_body=longest_body),
+    }
+    form = {}
+    for part, encode in encoders.items():
+        with suppress(Exception):  # it is the library's code, or has nothing to do with HTTP
+            is_property = isinstance(getattr(type(error), part, None), property)  # as in urllib
+            value = getattr(error, part) if is_property else attributes.get(part)
+            names = [name for name, attribute in attributes.items() if attribute is value]
+            # A plain dict is stored whole, as an attribute. A plain `Remnant` has nothing more to store.
+            if names and value is not None and type(value) not in (dict, Remnant):
+                form[part] = encode(value) | {"attributes": names}
+    return form
+
+
+def _encode_headers(headers: Any) -> _Form:
+    """The allowed values, and how the class looks a name up. Raises any `Exception`."""
+    if isinstance(headers, _Headers):  # a replayed error has left an enclosing step
+        return headers._form
+    names = [*headers.keys()]
+    values = {name.lower(): _kept_value(headers, name) for name in names}
+    form: _Form = {"headers": values}
+    if any(name.swapcase() not in headers for name in names):
+        form["exact_names"] = names
+    with suppress(KeyError):
+        if not isinstance(headers, Mapping) and headers["x-absent"] is None:  # as in urllib
+            form["absent_is_none"] = True
+    if len(orjson.dumps(form)) > _MAX_HEADERS_BYTES:
+        raise ValueError("the headers are too large")
+    return form
+
+
+def _kept_value(headers: Any, name: str) -> str | None:
+    value = headers[name] if _KEPT_HEADER.search(name.lower()) else None
+    return str(value) if isinstance(value, str) else None
+
+
+def _encode_response(response: Any, longest_body: int) -> _Form:
+    """Its headers, and its body if that fits. Raises any `Exception`."""
+    headers = _encode_headers(response.headers)
+    with suppress(Exception):  # the headers are of use without the body
+        body = response._body if isinstance(response, _Response) else _encode_body(response, longest_body)
+        if len(orjson.dumps(body)) <= longest_body:
+            return headers | body
+    return headers
+
+
+def _encode_body(response: Any, longest: int) -> _Form:
+    own = vars(response)  # a property might read a stream
+    parts = {name: own[name] for name in _BODY_ATTRIBUTES if type(own.get(name)) in (str, bytes, dict, list)}
+    content = own.get("_content")
+    if type(content) is bytes and len(content) <= longest:
+        text = copy(response).text  # httpx lets nobody set the encoding once the text has been read
+        has_json = callable(getattr(type(response), "json", None))
+        if type(text) is str and text.encode() == content and has_json:
+            return {"text": text}
+        parts |= {"content": content} | ({"text": text} if type(text) is str else {})
+    if not parts:
+        return {}
+    form: _Form = {"body": {name: _encode_part(part) for name, part in parts.items()}}
+    if _serves_items(response, parts.get("data")):
+        form["serves_items"] = True
+    return form
+
+
+def _encode_part(part: Any) -> list[str]:
+    if isinstance(part, bytes):
+        return ["bytes", base64.b64encode(part).decode()]
+    raw = orjson.dumps(part)
+    if orjson.loads(raw) != part:
+        raise ValueError("the body would change in JSON")
+    return ["json", raw.decode()]
+
+
+def _serves_items(response: Any, data: Any) -> bool:
+    """Whether ``response[key]`` and ``response.get(key)`` are the items of its decoded body."""
+    if type(data) is not dict or not all(hasattr(type(response), name) for name in ("__getitem__", "get")):
+        return False
+    return all(response[key] is item and response.get(key) is item for key, item in data.items())
+
+
+def rebuild_http(form: _Form, attributes: Mapping[str, Any]) -> dict[str, Remnant]:
+    """The replacements for those of an error's rebuilt attributes that `encode_http` has described."""
+    rebuilt: dict[str, Remnant] = {}
+    for part, stand_in in (("headers", _Headers), ("response", _Response)):
+        if part in form:
+            for name in form[part].get("attributes", [part]):  # version 0.6 stores no names
+                if type(attributes.get(name)) is Remnant:
+                    rebuilt[name] = stand_in(attributes[name], form[part])
+    return rebuilt
+
+
+class _Headers(Remnant):
+    """A remnant of headers that can look up their names, and the values that are stored."""
+
+    def __init__(self, remnant: Remnant, form: _Form) -> None:
+        vars(self).update(vars(remnant))
+        keys = ("headers", "exact_names", "absent_is_none")
+        self._form: _Form = {key: form[key] for key in keys if key in form}
+
+    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # it can answer
+        if "exact_names" in self._form:
+            return name in self._form["exact_names"]
+        return name.lower() in self._form["headers"]
+
+    def __getitem__(self, name: str) -> str | None:  # type: ignore[override]  # it can answer
+        if name not in self:
+            if self._form.get("absent_is_none"):
+                return None
+            raise KeyError(name)
+        value: str | None = self._form["headers"][name.lower()]
+        if value is None:
+            self._missing(f"the header {name}")
+        return value
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Like that of a dict."""
+        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+
+
+class _Response(Remnant):
+    """A remnant of a response that has its headers, and its body if that is stored."""
+
+    def __init__(self, remnant: Remnant, form: _Form) -> None:
+        vars(self).update(vars(remnant))
+        self._body: _Form = {key: form[key] for key in ("text", "body", "serves_items") if key in form}
+        self.headers = _Headers(Remnant("Headers", bool(form["headers"]), {}, DYNAMIC, self._missing), form)
+        for name, (sort, text) in form.get("body", {}).items():
+            vars(self)[name] = base64.b64decode(text) if sort == "bytes" else orjson.loads(text)
+        if (text := form.get("text")) is not None:
+            self.text, self.content = text, text.encode()
+            with suppress(ValueError, RecursionError):  # each library has its own error for that
+                json.loads(text)
+                self.json = partial(json.loads, text)
+        if form.get("serves_items"):
+            self.get = lambda key, default=None: self[key]  # an absent key is not answered
+
+    def __getitem__(self, key: Any) -> Any:  # type: ignore[override]  # it can answer
+        if not (self._body.get("serves_items") and key in self.data):
+            self._use()
+        return self.data[key]
