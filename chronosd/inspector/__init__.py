@@ -17,7 +17,7 @@ print. The engine never imports this package.
     sleepers       says what a sleeping task waits for, and since when
     history        reads the counts for the console's charts, including the current minute
     timeline       lists the steps, subtasks and waits of a task in their order
-    signals        tells whether a task has rejected the value of a signal
+    signals        sends a value to one wait, and tells whether the task has rejected it
     group_status   shows which members of a group have failed
     workflows      outlines a chain or group, and explains what blocks it
     hosts          lists the daemons of all hosts, and sends them orders

@@ -1,4 +1,4 @@
-"""Tells an operator whether the task has accepted the value of a signal.
+"""Sends an operator's value to one wait of a task, and tells whether the task has accepted it.
 
 Only the handler knows the type that it expects, so it checks a value after the sender has been answered.
 """
@@ -7,13 +7,46 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from typing import Any
 
-from chronosd.errors import BrokerError, TaskNotFound
-from chronosd.inspector.inspector import Inspector
+from chronosd.broker.admin.action_log import Action
+from chronosd.errors import BrokerError, InvalidTask, TaskNotFound
+from chronosd.inspector.inspector import Inspector, OpenWait, TaskDetails
 from chronosd.task import State
+from chronosd.wording import shortened
 
 WATCH_S = 2.0
 _POLL_S = 0.05
+
+
+def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name: str, value: Any) -> None:
+    """Sends a signal only while the task sleeps in a wait for it, so that no later wait gets the value.
+
+    Args:
+        wait_name: the `OpenWait.name`; empty for the first wait for that signal.
+
+    Raises InvalidTask if the wait is over, and the errors of `Inspector.signal`.
+    """
+    wait = _open_wait(task, signal, wait_name)
+    sending = inspector.core.waits.signal_wait(task.id, task.queue, wait, value)
+    if not inspector.core.sender.runner.drive(sending):
+        raise InvalidTask(
+            "the task has woken, or its wait has timed out; it may already have this signal, so see its page"
+            " before you try again"
+        )
+    inspector._log(Action("task signal", task.queue, task=task.id, detail=signal))
+
+
+def _open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
+    waits = [wait for wait in task.waits if wait.kind == "signal" and wait.signal == signal]
+    # A cancelled wait stays stored, and looks open while a later wait awaits the same value.
+    waits = [wait for wait in waits if (wait.race or wait.name) not in task.step_errors] or waits
+    for wait in waits:
+        if name in ("", wait.name):
+            return wait
+    if name:
+        raise InvalidTask(f"the wait {shortened(name, 200)!r} has ended; see the task's page")
+    raise InvalidTask(f"the task is not waiting for the signal {shortened(signal, 200)!r}")
 
 
 def watch_for_rejection(inspector: Inspector, queue: str, task_id: str, signal: str) -> str:

@@ -70,6 +70,8 @@ class Entry:
     signal: str = ""
     child: Child | None = None
     options: tuple[Entry, ...] = ()
+    wait: str = ""
+    """The name of an open wait for a signal; for an option, that includes the name of its race."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +161,7 @@ def _unfinished(task: TaskDetails, waits: Mapping[str, Wait], children: Mapping[
                 child = children.get(name, Child(wait.child))
                 entry = replace(entry, sort="subtask", signal="", child=child, error=wait.error)
             else:
-                entry = replace(entry, error=task.rejected_signals.get(entry.signal, ""))
+                entry = replace(entry, wait=name, error=task.rejected_signals.get(entry.signal, ""))
             by_race.setdefault(wait.race, []).append(entry)
     entries = by_race.pop("", [])
     return entries + [_race(name, options) for name, options in by_race.items() if name not in task.steps]

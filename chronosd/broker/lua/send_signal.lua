@@ -2,9 +2,12 @@
 -- KEYS     1 stream (stream)  2 retry (zset)  3 caller (string)
 -- ARGV     1 name of the call  2 task key prefix  3 id  4 the field of the signal's first value  5 the JSON
 --          6 the most bytes of all signals of a task  7 '1' to append it to earlier values
+--          8 the field of the wait that the value is meant for, or '' for any
 -- Returns  'stored' | 'duplicate' (the first value stays) | 'timed out' | 'completed' | 'archived' | 'absent' | 'full'
+--          | 'not waiting' (the task does not sleep in that wait, or the wait would not get this value)
 -- Note     A wait has timed out once its deadline has passed, even if its task has not woken yet. An appended value
 --          is kept for a later wait. tasks/signal_fields.py describes the fields.
+--#include awaited
 --#include clock
 --#include once
 --#include states
@@ -13,10 +16,16 @@ local earlier = earlier_reply()
 if earlier then return earlier end
 local stream, retry, prefix, id, first, value = KEYS[1], KEYS[2], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local key, counter, step_field = prefix .. id, first .. '\31count', 'step:' .. string.sub(first, #'signal:' + 1)
+local wait_field = ARGV[8]
 
--- Whether a step is an open wait that is past its deadline: see Wait in tasks/steps.py.
+-- Whether a step is a wait without a result: see Wait in tasks/steps.py.
+local function is_open(step)
+  return step and string.sub(step, -2) == '}\n'
+end
+
+-- Whether a step is an open wait that is past its deadline.
 local function is_overdue(step)
-  if not step or string.sub(step, -2) ~= '}\n' then return false end
+  if not is_open(step) then return false end
   local deadline = tonumber(string.match(step, '"until":([%d.e+]+)') or '')
   return deadline and deadline <= now
 end
@@ -33,6 +42,10 @@ elseif known or is_late then
   return 'timed out'
 end
 local field = position == 1 and first or first .. '\31' .. position
+if wait_field ~= '' then -- the first value wakes the task, so a second one is refused before the wait has its result
+  local wait = redis.call('HGET', key, wait_field)
+  if state ~= RETRY or not is_awaited(key, field) or not is_open(wait) or is_overdue(wait) then return 'not waiting' end
+end
 bytes = (tonumber(bytes or '') or 0) + #field + #value
 if bytes > tonumber(ARGV[6]) then return 'full' end
 redis.call('ZCARD', retry) -- raises, before anything is written, if that is no sorted set

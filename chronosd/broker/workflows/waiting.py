@@ -68,10 +68,15 @@ def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[lis
 
 
 def send_signal(
-    queue: QueueKeys, task_id: str, name: str, value: bytes, *, append: bool = False
+    queue: QueueKeys, task_id: str, name: str, value: bytes, *, append: bool = False, wait: str = ""
 ) -> Command[str]:
-    """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies."""
+    """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies.
+
+    Args:
+        wait: the name of a wait. The value is then stored only while the task sleeps in that wait.
+    """
     args = [queue.task_prefix, task_id, signal_field(name), value, MAX_SIGNAL_BYTES, "1" if append else ""]
+    args.append(Field.STEP + wait if wait else "")
     return call_once("send_signal", queue, (queue.stream, queue.retry), args, text)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from chronosd.broker import server
+from chronosd.broker.admin.facts import OpenWait
 from chronosd.broker.admin.inspect import queue_having
 from chronosd.broker.commands import Attempts, Operation, Procedure, checked, redis_command, send
 from chronosd.broker.keys import Field
@@ -46,16 +47,7 @@ class Waits:
         self, task_id: str, queue: str | None, name: str, value: Any, append: bool = False
     ) -> Procedure[bool]:
         """The requests of `chronosd.Client.signal`."""
-        check_step_name("signal", name)
-        try:
-            raw = encode_value(value, "value", MAX_VALUE)
-        except PayloadTooLarge:
-            raise PayloadTooLarge(
-                f"signal {name!r}: the value is larger than {MAX_VALUE // 1024} KiB;"
-                " store the data elsewhere and send its key"
-            ) from None
-        if raw == b"null":
-            raise InvalidTask(f"signal {name!r}: the value must not be None, which stands for a timeout")
+        raw = _encoded(name, value)
         reply = yield from self.send_signal(task_id, queue, name, raw, append)
         if reply not in ("stored", "duplicate"):
             raise _rejection(reply, f"signal {name!r} was not sent", task_id)
@@ -77,6 +69,16 @@ class Waits:
             [send_signal(keys, task_id, name, value, append=append)], until, confirm=settings.confirm
         )
         return str(checked(replies)[0])
+
+    def signal_wait(self, task_id: str, queue: str, wait: OpenWait, value: Any) -> Procedure[bool]:
+        """Like `signal`, for one wait. False if the task does not sleep in that wait; nothing is stored."""
+        keys, raw = self._namespace.queue(queue), _encoded(wait.signal, value)
+        command = send_signal(keys, task_id, wait.signal, raw, append=wait.takes_appended, wait=wait.name)
+        until = time.monotonic() + min(self._settings.timeout_s, RESEND_S)
+        reply = str(checked((yield from insist([command], until, confirm=self._settings.confirm)))[0])
+        if reply not in ("stored", "duplicate", "timed out", "not waiting"):
+            raise _rejection(reply, f"signal {wait.signal!r} was not sent", task_id)
+        return reply == "stored"
 
     def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
         """See `chronosd.broker.workflows.waiting.read_signal`."""
@@ -128,6 +130,20 @@ class Waits:
 
     def _patiently(self, reads: Operation[T]) -> Attempts[T]:
         return Poller(time.monotonic() + self._settings.timeout_s).run(reads)
+
+
+def _encoded(name: str, value: Any) -> bytes:
+    check_step_name("signal", name)
+    try:
+        raw = encode_value(value, "value", MAX_VALUE)
+    except PayloadTooLarge:
+        raise PayloadTooLarge(
+            f"signal {name!r}: the value is larger than {MAX_VALUE // 1024} KiB;"
+            " store the data elsewhere and send its key"
+        ) from None
+    if raw == b"null":
+        raise InvalidTask(f"signal {name!r}: the value must not be None, which stands for a timeout")
+    return raw
 
 
 def _rejection(reply: str, start: str, task_id: str) -> Exception:

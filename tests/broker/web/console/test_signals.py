@@ -1,0 +1,181 @@
+"""The form for a signal belongs to one wait: no later wait for the same signal gets its value."""
+
+from __future__ import annotations
+
+import html
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
+import pytest
+
+from chronosd import Signal, State
+from chronosd.broker.tasks.steps import Wait, error_field
+from chronosd.config.load import parse
+from chronosd.config.users import User, hash_password, write_users
+from chronosd.errors import InvalidTask
+from chronosd.inspector import signals
+from chronosd.inspector.signals import send_to_wait
+from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.web.console.app import build
+from chronosd.web.console.guard import Guard
+from tests.support.interfaces.visitor import Visitor
+from tests.support.queues.sleepers import Gatherer, store
+from tests.support.waiting import LONG_S
+
+STAGES = ("<i>staging</i>", "production")
+
+
+def with_waits(task):
+    for stage in STAGES:
+        task.wait_for(stage, signal="approve", timeout=None)
+
+
+def with_races(task):
+    for stage in STAGES:
+        task.first(stage, {"yes": Signal("approve"), "no": Signal("reject")})
+
+
+each_rollout = pytest.mark.parametrize("rollout", [with_waits, with_races])
+
+
+@pytest.fixture
+def client_url(bench_url):
+    return bench_url
+
+
+@pytest.fixture
+def parent(flow):
+    return Gatherer(flow)
+
+
+@pytest.fixture
+def operator(bench_url, namespace, tmp_path, monkeypatch):
+    monkeypatch.setattr(signals, "WATCH_S", 0)  # no worker checks the value
+    write_users(tmp_path / "users", {"anna": User("anna", "operate", hash_password("correct horse"))})
+    text = f"""
+        redis: {bench_url}
+        namespace: {namespace}
+        queues: [default]
+        handlers: {{k: m:f}}
+        http: {{listen: "127.0.0.1:9980", console: true, users_file: users}}
+    """
+    spec = ConsoleSpec(parse(text, source="chronos.yaml", base=tmp_path, env={}), bench_url, b"s" * 32, b"")
+    browser = Visitor(Guard(build(Page(), spec), spec))
+    assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
+    return browser
+
+
+def form_with(answer, part):
+    """The hidden fields of the first form of a page that contains this text."""
+    form = next(form for form in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if part in form)
+    fields = re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form)
+    return [(name, html.unescape(value)) for name, value in fields]
+
+
+def open_form(operator, parent):
+    """Presses the button on the task's page, and enters a value."""
+    button = form_with(operator.get(f"/tasks/default/{parent.id}"), 'value="approve"')
+    question = operator.post("/do", [*button, ("do", "signal")])
+    assert "<i>" not in question.text
+    return [*form_with(question, "<textarea"), ("value", "true")]
+
+
+def go_on(parent, rollout):
+    """Runs the woken task until it sleeps again."""
+    parent.run = parent.flow.take(parent.id)
+    parent.sleep(parent.attempt(rollout))
+
+
+@each_rollout
+def test_a_second_form_for_a_stage_does_not_approve_the_next(rollout, parent, operator, inspector):
+    parent.sleep(parent.attempt(rollout))
+    first, second = open_form(operator, parent), open_form(operator, parent)
+    assert operator.post("/do", first).status == 303
+    go_on(parent, rollout)
+
+    refused = operator.post("/do", second)
+    assert re.search("Not done: the wait .*staging.* has ended", refused.text)
+    assert "<i>" not in refused.text
+    assert "has ended" in operator.post("/do", [*form_with(refused, "<textarea"), ("value", "true")]).text
+    assert inspector.find_task(parent.id).signals == {"approve": True}
+
+    assert operator.post("/do", open_form(operator, parent)).status == 303
+    assert inspector.find_task(parent.id).signals == {"approve": True, "approve #2": True}
+    assert [(action.action, action.user) for action in inspector.actions()] == [("task signal", "anna")] * 2
+
+
+def test_a_form_without_a_wait_goes_to_the_present_one(parent, operator, inspector):
+    parent.sleep(parent.attempt(with_waits))
+    form = [field for field in open_form(operator, parent) if field[0] != "wait"]
+    assert operator.post("/do", form).status == 303
+    assert inspector.find_task(parent.id).state is State.PENDING
+
+
+@pytest.mark.parametrize("wait", [Wait(), Wait(signal="approve")], ids=["first value", "appended"])
+def test_of_forms_that_are_sent_at_the_same_moment_one_is_accepted(wait, parent, inspector):
+    name, count = "staging" if wait.signal else "approve", 4
+    parent.sleep_in({name: wait})
+    all_have_read = Barrier(count, timeout=LONG_S)
+
+    def send(value):
+        task = inspector.find_task(parent.id)
+        all_have_read.wait()
+        try:
+            send_to_wait(inspector, task, "approve", name, value)
+        except InvalidTask:
+            return None
+        return value
+
+    with ThreadPoolExecutor(count) as pool:
+        (accepted,) = filter(None, pool.map(send, range(1, count + 1)))
+    assert inspector.find_task(parent.id).signals == {"approve": accepted}
+
+
+@each_rollout
+def test_a_wait_that_ends_after_the_console_has_read_it_refuses_the_value(rollout, parent, inspector):
+    parent.sleep(parent.attempt(rollout))
+    read = inspector.find_task(parent.id)
+    parent.flow.client.signal(parent.id, "approve", "first")
+    go_on(parent, rollout)
+    with pytest.raises(InvalidTask, match="has woken"):
+        send_to_wait(inspector, read, "approve", "", "second")
+    assert inspector.find_task(parent.id).signals == {"approve": "first"}
+
+
+@pytest.mark.parametrize("is_early", [False, True], ids=["asleep", "during its attempt"])
+def test_a_race_that_another_option_has_won_refuses_the_value(is_early, parent, inspector):
+    sleep = parent.attempt(with_races)
+    if not is_early:
+        parent.sleep(sleep)
+    parent.flow.client.signal(parent.id, "reject")
+    if is_early:
+        parent.sleep(sleep)
+    with pytest.raises(InvalidTask, match="has woken"):
+        send_to_wait(inspector, inspector.find_task(parent.id), "approve", f"{STAGES[0]}[yes]", True)
+    assert inspector.find_task(parent.id).signals == {"reject": True}
+
+
+def test_a_wait_past_its_deadline_refuses_the_value_before_its_task_wakes(parent, inspector):
+    parent.sleep_in({"staging": Wait(signal="approve", until=time.time() - 60)})
+    with pytest.raises(InvalidTask, match="timed out"):
+        send_to_wait(inspector, inspector.find_task(parent.id), "approve", "staging", True)
+    assert inspector.find_task(parent.id).signals == {}
+
+
+def test_a_cancelled_wait_refuses_the_value_that_a_later_wait_would_get(parent, inspector):
+    store(parent, {error_field("1", "staging"): Wait(error="cancelled").encode()})
+    parent.sleep_in({"production": Wait(signal="approve"), "staging": Wait(signal="approve")})
+    task = inspector.find_task(parent.id)
+    with pytest.raises(InvalidTask, match="has ended"):
+        send_to_wait(inspector, task, "approve", "staging", "stale")
+    send_to_wait(inspector, task, "approve", "production", "fresh")
+    assert inspector.find_task(parent.id).signals == {"approve": "fresh"}
+
+
+def test_a_wait_that_was_cancelled_and_is_called_again_takes_the_value(parent, inspector):
+    store(parent, {error_field("1", "staging"): Wait(error="cancelled").encode()})
+    parent.sleep_in({"staging": Wait(signal="approve")})
+    send_to_wait(inspector, inspector.find_task(parent.id), "approve", "staging", True)
+    assert parent.flow.state(parent.id) is State.PENDING
