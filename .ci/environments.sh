@@ -1,6 +1,5 @@
 # Sourced by .ci/run: installs the programs and the Python environments of its stages, below $work.
 
-for_tests=('.[embedded,web,test]' flask flask-sqlalchemy)
 pins=(-c .ci/constraints.txt)
 [ -z "${CI_UNPINNED:-}" ] || pins=()
 
@@ -15,16 +14,16 @@ find_python() { # prints the path of a Python of that version that runs: a shim 
     return 1
 }
 
-make_venv() { # NAME PYTHON PIP-ARGUMENTS...
-    step "$2" -m venv "$work/$1"
-    step "$work/$1/bin/pip" install -q "${@:3}"
-}
-
-make_conda_venv() { # NAME PYTHON-SPEC PIP-ARGUMENTS...
-    local prefix=$work/$1-python
-    step micromamba create -q -y --root-prefix "$work/$1-mamba" --override-channels -c conda-forge -p "$prefix" "$2"
-    step "$prefix/bin/python" --version
-    make_venv "$1" "$prefix/bin/python" "${@:3}"
+make_venv() { # DIRECTORY VERSION PIP-ARGUMENTS...; without a version, conda-forge's newest Python
+    local found prefix=$work/conda$BASHPID
+    if [ -z "$2" ] || ! found=$(find_python "$2"); then
+        step micromamba create -q -y --root-prefix "$prefix" --override-channels -c conda-forge \
+            -p "$prefix/env" "python${2:+=$2}"
+        found=$prefix/env/bin/python
+    fi
+    step "$found" --version
+    step "$found" -m venv "$1"
+    step "$1/bin/pip" install -q "${@:3}"
 }
 
 install_programs() { # if this fails, so do the tests that need the programs, and no others
@@ -63,33 +62,19 @@ LOWEST
 }
 
 install_one() { # NAME
-    local found newest
     case $1 in
-    readme)
-        step "$python" -m venv .venv
-        step .venv/bin/pip install -q '.[embedded,test]' "${pins[@]}"
+    newest) make_venv "$work/newest" "" "${pins[@]}" '.[embedded,web,test]' ;;
+    extras)
+        is_installed newest
+        step "$work/newest/bin/pip" install -q "${pins[@]}" '.[browser,databases,frameworks,pyright]'
         ;;
-    extras) step .venv/bin/pip install -q '.[browser,databases,frameworks,pyright]' "${pins[@]}" ;;
+    oldest)
+        lowest_versions >"$work/lowest.txt"
+        make_venv .venv 3.11 -c "$work/lowest.txt" '.[embedded,test]'
+        ;;
+    3.*) make_venv "$work/$1" "$1" '.[embedded,web]' ;;
     programs) install_programs && unpack_promtool ;;
     promtool) unpack_promtool ;;
-    3.*)
-        if found=$(find_python "$1"); then
-            make_venv "$1" "$found" "${pins[@]}" "${for_tests[@]}"
-        else
-            make_conda_venv "$1" "python=$1" "${pins[@]}" "${for_tests[@]}"
-        fi
-        ;;
-    demo) make_conda_venv demo python=3.12 '.[embedded,web]' ;;
-    conda) make_conda_venv conda python "${pins[@]}" "${for_tests[@]}" ;;
-    lowest) # with the lowest Python: newer ones cannot build some of these versions
-        lowest_versions >"$work/lowest.txt"
-        make_venv lowest "$(find_python 3.11 || echo "$python")" -c "$work/lowest.txt" "${for_tests[@]}"
-        ;;
-    django)
-        newest=$(find_python 3.14 || find_python 3.13 || find_python 3.12) ||
-            { echo "the tests with Django 6 need Python 3.12 or later, and none was found" >&2; return 1; }
-        make_venv django "$newest" "${pins[@]}" '.[embedded,test]' 'django>=6'
-        ;;
     esac
 }
 

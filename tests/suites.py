@@ -3,8 +3,10 @@
 Without arguments pytest runs the core suite; ``--all`` or a path selects everything. Tests get these markers
 here, for ``-m``:
 
-``quick``  unit tests that start no process, open no connection and need only the extra ``test``
-``core``   those, and the tests in `CORE` that need nothing more
+``needs``  tests that need more than the extra ``test``: see ``needs.py``
+``gate``   the default of ``.ci/run``: tests that are not marked ``slow``, and ``slow(in_gate=True)``
+``quick``  unit tests that are not slow, start no process, open no connection and need nothing more
+``core``   those, and the tests of the gate in `CORE` that need nothing more
 """
 
 from __future__ import annotations
@@ -50,20 +52,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "core: runs by default; set by tests/suites.py")
-    config.addinivalue_line("markers", "quick: a unit test without processes or connections; set there too")
+    config.addinivalue_line("markers", "slow(in_gate=False): takes 3 CPU seconds or more")
+    for name in ("needs", "gate", "quick", "core"):
+        config.addinivalue_line("markers", f"{name}: set by tests/suites.py")
     for name in NEEDS:
         config.addinivalue_line("markers", f"{name}: is left out where there is no {name}")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if _needs(item):
-        return
-    is_quick = item.nodeid.startswith("tests/unit/") and not item.get_closest_marker("integration")
-    if is_quick:
-        item.add_marker("quick")
-    if is_quick or item.nodeid.startswith(CORE):
-        item.add_marker("core")
+    slow = item.get_closest_marker("slow")
+    needs = bool(_needs(item))
+    gate = slow is None or slow.kwargs.get("in_gate", False)
+    is_unit = item.nodeid.startswith("tests/unit/") and not item.get_closest_marker("integration")
+    quick = is_unit and not slow and not needs
+    core = quick or (gate and not needs and item.nodeid.startswith(CORE))
+    for name, applies in {"needs": needs, "gate": gate, "quick": quick, "core": core}.items():
+        if applies:
+            item.add_marker(name)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -121,4 +126,4 @@ def _with_missing_needs(config: pytest.Config, items: list[pytest.Item]) -> tupl
     missing = needed.intersection(decided["missing"] if decided else filter(is_missing, needed))
     left_out = {item for item in items if _needs(item) & missing}
     tests = "1 test that needs" if len(left_out) == 1 else f"{len(left_out)} tests that need"
-    return left_out, f"not run: {tests} {', '.join(sorted(missing))}; .ci/run runs all"
+    return left_out, f"not run: {tests} {', '.join(sorted(missing))}; .ci/run full runs all"

@@ -43,6 +43,7 @@ def site(application, postgresql, ask):
     return start
 
 
+@pytest.mark.slow
 @pytest.mark.databases
 def test_with_all_defaults_a_backlog_and_a_reload_fit_into_the_connections_of_postgresql(site, ask):
     app = site(workers=2)

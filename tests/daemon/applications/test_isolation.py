@@ -13,6 +13,7 @@ import pytest
 from tests.support.waiting import LONG_S, wait_until
 
 
+@pytest.mark.slow
 def test_every_task_of_a_backlog_begins_with_the_context_of_the_lifespan(application):
     app = application("context", concurrency=64)
     app.backlog(["on_loop", "on_loop", "in_thread"], 1000)
@@ -79,6 +80,7 @@ def receiver():
         server.shutdown()
 
 
+@pytest.mark.slow
 def test_an_application_of_real_libraries_through_a_backlog_a_reload_and_a_stop(application, receiver):
     app = application("shop", env={"RECEIVER": f"127.0.0.1:{receiver.server_port}"}, kill_grace="60s")
     one = app.daemon

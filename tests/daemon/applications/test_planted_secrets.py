@@ -90,6 +90,7 @@ def pages_of(daemon, ids):
         return "".join(browser.get(path).raise_for_status().text for path in paths)
 
 
+@pytest.mark.slow(in_gate=True)
 def test_no_secret_is_stored_or_shown_unless_the_log_has_it(
     daemon, client, inspector, client_url, view, endpoint
 ):

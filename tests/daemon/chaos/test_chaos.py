@@ -81,6 +81,7 @@ def drained(inspector: Inspector) -> bool:
     return not any(one.pending + one.active + one.scheduled + one.retry for one in stats)
 
 
+@pytest.mark.slow(in_gate=True)
 def test_nothing_is_lost_and_nothing_repeats_without_a_cause(
     tmp_path: Path,
     fresh_server: EmbeddedServer,

@@ -9,6 +9,8 @@ from collections import defaultdict
 from contextlib import closing, suppress
 from uuid import uuid4
 
+import pytest
+
 from chronosd import Client, Inspector
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
@@ -112,6 +114,7 @@ def check_ledger(entries, committed):
     assert any(len(calls) > 1 for calls in effects.values()), "no step was interrupted"
 
 
+@pytest.mark.slow
 def test_each_committed_order_is_fulfilled_and_only_interrupted_steps_repeat(
     tmp_path, redis_url: str, namespace: str, client: Client, queue: QueueView, chaos_seconds: float
 ):

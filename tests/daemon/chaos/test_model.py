@@ -392,6 +392,7 @@ def wait_for_none(things, what):
         raise AssertionError(f"{what}: {things()}") from error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["server", "cluster"])
 def test_the_features_hold_together(topology, daemon, namespace, request):
     backend = request.getfixturevalue(topology)

@@ -6,6 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
 import redis as redis_py
 
 from chronosd import Client, Inspector
@@ -45,6 +46,7 @@ async def fails(task: Task[Any]) -> None:
 """
 
 
+@pytest.mark.slow
 def test_no_changed_message_costs_a_worker_or_a_good_task_anything(
     daemon: Callable[..., Daemon],
     client: Client,

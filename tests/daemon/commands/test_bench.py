@@ -28,6 +28,7 @@ def bench(*words: str, folder: Path, timeout_s: float = 90.0) -> subprocess.Comp
     )
 
 
+@pytest.mark.slow
 def test_a_quick_bench_tells_every_figure_and_leaves_nothing_behind() -> None:
     with tempfile.TemporaryDirectory(prefix="cb") as folder:  # short: a socket's path has a limit
         done = bench("--quick", "--json", folder=Path(folder))

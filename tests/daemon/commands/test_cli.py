@@ -444,6 +444,7 @@ def check_ongoing_work(folder: Path, said: list[str]) -> None:
         wait_until(lambda: "video:publish" in kinds(State.COMPLETED))
 
 
+@pytest.mark.slow(in_gate=True)
 def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Path) -> None:
     """With --console it keeps work going until Ctrl-C, and its link opens the console."""
     temporary = tmp_path / "t"

@@ -39,6 +39,7 @@ def doctor(daemon: Daemon, *words: str) -> tuple[int, list[str]]:
     return done.returncode, done.stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_under_load_there_is_nothing_to_say(sound: Daemon, fresh_server: EmbeddedServer) -> None:
     sound.start()
     with Client(fresh_server.url, namespace=sound.namespace, timeout=LONG_S) as client:

@@ -120,6 +120,7 @@ def test_without_a_daemon_the_queues_are_shown_and_without_both_it_says_so(
     assert (out, len(err.splitlines())) == ("", 1)
 
 
+@pytest.mark.slow
 def test_the_views_are_legible_at_80_columns(
     daemon: MakeDaemon, client: Client, redis: redis_py.Redis, namespace: str
 ) -> None:

@@ -122,6 +122,7 @@ def newest(inspector: Inspector) -> tuple[str, str, str, int]:
     return action.action, action.queue, f"{action.user} {action.source}", action.count
 
 
+@pytest.mark.slow
 def test_dead_letters_of_one_reason_are_tried_and_then_all_run_again(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -146,6 +147,7 @@ def test_dead_letters_of_one_reason_are_tried_and_then_all_run_again(
 CAUSES = ["card declined", "no such order", "stock is locked", "tax service timed out", "address incomplete"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["mouse", "keyboard"])
 def test_41_dead_letters_among_5000_others_are_found_tried_and_run_again_from_the_overview(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector, way: str
@@ -194,6 +196,7 @@ def go_to_letter(page: Page) -> None:
         page.keyboard.press("j")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queue", "path", "button"),
     [("delete", "dead?queue=delete", "Delete"), ("later", "queues/later?state=archived", "Delete all…")],
@@ -214,6 +217,7 @@ def test_dead_letters_that_come_after_the_question_are_left_alone(
     has(inspector, queue, archived=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "options"), [("pending", {}), ("scheduled", {"delay": "1h"})])
 def test_waiting_tasks_that_come_after_the_question_are_left_alone(
     tab, shop, client, inspector, state, options
@@ -230,6 +234,7 @@ def test_waiting_tasks_that_come_after_the_question_are_left_alone(
     assert {task.id for task in inspector.list_tasks(queue, state, limit=100).tasks} == later
 
 
+@pytest.mark.slow
 def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_left_alone(
     tab, shop, client, inspector
 ):
@@ -272,6 +277,7 @@ def test_selected_tasks_that_were_completed_or_replaced_after_the_question_are_s
     has(inspector, "reused", scheduled=1, completed=3)
 
 
+@pytest.mark.slow
 def test_what_a_filter_finds_is_deleted_and_nothing_else(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -284,6 +290,7 @@ def test_what_a_filter_finds_is_deleted_and_nothing_else(
     has(inspector, "filter", archived=6)
 
 
+@pytest.mark.slow
 def test_dead_letters_are_filtered_by_time_and_only_these_are_deleted(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -304,6 +311,7 @@ def test_dead_letters_are_filtered_by_time_and_only_these_are_deleted(
     has(inspector, "dated", archived=0)
 
 
+@pytest.mark.slow
 def test_a_long_action_says_how_far_it_is_and_can_be_stopped(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -322,6 +330,7 @@ def test_a_long_action_says_how_far_it_is_and_can_be_stopped(
     assert newest(inspector) == ("task run-all", "stop", "anna console", 60 - left)
 
 
+@pytest.mark.slow
 def test_selected_tasks_are_run_and_deleted_together(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -342,6 +351,7 @@ def test_selected_tasks_are_run_and_deleted_together(
     has(inspector, "selected", archived=2)
 
 
+@pytest.mark.slow
 def test_one_task_is_run_again_and_another_deleted(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -425,6 +435,7 @@ def test_a_running_task_is_cancelled(tab: Tab, shop: Daemon, client: Client, ins
     has(inspector, "waiting", active=0, archived=1)
 
 
+@pytest.mark.slow
 def test_a_handler_that_cannot_be_interrupted_is_cancelled_by_force(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -441,6 +452,7 @@ def test_a_handler_that_cannot_be_interrupted_is_cancelled_by_force(
     has(inspector, "stuck", active=0, archived=1)
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_queue_is_paused_and_resumed(tab: Tab, shop: Daemon, inspector: Inspector) -> None:
     page = tab()
     log_in(page, shop, "queues/paused")
@@ -461,6 +473,7 @@ def test_a_schedule_runs_now(tab: Tab, shop: Daemon, inspector: Inspector) -> No
     has(inspector, "timer", archived=1)
 
 
+@pytest.mark.slow
 def test_stored_schedules_are_paged_paused_and_resumed(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
@@ -486,6 +499,7 @@ def test_stored_schedules_are_paged_paused_and_resumed(
             client.unschedule(name)
 
 
+@pytest.mark.slow
 def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop: Daemon) -> None:
     page = tab()
     log_in(page, shop, "active")
@@ -504,6 +518,7 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     assert not shop.ask("status")["quiet"]
 
 
+@pytest.mark.slow
 def test_a_key_is_limited_resumed_and_paused(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:

@@ -22,6 +22,7 @@ HANDLERS = """
 CONFIG = {"handlers": {"save": "handlers:save"}}
 
 
+@pytest.mark.slow
 def test_the_overview_names_the_failing_daemon_and_one_button_stops_the_failures(
     daemon, client, inspector, queue, tab
 ):

@@ -120,6 +120,7 @@ def test_every_page_fits_a_desk_and_a_phone_by_day_and_by_night(tab: Tab, shop: 
     looks_right(page)
 
 
+@pytest.mark.slow
 def test_the_question_and_the_login_page_fit_too(tab: Tab, shop: Daemon) -> None:
     page = tab()
     base = log_in(page, shop, "queues/%3Cimg~2Fsrc=x~2Fonerror=alert(1)%3E?state=archived")
@@ -136,6 +137,7 @@ def inspect(shop: Daemon) -> Inspector:
     return Inspector(shop.redis_url, namespace=shop.namespace, timeout=LONG_S)
 
 
+@pytest.mark.slow
 def test_an_update_keeps_what_is_selected_and_where_one_was(tab: Tab, shop: Daemon) -> None:
     page = tab(height=500)
     log_in(page, shop, "queues/mail?state=scheduled")
@@ -185,6 +187,7 @@ def test_selected_text_stays_and_the_page_goes_on_afterwards(tab: Tab, shop: Dae
     expect(tabs).to_contain_text("Scheduled 1")
 
 
+@pytest.mark.slow
 def test_everything_can_be_reached_with_the_keyboard(tab: Tab, shop: Daemon) -> None:
     page = tab()
 
@@ -216,6 +219,7 @@ def test_everything_can_be_reached_with_the_keyboard(tab: Tab, shop: Daemon) -> 
     expect(page.locator("dialog")).to_be_hidden()
 
 
+@pytest.mark.slow
 def test_every_page_works_without_the_script(tab: Tab, shop: Daemon) -> None:
     page = tab(script=False)
     log_in(page, shop)

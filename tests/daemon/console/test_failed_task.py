@@ -39,6 +39,7 @@ HANDLERS = """
 """
 
 
+@pytest.mark.slow
 def test_a_failed_task_shows_its_log_and_its_own_line_and_a_result_its_run(daemon, client, inspector, tab):
     config = {
         "handlers": ["handlers"],

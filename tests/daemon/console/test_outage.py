@@ -84,6 +84,7 @@ def press(where, name):
     where.get_by_role("button", name=name, exact=True).click()
 
 
+@pytest.mark.slow
 def test_an_outage_across_57_queues_is_one_row_and_is_repaired_with_one_confirmation(
     tab, shop, client, inspector
 ):
@@ -117,6 +118,7 @@ def test_an_outage_across_57_queues_is_one_row_and_is_repaired_with_one_confirma
     expect(rows.locator("> .name")).to_have_text(["search"], timeout=REFRESH_MS)
 
 
+@pytest.mark.slow
 def test_retries_run_now_and_sleeping_tasks_sleep_on(tab, shop, client, inspector):
     client.enqueue_many([(kind, {}, {"queue": "trials"}) for kind in ("busy", "busy", "trial")])
     wait_for(inspector, ["trials"], retry=3)
@@ -132,6 +134,7 @@ def test_retries_run_now_and_sleeping_tasks_sleep_on(tab, shop, client, inspecto
     assert sorted(task.kind for task in tasks if task.at != due[task.id]) == ["busy", "busy"]
 
 
+@pytest.mark.slow
 def test_deleting_warns_that_it_breaks_a_workflow_and_counts_under_a_filter(tab, shop, client):
     later = {"queue": "flows", "delay": "1h"}
     client.enqueue_many([("busy", {}, later)] * 2)
@@ -152,6 +155,7 @@ def test_deleting_warns_that_it_breaks_a_workflow_and_counts_under_a_filter(tab,
     expect(page.get_by_role("alert")).to_contain_text("1 task is part of a workflow")
 
 
+@pytest.mark.slow
 def test_the_overview_shows_the_stuck_task_that_doctor_names_with_its_stack(tab, shop, client):
     task = client.enqueue("video:convert", queue="video")
     try:

@@ -29,6 +29,7 @@ CONFIG = {
 KEY = "<b>a&b</b> `x`; y"
 
 
+@pytest.mark.slow
 def test_an_operator_works_through_the_problems_of_the_overview(
     daemon: Callable[..., Daemon], client: Client, redis_url: str, namespace: str, tab: Tab
 ) -> None:

@@ -10,6 +10,7 @@ from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.waiting import LONG_S, wait_until
 
 
+@pytest.mark.slow
 @pytest.mark.browser
 def test_a_search_goes_on_until_it_has_seen_every_task(
     daemon: MakeDaemon, client: Client, redis_url: str, namespace: str, tab: Tab

@@ -36,6 +36,7 @@ HANDLERS = f"""
 """
 
 
+@pytest.mark.slow
 def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     daemon: MakeDaemon, client: Client, inspector: Inspector, tab: Tab
 ) -> None:

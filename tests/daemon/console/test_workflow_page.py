@@ -26,6 +26,7 @@ HANDLERS = """
 """
 
 
+@pytest.mark.slow
 def test_a_workflow_is_found_unblocked_and_cancelled(
     tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
 ) -> None:
@@ -68,6 +69,7 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
     expect(page.locator(".head")).to_contain_text("Cancelled")
 
 
+@pytest.mark.slow
 def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
     tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
 ) -> None:
@@ -96,6 +98,7 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
     assert waiting_child() != first
 
 
+@pytest.mark.slow
 def test_a_sleeping_task_is_cancelled_and_resumed(
     tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
 ) -> None:

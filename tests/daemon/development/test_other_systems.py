@@ -110,6 +110,7 @@ def test_run_works_off_the_queues(elsewhere, client):
     assert client.result(task, timeout=1) == 7
 
 
+@pytest.mark.slow
 def test_the_demo_of_readme_accounts_for_every_task_and_leaves_nothing_behind(daemon, tmp_path):
     (temporary := tmp_path / ("long" * 30)).mkdir()
     words = blocks("README", "sh")[0].rpartition("/chronosd ")[2].split()
@@ -119,6 +120,7 @@ def test_the_demo_of_readme_accounts_for_every_task_and_leaves_nothing_behind(da
     assert (ended.returncode, ended.stderr, list(temporary.iterdir())) == (0, "", [])
 
 
+@pytest.mark.slow
 def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
     """Its commands are typed into a shell, apart from the activation of the environment."""
     env = daemon(env=NOT_LINUX | {"RUNTIME_DIRECTORY": None, "XDG_RUNTIME_DIR": None}).environment
@@ -163,6 +165,7 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
     assert not (hello / ".chronosd/server.sock").exists()
 
 
+@pytest.mark.slow
 def test_the_other_commands_work(elsewhere):
     commands = ("--help", "check", "enqueue job --id first", "queue ls", "queue pause default", "top --once")
     for command in (*commands, "task show first"):

@@ -43,6 +43,7 @@ def save(file, text):
     file.with_suffix(".new").replace(file)
 
 
+@pytest.mark.slow
 @pytest.mark.fresh_interpreters
 def test_the_first_task_prints_one_line_for_each_thing_that_happens(tmp_path):
     env = {

@@ -34,6 +34,7 @@ def having(*words: str) -> str:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.django_sources
 def test_the_examples_of_djangos_page_on_tasks_run_in_a_daemon(daemon: Callable[..., Daemon]) -> None:
     one = daemon(config={"django": "mysite.settings", "handlers": {}, "queues": ["default", "emails"]})

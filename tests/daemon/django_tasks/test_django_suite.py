@@ -37,6 +37,7 @@ IN_ONE_PROCESS = {
 """The tests that only a backend can pass which runs tasks where they are enqueued, or not at all, and why."""
 
 
+@pytest.mark.slow
 @pytest.mark.django_sources
 def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_process(
     daemon: Callable[..., Daemon],

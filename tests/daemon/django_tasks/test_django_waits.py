@@ -90,6 +90,7 @@ def site(daemon):
     return site
 
 
+@pytest.mark.slow
 def test_both_kinds_of_task_are_parents_and_children(site):
     site.start()
     found = run_in_project(

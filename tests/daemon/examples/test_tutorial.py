@@ -89,6 +89,7 @@ def contents(archive):
     return {file.read_text().strip() for file in archive.glob("*.html")}
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_reader_gets_from_the_first_task_to_passing_tests(reader):
     archive, tasks = reader.directory / "archive", reader.directory / "tasks.py"
     tasks.write_text(*reader.read("Write a task", "python"))
@@ -137,6 +138,7 @@ def test_a_reader_gets_from_the_first_task_to_passing_tests(reader):
     assert "3 passed" in reader.type(*reader.read("Test it"))
 
 
+@pytest.mark.slow
 @pytest.mark.systemd
 def test_a_reader_deploys_the_project_and_reloads_it(reader, tmp_path):
     handlers = reader.read("Write a task", "python") + reader.read("Add a schedule", "python")

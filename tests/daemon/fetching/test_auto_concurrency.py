@@ -78,6 +78,7 @@ def most_at_once(ledger, kind):
     return max(accumulate(1 if e.what == "start" else -1 for e in ledger.entries() if e.id.startswith(kind)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["computes", "in_child"])
 def test_few_tasks_compute_at_once_even_after_a_run_of_brief_ones(start, client, kind):
     enqueue(client, "brief", 300)
@@ -92,6 +93,7 @@ def test_tasks_that_wait_for_each_other_all_start(start, client, kind, count):
     wait_for_ends(start(), count)
 
 
+@pytest.mark.slow
 def test_few_tasks_compute_at_once_after_a_download(start, client):
     enqueue(client, "downloads", 12, 0.5)
     wait_for_ends(ledger := start(), 12)
@@ -105,6 +107,7 @@ def test_few_tasks_compute_at_once_after_attempts_that_only_went_to_sleep(make, 
     assert most_at_once(ledger, "resumes") <= 8
 
 
+@pytest.mark.slow
 def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(make, client):
     enqueue(client, "in_pool", 10, 1.0)
     ledger = make().start().ledger
@@ -128,6 +131,7 @@ def test_a_cost_outlives_a_reload_and_a_restart(make, client):
     assert cost_s() > 100
 
 
+@pytest.mark.slow
 def test_the_timeout_of_tasks_that_spin_for_their_own_kind_suggests_a_number(make, client):
     tasks = client.enqueue_many([("spins_for", 64, {"max_retry": 0})] * 64)
     make(timeout="2s", kill_grace="1s", shutdown_timeout="1s").start()
@@ -159,6 +163,7 @@ def test_an_unknown_kind_starts_behind_three_computations(start, client):
     wait_for_ends(ledger, 4)
 
 
+@pytest.mark.slow
 def test_task_show_says_that_a_fetched_task_is_held_back(make, client):
     def show(task_id):
         return running.run_command("task", "show", task_id).stdout
@@ -192,6 +197,7 @@ def test_priorities_of_queues_decide_which_task_computes_next(make, client, is_s
     assert sum("high" in entry.id for entry in ledger.entries("start")[:6]) >= least
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limits", [{"rate_limit": "100/s"}, {"max_in_flight": 20}, {"per_key": {"max_in_flight": 20}}]
 )

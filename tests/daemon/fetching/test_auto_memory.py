@@ -59,6 +59,7 @@ def release(running):
     (running.directory / "released").touch()
 
 
+@pytest.mark.slow(in_gate=True)
 @pytest.mark.parametrize(
     ("kind", "args"),
     [("holds", ()), ("holds_later", ()), ("holds_in_child", ()), ("holds", ("--in-process",))],
@@ -71,6 +72,7 @@ def test_a_backlog_stays_within_the_limit(make, client, tmp_path, kind, args):
         assert 3 <= most_at_once(running.ledger) <= 10
 
 
+@pytest.mark.slow
 def test_pools_and_the_workers_of_a_reload_share_the_memory(make, client, launcher):
     for queue in ("a", "b"):
         enqueue(client, "holds_later", 16, 60, prefix=queue, queue=queue)
@@ -136,6 +138,7 @@ def test_a_number_is_exact(make, client, tmp_path, keys):
     release(running)
 
 
+@pytest.mark.slow
 def test_tasks_that_are_held_back_are_explained_and_left_to_another_daemon(make, client, tmp_path):
     def output(*words):
         return full.run_command(*words).stdout

@@ -1,5 +1,7 @@
 """The recipes of the page "celery": its examples are one module, and its sessions one doctest."""
 
+import pytest
+
 from tests.support.manual.documents import blocks
 from tests.support.waiting import wait_until
 
@@ -9,6 +11,7 @@ def unnamed(language):
     return [block for block in blocks("celery", language) if not block.startswith("# ")]
 
 
+@pytest.mark.slow
 def test_every_recipe_does_what_the_page_says(project, client):
     app = project("celery", unnamed("yaml"))
     app.append("app/tasks.py", "\n".join(unnamed("python")))

@@ -56,6 +56,7 @@ def site(project, proxy):
     return site
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_user_who_signs_up_is_welcomed_also_if_redis_is_down(site, proxy, tmp_path):
     site.python("manage.py", "migrate")
     # in another directory, where there is no chronos.yaml

@@ -168,6 +168,7 @@ def site(daemon, tmp_path):
     return Site(daemon(config=CONFIG, env=env), daemon(env=env))
 
 
+@pytest.mark.slow
 def test_everything_runs_and_no_task_waits_after_a_deployment_or_a_rollback(site, queue):
     daemon = site.daemon
     report = json.loads(daemon.run_command("check", "--json").stdout)

@@ -17,6 +17,7 @@ def sql(postgresql):
         yield connection.execute
 
 
+@pytest.mark.slow(in_gate=True)
 def test_an_order_is_shipped_if_and_only_if_it_is_saved(project, postgresql, sql, proxy):
     url = f"postgresql+asyncpg://shop@/postgres?host={postgresql.folder}"
     shop = project("fastapi", env={"DATABASE_URL": url}, redis_url=proxy.url)

@@ -36,6 +36,7 @@ def shop(project):
     return shop
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_browser_polls_a_report_that_is_built_in_the_application_context(shop):
     shop.python("-c", IN_SHELL + shop.typed_lines)
     browser = shop.serve("-m", "flask", "--app", "shop", "run", "--port", "0")

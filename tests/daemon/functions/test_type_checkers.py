@@ -178,6 +178,7 @@ def check(folder, *command):
     return done.stdout
 
 
+@pytest.mark.slow(in_gate=True)
 def test_mypy(tmp_path):
     (tmp_path / "mypy.ini").write_text(MYPY_SETTINGS)
     output = check(tmp_path, "mypy", "--no-site-packages")  # our dependencies take most of the time
@@ -185,6 +186,7 @@ def test_mypy(tmp_path):
     assert {(file, int(line)) for file, line in errors} == WRONG, output
 
 
+@pytest.mark.slow
 @pytest.mark.pyright
 def test_pyright(tmp_path, monkeypatch):
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it asks the network for a newer version

@@ -59,6 +59,7 @@ KINDS = ("arguments", "arguments_of_thread", "result", "error")
 HANDLERS = {**{kind: f"handlers:{kind}" for kind in KINDS}, "count": "tests.support.apps.jobs:count"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["never ends", "crashes"])
 def test_what_never_ends_or_crashes_around_a_handler_harms_its_own_task_only(
     daemon: Callable[..., Daemon], client: Client, queue: QueueView, how: str

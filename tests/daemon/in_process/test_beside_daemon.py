@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from chronosd import Client, Inspector
 from tests.daemon.in_process.conftest import StartProgram, output_of
 from tests.support.daemons.daemon import Daemon
@@ -79,6 +81,7 @@ def test_a_handler_that_blocks_its_loop_for_three_leases_starts_once(
     assert inspector.queue_stats("default").active == 0
 
 
+@pytest.mark.slow
 def test_64_computing_threads_repeat_no_task(
     program: StartProgram, daemon: MakeDaemon, client: Client
 ) -> None:

@@ -54,6 +54,7 @@ def retried(redis: redis_py.Redis, namespace: str) -> int:
     return charged
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(SECONDS + 400)
 def test_counters_never_go_down_and_add_up_to_what_redis_has(
     daemon: Callable[..., Daemon], client: Client, queue: QueueView, redis: redis_py.Redis, namespace: str

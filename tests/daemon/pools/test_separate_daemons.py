@@ -83,6 +83,7 @@ def test_an_unknown_pool_is_a_configuration_error(daemon):
     assert "unknown pool 'hevy'; available pools: default, heavy" in ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.systemd
 def test_the_units_of_the_manual_run_and_reload_one_pool_each(service, client):
     lines = re.search(r"\[Service\]\n(.*?)```", DOCUMENTS["pools"], re.DOTALL)[1].splitlines()

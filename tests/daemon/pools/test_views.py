@@ -39,6 +39,7 @@ def test_status_top_and_metrics_show_the_load_of_each_pool(daemon, client):
     assert get(address(one), "/")[1].count(">heavy<") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.browser
 def test_the_console_scales_one_pool(daemon, tab):
     one = daemon(**TWO_POOLS, http={"listen": "127.0.0.1:0", "console": True}).start()

@@ -24,6 +24,7 @@ def wait_for_successor(one):
     wait_until(lambda: [worker["phase"] for worker in one.ask("status")["coming"]] == ["ready"])
 
 
+@pytest.mark.slow
 def test_a_process_for_each_task_leaves_nothing_behind(preloaded, queue):
     app = preloaded(workers=2, recycle={"max_tasks": 1}, log={"format": "json"}, recover_min_idle="1h")
     one = app.daemon.start()

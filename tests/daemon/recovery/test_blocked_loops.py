@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
+
 from chronosd import Client
 from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import wait_until
@@ -55,6 +57,7 @@ BLOCKERS = ("asleep", "spinning", "backtracking")
 HANDLERS = {"handlers": {kind: f"handlers:{kind}" for kind in (*BLOCKERS, "waiting")}}
 
 
+@pytest.mark.slow
 def test_whatever_blocks_the_loop_for_three_leases_costs_nobody_a_second_run(
     daemon: Callable[..., Daemon], client: Client
 ) -> None:

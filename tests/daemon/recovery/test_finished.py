@@ -6,6 +6,8 @@ import os
 import signal
 from collections.abc import Callable
 
+import pytest
+
 from chronosd import Client
 from tests.support.daemons.daemon import Daemon
 from tests.support.queues.queue_view import QueueView
@@ -31,6 +33,7 @@ def stop_between_return_and_ack() -> None:
 """
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_worker_killed_between_return_and_acknowledgement_repeats_nothing(
     daemon: Callable[..., Daemon], client: Client, queue: QueueView, ack_rounds: int
 ) -> None:

@@ -10,6 +10,7 @@ from collections import Counter
 from contextlib import suppress
 
 import psutil
+import pytest
 
 from chronosd import Client
 from chronosd.task import State
@@ -41,6 +42,7 @@ def overcharged(daemon: Daemon) -> int:
     return found
 
 
+@pytest.mark.slow(in_gate=True)
 def test_twenty_thousand_tasks_survive_a_worker_killed_every_300_ms(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:

@@ -16,6 +16,7 @@ def shape(monkeypatch):
     monkeypatch.setattr(shapes, "current", "new-interpreter")
 
 
+@pytest.mark.slow
 def test_a_reload_of_django_uses_a_new_interpreter(start):
     one, run = start({"settings.py": "SECRET_KEY = 'k'"}, django="settings")
     assert one.ask("reload", wait=True)["ok"]

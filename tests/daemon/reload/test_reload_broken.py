@@ -40,6 +40,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.slow(in_gate=True)
 def test_broken_files_change_nothing_under_load(daemon: MakeDaemon, client: Client, queue: QueueView) -> None:
     one = daemon(workers=2, log=QUIET, config={"handlers": KIND})
     write_version(one, 0)
@@ -129,6 +130,7 @@ STAGE = """
 """
 
 
+@pytest.mark.slow(in_gate=True)
 @pytest.mark.parametrize("stage", ["import", "lifespan"])
 def test_a_new_generation_that_ends_while_it_loads_is_taken_back(
     daemon: MakeDaemon, client: Client, queue: QueueView, stage: str

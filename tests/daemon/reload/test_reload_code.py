@@ -6,6 +6,8 @@ import bisect
 import time
 from collections import Counter
 
+import pytest
+
 from chronosd import Client
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.daemons.reloading import KIND, QUIET, Load, last_reload, pairs, watched, write_version
@@ -15,6 +17,7 @@ from tests.support.waiting import wait_until
 ROUNDS = 30
 
 
+@pytest.mark.slow
 def test_thirty_reloads_in_a_row_under_load_lose_nothing_and_each_runs_its_code(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:

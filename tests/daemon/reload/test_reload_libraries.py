@@ -45,6 +45,7 @@ def succeed(one, command="reload"):
     assert answer["ok"], answer
 
 
+@pytest.mark.slow(in_gate=True)
 @pytest.mark.parametrize(("command", "preload"), [("reload", False), ("restart", True)])
 def test_an_upgraded_library_is_deployed_whole(start, site, command, preload):
     one, run = start("python -u -m chronosd", preload=preload)
@@ -69,6 +70,7 @@ def test_a_new_pth_file_takes_effect(start, site, tmp_path):
     assert str(tmp_path) in run("sys.path")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["chronosd", "python -m chronosd"])
 def test_a_release_brings_its_own_environment_and_the_first_can_be_deleted(start, tmp_path, command):
     one, run = start(command, http=HTTP)
@@ -102,6 +104,7 @@ def test_a_reload_fails_while_libraries_are_being_installed(start, site):
     assert "libraries changed during the reload" in one.ask("reload", wait=True)["error"]
 
 
+@pytest.mark.slow
 def test_another_chronosd_beside_changed_libraries_asks_for_a_restart(start, site):
     one, run = start(http=HTTP)
     install_library(site, 2)
@@ -122,6 +125,7 @@ def test_another_chronosd_beside_changed_libraries_asks_for_a_restart(start, sit
     assert (run(VERSION), get(address(one), "/livez")[0]) == ("2/2", 200)
 
 
+@pytest.mark.slow
 def test_the_supervisor_logs_in_with_the_deployed_credential_provider(start, site, tmp_path, proxy):
     provider = tmp_path / "code/login.py"
     provider.parent.mkdir()

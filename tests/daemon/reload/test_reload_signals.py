@@ -30,6 +30,7 @@ def catches(pid: int, signum: int) -> bool:
     return bool(caught & 1 << signum - 1)
 
 
+@pytest.mark.slow(in_gate=True)
 @pytest.mark.timeout(400 + 10 * ROUNDS)
 @pytest.mark.fresh_interpreters
 def test_a_hup_at_any_moment_after_it_is_caught_neither_kills_nor_is_lost(daemon: MakeDaemon) -> None:

@@ -7,6 +7,8 @@ import statistics
 import time
 from collections import Counter
 
+import pytest
+
 from chronosd import Client
 from chronosd.task import State
 from tests.support.daemons.daemon import MakeDaemon
@@ -50,6 +52,7 @@ def test_five_hundred_tasks_with_random_delays_start_when_they_are_due_and_none_
     assert one.stop() == 0
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_tasks_due_at_once_drain_and_sigterm_is_heard_meanwhile(
     daemon: MakeDaemon, client: Client, queue: QueueView
 ) -> None:

@@ -75,6 +75,7 @@ def test_a_command_forbidden_for_a_while_is_missed_once_in_the_log_and_all_goes_
     assert one.stop() == 0
 
 
+@pytest.mark.slow
 def test_scripts_flushed_all_the_time_under_load_cost_nothing_but_time(
     daemon: MakeDaemon, fresh_server: EmbeddedServer, client: Client, queue: QueueView
 ) -> None:

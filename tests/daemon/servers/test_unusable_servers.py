@@ -43,6 +43,7 @@ def url(refusal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         yield server.url
 
 
+@pytest.mark.slow
 def test_clients_refuse_it(url: str, refusal: str) -> None:
     with Client(url, timeout=LONG_S) as client, pytest.raises(BrokerRefused, match=refusal):
         client.enqueue("k", {})

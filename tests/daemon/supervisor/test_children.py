@@ -12,6 +12,8 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
+
 from chronosd import Client
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.daemons.reloading import KIND, dummy, write_version
@@ -70,6 +72,7 @@ def test_the_return_codes_of_a_handlers_own_subprocesses_are_right(
     assert one.log_records("worker died") == []
 
 
+@pytest.mark.slow
 def test_no_child_of_hundreds_hangs_whatever_the_supervisor_was_doing(
     tmp_path: Path, redis_url: str, namespace: str
 ) -> None:

@@ -6,6 +6,7 @@ import signal
 import sys
 
 import psutil
+import pytest
 
 from tests.support.waiting import wait_until
 
@@ -49,6 +50,7 @@ def assert_no_growth(one, repeat):
     wait_until(lambda: supervisor.num_fds() <= descriptors + 2, what="no further descriptors")
 
 
+@pytest.mark.slow
 def test_reconnects_leave_nothing_behind(daemon, proxy):
     one = daemon(redis_url=proxy.url, log={"level": "info", "format": "json"})
 
@@ -61,6 +63,7 @@ def test_reconnects_leave_nothing_behind(daemon, proxy):
     assert_no_growth(one, reconnect)
 
 
+@pytest.mark.slow
 def test_reloads_leave_nothing_behind(daemon):
     one = daemon(log={"level": "info", "format": "json"})
 

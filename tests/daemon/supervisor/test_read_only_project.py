@@ -51,6 +51,7 @@ def run(one: Daemon, *words: str, **env: str) -> subprocess.CompletedProcess[str
     )
 
 
+@pytest.mark.slow
 def test_the_daemon_starts_and_commands_find_it(project: MakeProject, client: Client) -> None:
     one = project()
     assert "would not start" not in run(one, "check").stderr

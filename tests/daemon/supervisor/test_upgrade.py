@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import psutil
+import pytest
 
 from chronosd import Client
 from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
@@ -37,6 +38,7 @@ client.cancel(client.enqueue("add", {}, delay="1h").id)
 """
 
 
+@pytest.mark.slow(in_gate=True)
 def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daemon_says_that_it_is_old(
     daemon: MakeDaemon, client: Client, tmp_path: Path, redis_url: str, namespace: str
 ) -> None:

@@ -214,6 +214,7 @@ def test_a_drain_without_limit_waits_for_the_tasks(worker: MakeWorker) -> None:
     assert len(one.ledger.entries("end")) == 1
 
 
+@pytest.mark.slow
 def test_a_drain_at_any_moment_under_load_loses_and_repeats_nothing(worker: MakeWorker) -> None:
     """Entries delivered in the same millisecond as the stop were lost until a lease ran out (airflow,
     taskiq-redis), or cost a retry (chronos-go).

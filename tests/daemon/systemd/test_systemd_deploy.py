@@ -35,6 +35,7 @@ def site(machine):
         shutil.rmtree(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preload", [False, True])
 def test_a_deployment_is_whole_or_has_no_effect_and_loses_no_task(site, service, client, preload):
     one = service()

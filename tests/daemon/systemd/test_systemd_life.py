@@ -69,6 +69,7 @@ def test_a_killed_worker_is_replaced_and_systemd_never_learns_of_it(
     assert one.show("ActiveState", "NRestarts") == ("active", "0")
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_killed_supervisor_is_restarted_and_every_task_finishes(
     service: MakeService, client: Client
 ) -> None:
@@ -90,6 +91,7 @@ def test_a_killed_supervisor_is_restarted_and_every_task_finishes(
     assert one.ledger.starts() == Counter([*ids, *interrupted])
 
 
+@pytest.mark.slow
 def test_a_frozen_supervisor_is_restarted_by_the_watchdog(service: MakeService, client: Client) -> None:
     one = service()
     one.drop_in("impatient", "WatchdogSec=2")
@@ -140,6 +142,7 @@ def test_a_stop_may_take_shutdown_timeout_even_if_the_unit_allows_less(
     assert one.ledger.ends() == ids
 
 
+@pytest.mark.slow
 def test_a_drain_that_outlasts_its_limit_hands_back_within_systemds(
     service: MakeService, client: Client
 ) -> None:
@@ -190,6 +193,7 @@ def test_a_missing_file_is_a_mistake_too(service: MakeService) -> None:
     assert one.show("ActiveState", "NRestarts", "ExecMainStatus") == ("failed", "0", str(EXIT_BAD_CONFIG))
 
 
+@pytest.mark.slow
 def test_handlers_that_cannot_be_loaded_just_now_are_tried_again(
     service: MakeService, client: Client
 ) -> None:
@@ -204,6 +208,7 @@ def test_handlers_that_cannot_be_loaded_just_now_are_tried_again(
     wait_ended(one, enqueue(client, 1))
 
 
+@pytest.mark.slow
 def test_a_start_that_has_to_wait_waits_and_says_for_what(
     service: MakeService, client: Client, proxy: Proxy
 ) -> None:

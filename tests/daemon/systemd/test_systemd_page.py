@@ -59,6 +59,7 @@ def test_an_upgrade_installs_the_units_before_its_restart():
     assert re.search(r"/\*\.service\n.*daemon-reload\n.*restart", blocks("upgrading", "sh")[0])
 
 
+@pytest.mark.slow(in_gate=True)
 @pytest.mark.jq
 def test_from_init_to_a_task_that_another_user_enqueues(host):
     create, server, start = section("Start a project")
@@ -100,6 +101,7 @@ def test_from_init_to_a_task_that_another_user_enqueues(host):
     assert json.loads(shell(host, follow.replace('"ID"', f'"{line["task_id"]}"')).stdout) == line
 
 
+@pytest.mark.slow
 def test_without_a_server_check_fails_and_the_service_is_not_restarted(host):
     create, server, start = section("Start a project")
     shell(host, create)
@@ -133,6 +135,7 @@ def test_a_pythonpath_that_the_unit_hides_is_explained_with_a_remedy_that_works(
     shell(host, "systemctl daemon-reload; systemctl start chronosd")
 
 
+@pytest.mark.slow
 def test_the_daemon_and_applications_get_the_password(host, proxy, login, namespace):
     user, password = login
     url = proxy.url.replace("//", f"//{user}@")

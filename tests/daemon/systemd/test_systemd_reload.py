@@ -94,6 +94,7 @@ def break_it(service: Service, how: str) -> None:
             service.write_handlers(HANGS)
 
 
+@pytest.mark.slow
 def test_whatever_is_broken_the_reload_fails_says_why_everywhere_and_changes_nothing(
     one: Service, client: Client
 ) -> None:

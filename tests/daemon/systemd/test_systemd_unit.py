@@ -159,6 +159,7 @@ def test_instances_run_side_by_side_each_with_its_own_file_and_directories(
     assert image.show("ActiveState") == ("active",)
 
 
+@pytest.mark.slow
 def test_a_user_made_for_the_run_is_enough(service: MakeService, client: Client) -> None:
     one = service()
     one.drop_in("dynamic", "DynamicUser=yes", "User=chronosd-dynamic", "Group=")

@@ -194,6 +194,7 @@ def test_the_metrics_count_dead_letters_by_decision(running, client, inspector):
     wait_until(lambda: counted() == [1, 1, 1, 0], what="the counts")
 
 
+@pytest.mark.slow
 @pytest.mark.browser
 def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, inspector, tab):
     sleeper = cancel_a_sleeper(client, inspector)

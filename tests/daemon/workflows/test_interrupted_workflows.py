@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from typing import Any
 
+import pytest
 import redis as redis_py
 
 from chronosd import Chain, Client, Group, Inspector
@@ -251,6 +252,7 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_producer_killed_halfway_leaves_a_whole_group_or_none(
     redis_url: str, redis: redis_py.Redis, namespace: str
 ) -> None:

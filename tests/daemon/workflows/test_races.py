@@ -215,6 +215,7 @@ def test_a_value_that_comes_after_a_timeout_is_kept_for_the_next_wait(
         assert client.result(task, timeout=LONG_S) == [None, 4, 0]
 
 
+@pytest.mark.slow(in_gate=True)
 def test_under_kills_a_race_has_one_winner_and_no_value_is_lost_repeated_or_reordered(
     daemon, client, tmp_path
 ):

@@ -97,6 +97,7 @@ class Model:
         return found.state != "running"
 
 
+@pytest.mark.slow
 def test_no_answer_is_wrong_and_nothing_is_repeated_lost_or_left(daemon, servers, namespace):
     url, nodes, queues = servers
     config = {

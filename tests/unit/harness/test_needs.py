@@ -35,7 +35,7 @@ def test_what_needs_a_missing_program_is_left_out_and_the_last_line_says_so(
     done = run_without_programs(tmp_path, "-n", processes, *TWO_TESTS)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "skipped" not in done.stdout
-    assert done.stdout.splitlines()[-1] == "not run: 1 test that needs promtool; .ci/run runs all"
+    assert done.stdout.splitlines()[-1] == "not run: 1 test that needs promtool; .ci/run full runs all"
 
 
 def test_the_gate_leaves_nothing_out(tmp_path: Path) -> None:

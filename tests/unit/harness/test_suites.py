@@ -12,7 +12,8 @@ PROJECT = {
     "pytest.ini": """
         [pytest]
         testpaths = tests
-        addopts = -p tests.suites -p tests.quick_guard -p tests.gate_report -p no:cacheprovider -q
+        addopts = -p tests.suites -p tests.quick_guard -p tests.gate_report -p tests.cost_report
+            -p no:cacheprovider -q
         """,
     "tests/unit/test_a.py": """
         import os, pytest
@@ -20,7 +21,7 @@ PROJECT = {
         @pytest.mark.integration
         def test_process(): os.system("true")
         """,
-    "tests/broker/flow/test_b.py": "def test_core(): pass",
+    "tests/broker/worker/test_b.py": "def test_core(): pass",
     "tests/daemon/chaos/test_c.py": "def test_other(): pass",
 }
 
@@ -37,7 +38,7 @@ def run(tmp_path, monkeypatch):
 @pytest.mark.parametrize("processes", ["0", "1"])
 def test_without_arguments_the_core_suite_runs_and_the_last_line_names_the_rest(run, tmp_path, processes):
     write_files(
-        tmp_path, {"tests/broker/flow/test_d.py": "import pytest\n@pytest.mark.root\ndef test_d(): pass"}
+        tmp_path, {"tests/broker/worker/test_d.py": "import pytest\n@pytest.mark.root\ndef test_d(): pass"}
     )
     *_, summary, last = run("-n", processes)
     assert summary.startswith("2 passed")
@@ -48,6 +49,34 @@ def test_without_arguments_the_core_suite_runs_and_the_last_line_names_the_rest(
 @pytest.mark.parametrize(("words", "count"), [(["--all"], 4), (["tests/unit"], 2), (["-m", "quick"], 1)])
 def test_all_a_path_and_a_marker_select_their_tests(run, words, count):
     assert run(*words)[-1].startswith(f"{count} passed")
+
+
+COSTLY = """
+    import pytest, subprocess, sys
+    def test_child_computes():
+        subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.3: pass"])
+    @pytest.mark.slow
+    def test_slow(): pass
+    @pytest.mark.slow(in_gate=True)
+    def test_slow_in_gate(): pass
+    """
+
+
+@pytest.mark.integration
+def test_the_gate_and_the_core_suite_have_only_the_slow_tests_that_ask_for_it(run, tmp_path):
+    write_files(tmp_path, {"tests/broker/worker/test_d.py": COSTLY})
+    for marker in ("gate", "core"):
+        left_out = run("--collect-only", "-m", f"not {marker}", "tests/broker")[:-2]
+        assert left_out == ["tests/broker/worker/test_d.py::test_slow"]
+
+
+@pytest.mark.integration
+def test_the_cost_of_a_test_includes_its_children_and_slow_tests_are_not_listed(run, tmp_path):
+    write_files(tmp_path, {"tests/broker/worker/test_d.py": COSTLY})
+    run("--cost-report=costs", "tests/broker/worker/test_d.py")
+    cost_s, test = (tmp_path / "costs").read_text().split()
+    assert test == "tests/broker/worker/test_d.py::test_child_computes"
+    assert float(cost_s) >= 0.25
 
 
 @pytest.mark.integration
@@ -72,3 +101,10 @@ def test_every_part_of_the_core_suite_exists():
         path, _, test = prefix.partition("::")
         assert (ROOT / path).exists()
         assert not test or f"def {test}" in (ROOT / path).read_text()
+
+
+def test_the_folders_of_unit_and_broker_tests_are_those_of_the_source():
+    others = {"docs", "harness"}
+    for level in (ROOT / "tests/unit", ROOT / "tests/broker"):
+        folders = {str(file.parent.relative_to(level)) for file in level.rglob("test_*.py")} - others
+        assert [folder for folder in folders if not (ROOT / "chronosd" / folder).is_dir()] == []
