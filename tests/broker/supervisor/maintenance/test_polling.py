@@ -84,6 +84,8 @@ def test_a_lease_that_is_not_renewed_passes_on_and_its_former_holder_stands_by(h
 
 def test_a_former_holder_neither_renews_nor_releases_the_next_lease(runner, ns):
     key = ns.queue("a").poller("x")
+    # Loads the scripts. One that the server lacks would be sent again, after the other commands.
+    runner.run_many([polling.lease_polling(key, "former"), polling.release_polling(key, "former")])
     commands = [polling.lease_polling(key, "next"), polling.lease_polling(key, "former")]
     commands += [polling.release_polling(key, "former"), polling.is_leased(key)]
     assert runner.run_many(commands) == [True, False, False, True]
