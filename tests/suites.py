@@ -6,7 +6,7 @@ here, for ``-m``:
 ``needs``  tests that need more than the extra ``test``: see ``needs.py``
 ``gate``   the default of ``.ci/run``: tests that are not marked ``slow``, and ``slow(in_gate=True)``
 ``quick``  unit tests that are not slow, start no process, open no connection and need nothing more
-``core``   those, and the tests of the gate in `CORE` that need nothing more
+``core``   those outside ``tests/unit/docs``, and the tests of the gate in `CORE` that need nothing more
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ CORE = (
     "tests/daemon/workflows/test_random_handlers.py::test_a_daemon_agrees_with_blocking_waits",
     "tests/daemon/workflows/test_workflows.py",
 )
-"""Prefixes of test ids. Keep the core suite at about a quarter of the CPU time of all tests."""
+"""Prefixes of test ids. Keep the core suite small: `.ci/run full` runs it on every Python."""
 
 _LAST_LINE = pytest.StashKey[str]()
 
@@ -65,7 +65,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     gate = slow is None or slow.kwargs.get("in_gate", False)
     is_unit = item.nodeid.startswith("tests/unit/") and not item.get_closest_marker("integration")
     quick = is_unit and not slow and not needs
-    core = quick or (gate and not needs and item.nodeid.startswith(CORE))
+    is_about_docs = item.nodeid.startswith("tests/unit/docs/")  # one Python is enough for those
+    core = (quick and not is_about_docs) or (gate and not needs and item.nodeid.startswith(CORE))
     for name, applies in {"needs": needs, "gate": gate, "quick": quick, "core": core}.items():
         if applies:
             item.add_marker(name)

@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
+import pytest
+
 from chronosd.broker.admin import actions
 from chronosd.broker.admin.actions import cancel_task
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -258,6 +260,7 @@ class OnePlace(RuleBasedStateMachine):
             self.redis.delete(key)
 
 
+@pytest.mark.slow(in_gate=True)
 def test_whatever_happens_a_task_is_in_exactly_one_place(bench: Bench) -> None:
     OnePlace.redis, OnePlace.runner = bench.redis, bench.runner
     run_state_machine_as_test(

@@ -298,6 +298,7 @@ def test_what_is_said_of_the_server(info: ServerInfo, expected: list[str]) -> No
     assert [finding.code for finding in check_server(info)] == expected
 
 
+@pytest.mark.slow
 def test_a_busy_queue_is_sound(bench: Bench, inspector: Inspector, bench_url: str) -> None:
     """Tasks move through every place while they are counted: nothing that is seen half-way is reported."""
     bench.group()

@@ -177,6 +177,7 @@ def test_an_in_process_worker_that_stops_leaves_the_server_running(own: Embedded
         assert client.ping()
 
 
+@pytest.mark.slow
 def test_many_concurrent_starters_share_one_server(state: Path) -> None:
     code = """
         server = EmbeddedServer(Path(args[0])).start(30)
