@@ -9,12 +9,11 @@ from __future__ import annotations
 import uuid
 from typing import Any
 
+import pytest
 import redis as redis_py
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
-
-import pytest
 
 from chronosd.broker.admin import actions
 from chronosd.broker.admin.actions import cancel_task
