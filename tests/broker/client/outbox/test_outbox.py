@@ -159,6 +159,18 @@ def test_the_relay_finds_a_duplicate_whose_keys_have_another_order(database, ins
     assert (ids(inspector), database.rows()) == ([first.id], [])
 
 
+def test_the_relay_takes_the_lock_that_a_call_would_take(database, bench):
+    """chronos-go and earlier versions look under that key alone."""
+    args = {"b": 1, "a": 2}
+    database.client.enqueue("ship", args, queue="q", unique="1h")
+    pattern = f"{bench.namespace.prefix}:{{q}}:unique:*"
+    locks = set(bench.redis.keys(pattern))
+    bench.redis.delete(*locks)
+    database.add("ship", args, queue="q", unique="1h")
+    database.relay.run_once()
+    assert set(bench.redis.keys(pattern)) == locks
+
+
 def test_a_delay_counts_from_the_transaction(database: Database, bench: Bench) -> None:
     task = database.add("ship", queue="q", delay="1h")
     assert task.state is State.SCHEDULED
