@@ -32,8 +32,8 @@ from chronosd.broker.message import Message, encode
 from chronosd.cli.bench.lab import NAMESPACE, PAD, QUEUE, Lab, cpu_s, payload, worker_pids
 from chronosd.ipc.control_client import ControlClient
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.servers.monitor import Monitor, unbounded
+from tests.support.servers.plain_client import connect
 
 CONSOLE = {"http": {"listen": "127.0.0.1:0", "console": True}, "control_socket": "control.sock"}
 LETTERS, LATER = "letters", "later"

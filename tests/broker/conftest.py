@@ -8,8 +8,8 @@ import pytest
 
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import connect
 from tests.support.queues.bench import Bench, Bencher
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S
 
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import redis as redis_py
 
-from tests.conftest import connect
 from tests.support.daemons.service import Service
 from tests.support.daemons.systemd import Machine, NoSystemd
 from tests.support.daemons.worker import WorkerProcess
 from tests.support.processes import OF_THE_SESSION
 from tests.support.queues.queue_view import QueueView
 from tests.support.servers.databases import Database, database
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 
 

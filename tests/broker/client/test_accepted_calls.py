@@ -5,8 +5,8 @@ import asyncio
 from freezegun import freeze_time
 
 from chronosd import AsyncClient, Client
-from tests.conftest import connect
 from tests.support.queues.either_client import both_clients, call
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S
 
 

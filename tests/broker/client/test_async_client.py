@@ -22,7 +22,7 @@ from chronosd.client.batching import Batcher
 from chronosd.errors import BrokerRefused, BrokerUnavailable, InvalidTask, TaskIdConflict
 from chronosd.handlers.kind import Kind
 from chronosd.task import State
-from tests.conftest import connect
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline
 

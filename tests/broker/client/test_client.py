@@ -32,9 +32,9 @@ from chronosd.errors import (
 )
 from chronosd.handlers.kind import Kind
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.paths import DATA
 from tests.support.processes import paused
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import DEADLINE_S, LONG_S, PROMPT_S, ends_at_deadline, wait_until
 

@@ -12,9 +12,9 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
 from chronosd.inspector import Expected
-from tests.conftest import connect
 from tests.support.processes import paused
 from tests.support.queues.either_client import both_clients, call
+from tests.support.servers.plain_client import connect
 from tests.support.servers.replication import cut_off_replicas, replicated
 from tests.support.waiting import LONG_S, wait_until
 

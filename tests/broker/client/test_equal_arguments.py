@@ -1,6 +1,6 @@
 """One table of scenarios for ``unique`` and ``debounce``, run with every pair of ways to enqueue.
 
-An intended difference is marked with the sentence of the manual that states it.
+An intended difference is marked with its reason.
 """
 
 from __future__ import annotations

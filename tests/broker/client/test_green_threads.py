@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.conftest import connect
+from tests.support.servers.plain_client import connect
 from tests.support.servers.tls import CERTIFICATE, TlsEnd
 from tests.support.waiting import LONG_S
 

@@ -12,8 +12,8 @@ import pytest
 
 from chronosd import State
 from chronosd.web.console.render import encode
-from tests.conftest import connect
 from tests.support.apps.django_project import write_project
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.frameworks

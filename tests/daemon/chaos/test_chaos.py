@@ -21,12 +21,12 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
 from chronosd.errors import BrokerError
 from chronosd.inspector.inspector import Finding, Inspector
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
 from tests.support.faults.armed import VARIABLE, Events
 from tests.support.faults.chaos import KINDS, MAX_CRASHES, QUEUES, Disaster, Load
 from tests.support.faults.chaos_account import Told, account
 from tests.support.faults.chaos_watch import Boards, Often, named_twice
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 CONFIG = {

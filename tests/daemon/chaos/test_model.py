@@ -20,7 +20,7 @@ from itertools import count, groupby, pairwise
 import pytest
 
 from chronosd import Chain, Client, Group, Inspector, State, TaskNotFound
-from tests.conftest import connect
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {

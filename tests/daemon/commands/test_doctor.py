@@ -14,8 +14,8 @@ import redis as redis_py
 
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon, MakeDaemon
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -19,10 +19,10 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.main import main
 from chronosd.errors import TaskNotFound
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.queues.queue_view import QueueView
 from tests.support.servers.monitor import Monitor, unbounded
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 MANY = int(os.environ.get("CHRONOSD_TEST_MANY", "20000"))

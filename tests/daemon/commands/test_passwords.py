@@ -21,8 +21,8 @@ from chronosd.config.passwords import mask
 from chronosd.config.schema import RedisConfig
 from chronosd.errors import ConfigError
 from chronosd.handlers.outcome import describe
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 

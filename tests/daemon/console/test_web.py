@@ -19,10 +19,10 @@ import redis as redis_py
 
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import connect
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.interfaces.scrape import address, get, scrape, total
 from tests.support.processes import wait_gone
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 

@@ -14,12 +14,12 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.supervisor.core import Core
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.maintenance.sleep import Sleep
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
 from tests.support.queues.bench import Bench
 from tests.support.queues.go import Go
 from tests.support.servers.monitor import Monitor
 from tests.support.servers.notification_filter import NotificationFilter
+from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from itertools import count
 
 from chronosd import Client
-from tests.conftest import connect
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.servers.replication import cut_off_replicas, replicated
 from tests.support.waiting import LONG_S, wait_until
 

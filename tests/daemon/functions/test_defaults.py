@@ -8,8 +8,8 @@ import pytest
 
 from chronosd import Chain, Client, DuplicateTask, Group, Inspector, State, TaskFailed, connect, handler
 from chronosd.client.outbox.table import DDL
+from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
 from tests.support.waiting import LONG_S, wait_until
-from tests.unit.functions.conftest import forget_declarations  # noqa: F401 - a fixture
 
 OLDER = """
     import sqlite3

@@ -11,12 +11,12 @@ from contextlib import closing
 
 from chronosd import Client
 from chronosd.contrib.outbox import Outbox
-from tests.conftest import connect
 from tests.support.apps.outboxes import Shop
 from tests.support.daemons.daemon import Daemon
 from tests.support.interfaces.scrape import address, scrape, total
 from tests.support.processes import paused
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.servers.replication import replicated
 from tests.support.waiting import LONG_S, wait_until
 

@@ -16,10 +16,10 @@ from chronosd.broker.keys import Namespace
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
-from tests.conftest import connect as connect_redis
 from tests.support.daemons.daemon import ROOT
 from tests.support.processes import OF_THE_SESSION
 from tests.support.servers.databases import Database, database
+from tests.support.servers.plain_client import connect as connect_redis
 from tests.support.waiting import LONG_S, wait_until
 
 SERVERS = [pytest.param(kind, marks=pytest.mark.databases) for kind in ("postgresql", "mysql")]

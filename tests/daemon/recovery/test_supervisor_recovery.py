@@ -14,9 +14,9 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerUnavailable
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone, paused, wait_gone
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 

@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.conftest import connect
 from tests.support.servers.cluster import Cluster
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import wait_until
 
 PROVIDER = """

@@ -3,8 +3,8 @@
 import pytest
 
 from chronosd import Client
-from tests.conftest import connect
 from tests.support.servers.cluster import PRIMARIES, Cluster
+from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 

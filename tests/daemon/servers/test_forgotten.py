@@ -14,9 +14,9 @@ import pytest
 
 from chronosd import Chain, Client
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import wait_until
 
 GONE = "task is not in redis: another worker has ended it, or redis has lost it"

@@ -23,8 +23,8 @@ from redis import Redis
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, wait_until
 

@@ -12,9 +12,9 @@ import redis as redis_py
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import TOLERANCE, wait_until
 
 

@@ -13,9 +13,9 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.errors import BrokerError
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import wait_until
 

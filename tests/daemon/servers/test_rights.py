@@ -16,10 +16,10 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.commands import chronosd
 from chronosd.cli.main import main
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
 from tests.support.manual.documents import acl_rules
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from chronosd import Client
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
+from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 

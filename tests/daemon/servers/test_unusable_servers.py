@@ -11,8 +11,8 @@ import pytest
 from chronosd import AsyncClient, BrokerRefused, Client
 from chronosd.broker.embedded import binary
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import connect
 from tests.support.daemons.daemon import Daemon
+from tests.support.servers.plain_client import connect
 from tests.support.servers.server_binaries import server_binary
 from tests.support.waiting import LONG_S, wait_until
 

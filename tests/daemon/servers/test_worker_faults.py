@@ -16,11 +16,11 @@ from chronosd.ipc.board import Cell, SlotState
 from chronosd.task import State
 from chronosd.worker.blocking import MANY
 from chronosd.worker.state.connections import CYCLE_TIMEOUT_S
-from tests.conftest import connect
 from tests.support.daemons.wakeups import wait_for_wakeup
 from tests.support.daemons.worker import MakeWorker
 from tests.support.processes import paused
 from tests.support.servers.monitor import Monitor
+from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Mode, Proxy
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 

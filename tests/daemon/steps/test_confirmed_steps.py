@@ -1,9 +1,9 @@
 """With ``redis.confirm``, a step returns only once the replica has its result."""
 
 from chronosd import Client
-from tests.conftest import connect
 from tests.support.processes import paused
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.servers.replication import replicated
 from tests.support.waiting import LONG_S, wait_until
 

@@ -4,8 +4,8 @@ import time
 from collections import Counter
 
 from chronosd import Client
-from tests.conftest import connect
 from tests.support.processes import paused
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 LEASE_S = 2

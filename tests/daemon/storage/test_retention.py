@@ -17,9 +17,9 @@ import pytest
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 COUNT = int(os.environ.get("CHRONOSD_KEPT_TASKS", "4000"))

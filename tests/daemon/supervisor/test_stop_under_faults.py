@@ -11,10 +11,10 @@ import pytest
 
 from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
-from tests.conftest import connect
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.processes import paused, wait_gone
 from tests.support.queues.queue_view import QueueView
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 

@@ -24,6 +24,14 @@ def own_application(tmp_path, monkeypatch):
             del sys.modules[name]
 
 
+@pytest.fixture(autouse=True)
+def forget_declarations():
+    """Applies where it is imported. Declarations belong to the process, and would reach other tests."""
+    before = list(declarations)
+    yield
+    declarations[:] = before
+
+
 def write_files(directory, files):
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

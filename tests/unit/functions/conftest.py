@@ -1,11 +1,1 @@
-import pytest
-
-from chronosd.handlers.kind import declarations
-
-
-@pytest.fixture(autouse=True)
-def forget_declarations():
-    """Declarations belong to the process, where they would reach other tests."""
-    before = list(declarations)
-    yield
-    declarations[:] = before
+from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture

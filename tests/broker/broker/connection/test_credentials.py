@@ -16,8 +16,8 @@ from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.config.redis_url import read_password
-from tests.conftest import connect
 from tests.support.queues.either_client import both_clients, call
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S
 
 

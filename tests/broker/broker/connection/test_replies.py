@@ -23,8 +23,8 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, ErrorClass
 from chronosd.task import State
-from tests.conftest import connect
 from tests.support.queues.bench import Bench
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 SHA = "b1946ac92492d2347c6235b4d2611184b1946ac9"

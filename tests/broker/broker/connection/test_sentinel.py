@@ -18,8 +18,8 @@ from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sentinel import PrimaryTracker
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import parse
-from tests.conftest import connect
 from tests.support.processes import OF_THE_SESSION, paused
+from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import SERVICE, USER, Sentinels
 from tests.support.waiting import LONG_S, wait_until
 

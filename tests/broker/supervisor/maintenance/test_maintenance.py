@@ -34,8 +34,8 @@ from chronosd.supervisor.processes.blame import Settlement
 from chronosd.supervisor.processes.fork import Child
 from chronosd.supervisor.processes.stacks import Stacks
 from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
-from tests.conftest import connect
 from tests.support.queues.passes import POLICY
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S
 
 CONFIG = "queues: [default]\nhandlers: {k: tests.support.apps.jobs:noop}\n"

@@ -12,8 +12,8 @@ from chronosd.config.load import parse
 from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.polling import STANDBY_S, OfferPace, PollingLease
-from tests.conftest import connect
 from tests.support.queues.passes import run_pass
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 

@@ -24,11 +24,11 @@ from chronosd.supervisor.maintenance.queue_metrics import QueueMetrics, Unserved
 from chronosd.supervisor.maintenance.sleep import SWEEP_S, Sleep
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.supervisor.selector import Selector
-from tests.conftest import connect
 from tests.support.processes import paused
 from tests.support.queues.passes import run_pass
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.notification_filter import NotificationFilter
+from tests.support.servers.plain_client import connect
 from tests.support.servers.tls import CERTIFICATE, TlsEnd
 from tests.support.waiting import LONG_S, wait_until
 

@@ -24,9 +24,9 @@ from chronosd.broker.embedded.url import has_group_access, is_embedded, resolve,
 from chronosd.config import paths
 from chronosd.config.redis_url import check_url
 from chronosd.errors import ChronosError
-from tests.conftest import connect
 from tests.support.daemons.daemon import ROOT
 from tests.support.processes import children_of, gone, paused, wait_gone
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = pytest.mark.integration
