@@ -1,7 +1,8 @@
 # Sourced by .ci/run: installs the programs and the Python environments of its stages, below $work.
 
 pins=(-c .ci/constraints.txt)
-[ -z "${CI_UNPINNED:-}" ] || pins=()
+newest_version=3.15
+[ -z "${CI_UNPINNED:-}" ] || pins=() newest_version=
 
 find_python() { # prints the path of a Python of that version that runs: a shim of pyenv may refuse
     local path
@@ -63,15 +64,16 @@ LOWEST
 
 install_one() { # NAME
     case $1 in
-    newest) make_venv "$work/newest" "" "${pins[@]}" '.[embedded,web,test]' ;;
+    newest) make_venv "$work/newest" "$newest_version" "${pins[@]}" '.[embedded,web,test]' ;;
     extras)
         is_installed newest
         step "$work/newest/bin/pip" install -q "${pins[@]}" '.[browser,databases,frameworks,pyright]'
         ;;
     oldest)
         lowest_versions >"$work/lowest.txt"
-        make_venv .venv 3.11 -c "$work/lowest.txt" '.[embedded,test]'
+        make_venv .venv 3.11 -c "$work/lowest.txt" '.[embedded,web]'
         ;;
+    oldest-tests) step .venv/bin/pip install -q -c "$work/lowest.txt" '.[embedded,test]' ;;
     3.*) make_venv "$work/$1" "$1" '.[embedded,web]' ;;
     programs) install_programs && unpack_promtool ;;
     promtool) unpack_promtool ;;

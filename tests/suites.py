@@ -20,10 +20,13 @@ from tests.needs import NEEDS, is_missing
 CORE = (
     "tests/broker/broker/admin/",
     "tests/broker/broker/tasks/",
+    "tests/broker/broker/test_",
     "tests/broker/broker/workflows/",
     "tests/broker/client/test_client.py",
     "tests/broker/client/test_results.py",
     "tests/broker/client/outbox/",
+    "tests/broker/client/waits/",
+    "tests/broker/client/workflows/",
     "tests/broker/supervisor/",
     "tests/broker/worker/",
     "tests/daemon/commands/test_cli.py::test_the_demo_accounts_for_every_task",

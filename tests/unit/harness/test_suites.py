@@ -99,7 +99,7 @@ def test_an_unmarked_unit_test_that_connects_fails_with_a_command_that_repeats_i
 def test_every_part_of_the_core_suite_exists():
     for prefix in CORE:
         path, _, test = prefix.partition("::")
-        assert (ROOT / path).exists()
+        assert list(ROOT.glob(f"{path}*"))
         assert not test or f"def {test}" in (ROOT / path).read_text()
 
 
