@@ -11,7 +11,7 @@ from typing import Any
 
 from chronosd.errors import HandlerError, InvalidPayload, RetryIn
 from chronosd.handlers.defaults import without_marked
-from chronosd.handlers.durable.steps import outcome_of_error
+from chronosd.handlers.durable.steps import cause_of, outcome_of_error
 from chronosd.handlers.kind import Declaration, declaration_of
 from chronosd.handlers.outcome import Failed, Outcome, Rejected, UnknownArguments
 from chronosd.handlers.policy import AttemptPolicy, ExceptionTypes, matches
@@ -98,7 +98,7 @@ class Handler:
         outcome = outcome_of_error(task, error)
         if self.retry_on is None or not isinstance(outcome, Failed):
             return outcome
-        if matches(error, (RetryIn, *self.retry_on)):
+        if matches(cause_of(task, error), (RetryIn, *self.retry_on)):
             return outcome
         return Rejected(outcome.error, outcome.stack)
 

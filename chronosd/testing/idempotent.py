@@ -55,6 +55,9 @@ class _Life:
         """See `chronosd.handlers.durable.ledger.Store`."""
         self.fields.update(fields)
 
+    def continue_as_clean_up(self) -> None:
+        """See `chronosd.handlers.durable.ledger.Store`. These attempts are never cancelled."""
+
     def run(self, attempt: Attempt) -> Outcome:
         """Makes attempts until one is neither interrupted nor sleeps."""
         while True:

@@ -90,6 +90,9 @@ class RecordedStore:
         self._record._fields.update(fields)
         self._record.progress = Progress.of(self._record._fields.get(Field.PROGRESS))
 
+    def continue_as_clean_up(self) -> None:
+        """An inline attempt is never stopped."""
+
 
 def state_of(record: Recorded) -> State | None:
     """The state that a task would have in Redis; None if it would not be kept. All answers derive from it.

@@ -77,12 +77,13 @@ class RecordedWaits(Waits):
                 self._wake_parent(event)
 
     def wake_for_clean_up(self, record: Recorded) -> bool:
-        """Cancels a sleeping task that has a clean-up, and wakes it. Returns False for any other task."""
+        """Cancels a waiting task that has a clean-up, and wakes it. Returns False for any other task."""
         if CANCELLED_NOTE in record._fields:
             return True
-        if not (isinstance(record.outcome, Sleeping) and has_clean_up(record.outcome.notes)):
+        notes = record.outcome.notes if isinstance(record.outcome, Sleeping) else {}
+        if not has_clean_up({**record._fields, **notes}):
             return False
-        record._fields |= {**record.outcome.notes, CANCELLED_NOTE: FORGOTTEN}
+        record._fields |= {**notes, CANCELLED_NOTE: FORGOTTEN}
         record._fields.pop(Field.AWAITS, None)
         record._fields.pop(Field.AWAITS_ANY, None)
         if not any(one is record for one in self._woken):

@@ -110,7 +110,8 @@ class ListedTask:
     expires_at: float | None = None
     """Unix seconds after which no attempt starts."""
     decision: Decision | None = None
-    """Why a bulk rerun leaves this dead letter out: ``cancelled``, ``handled`` or ``diverged``."""
+    """Why a bulk rerun leaves this dead letter out: ``cancelled``, ``handled``, ``diverged`` or
+    ``compensated``."""
 
     @property
     def args_text(self) -> str:

@@ -341,7 +341,7 @@ def _in_set(queue: QueueKeys, state: State, row: Sequence[Any]) -> ListingRow:
 
 
 def _with_facts(task: ListedTask, stored: Sequence[Any]) -> ListingRow:
-    msg, size, crashes, enqueued_at, error, unknown_since, key, priority, expires_at = stored
+    msg, size, crashes, enqueued_at, error, unknown_since, key, priority, expires_at, compensated = stored
     problem = task.problem
     if not problem and not task.id:
         problem = f"the entry names no task: {text(error)}"
@@ -358,6 +358,8 @@ def _with_facts(task: ListedTask, stored: Sequence[Any]) -> ListingRow:
         key=text(key),
         priority=priority_of(priority),
         expires_at=seconds(expires_at, 1000),
+        # a child may have another decision, which `with_decisions` finds
+        decision="compensated" if compensated and task.state is State.ARCHIVED else None,
     )
     return task, msg, int(size)
 

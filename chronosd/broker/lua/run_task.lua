@@ -9,6 +9,7 @@
 -- Note     An archived or completed task starts afresh, without its crashes and its expiry. It takes its lock again,
 --          for the TTL with which it was enqueued, or an hour if the hash has none. One that waits only runs earlier.
 --          A dead letter keeps its steps, so that what was done is not done again. A completed task is to be repeated.
+--          A dead letter whose clean-up has failed continues that clean-up.
 --#include clean_up
 --#include once
 --#include states
@@ -40,7 +41,8 @@ local function move(id, sha, msg)
   if state == PENDING then return 'pending' end
   if state == ACTIVE then return 'active' end
   if sha ~= '' and redis.sha1hex(old) ~= sha then return 'changed' end
-  local is_resumed = state == ARCHIVED and not from_start
+  local cleans_up = state == ARCHIVED and not from_start and has_failed_clean_up(cancel, clean_up)
+  local is_resumed = state == ARCHIVED and not from_start and not cleans_up
   if is_resumed and has_cleaned_up(clean_up) then return 'cleaned' end
   local lock, ended = lock_of(old, prefix), has_ended(state)
   if lock and ended then
@@ -73,9 +75,10 @@ local function move(id, sha, msg)
   if ended then
     redis.call(
       'HDEL', key, 'run', 'crashes', 'evidence', 'blocked', 'returned', 'error', 'unknown_since', 'free_starts',
-      'cancel', 'expires_at', 'slot', 'success'
+      'cancel', 'expires_at', 'slot', 'success', 'step:\31!compensated'
     )
   end
+  if cleans_up then redis.call('HSET', key, 'cancel', added) end -- as in ready.lua
   -- the queue's index is deleted while no task waits
   if task_key or priority then redis.call('HSETNX', string.sub(prefix, 1, -3) .. 'flow', 'turn', 0) end
   if from_start or state == COMPLETED then

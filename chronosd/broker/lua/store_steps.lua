@@ -21,6 +21,10 @@ local function is_cursor(field)
   return field == 'cursor'
 end
 
+local function is_cancelled_note(field)
+  return field == CANCELLED_NOTE
+end
+
 local function has(is_wanted, first, n)
   for f = first, first + 2 * n - 1, 2 do
     if is_wanted(argv[f]) then return true end
@@ -38,6 +42,12 @@ while i <= #argv do
       redis.call('HDEL', key, 'crashes', 'expires_at')
     else
       redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
+    end
+    if task[3] == entry and has(is_cancelled_note, i + 3, n) then -- it may clean up in place: see begin_clean_up
+      -- only here, so that other steps do not pay for defining its functions
+--#include orphans
+      redis.call('HDEL', key, 'expires_at')
+      orphan_children(key)
     end
     local last = i + 2 + 2 * n
     for first = i + 3, math.max(last, i + 3), 4000 do -- unpack has a limit

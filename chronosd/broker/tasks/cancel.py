@@ -28,18 +28,19 @@ from chronosd.broker.tasks.once import call_once
 CANCELLED = "cancelled"
 """The error of a task that was cancelled after it had started."""
 
-Decision = Literal["cancelled", "handled", "diverged"]
+Decision = Literal["cancelled", "handled", "diverged", "compensated"]
 """Why a dead letter is no ordinary failure: see `chronosd.broker.workflows.decisions`."""
 
 DECISIONS: Final[dict[Decision, str]] = {
-    "cancelled": "cancelled while waiting, or by the parent",
+    "cancelled": "cancelled while waiting, with a clean-up, or by the parent",
     "handled": "failed, but the parent has handled that or no longer waits",
     "diverged": "a step has succeeded after the handler had acted on its error",
+    "compensated": "the handler has acted on a step's error and given up, and a rerun calls that step again",
 }
 """Each decision in words."""
 
 IN_WAIT = "0-0"
-"""The field ``cancel`` of a dead letter that was cancelled while it waited or replayed."""
+"""The field ``cancel`` of a dead letter that was cancelled while it waited or replayed, or has cleaned up."""
 
 
 class Cancellation(Enum):
@@ -49,8 +50,8 @@ class Cancellation(Enum):
     """It waited, will not run, and its lock is released. If it slept or had stored steps, it is archived with
     the error ``cancelled``. Otherwise it is deleted, and the group that it was a member of has ended."""
     MARKED = "marked"
-    """It runs; its worker is told within about a second, and it will not run again. Or it was in a wait,
-    and runs only to clean up."""
+    """It runs; its worker is told within about a second, and it will not run again. Or it waited, and
+    runs only to clean up."""
     FOREIGN = "foreign"
     """It runs on a chronos-go server, which knows no cancellation; nothing was changed."""
     ENDED = "ended"

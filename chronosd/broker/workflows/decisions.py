@@ -1,7 +1,7 @@
 """Tells which dead letters are decisions, which a rerun would undo, instead of failures.
 
-The answer is derived and never stored: it changes when a parent handles its child's failure or lets it pass,
-and it also holds for the dead letters of earlier versions.
+Only ``compensated`` is stored. The others are derived: they change when a parent handles its child's failure
+or lets it pass, and they also hold for the dead letters of earlier versions.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.attempts import read_attempts
 from chronosd.broker.tasks.cancel import CANCELLED, IN_WAIT, Decision
 from chronosd.broker.tasks.enqueue import STATES
-from chronosd.broker.tasks.steps import CANCELLED_NOTE, LEFT_PATH, Wait
+from chronosd.broker.tasks.steps import CANCELLED_NOTE, COMPENSATED_NOTE, LEFT_PATH, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.record import Record
@@ -42,7 +42,7 @@ _DIVERGED: Final = re.compile(rf"""step (['"])(?:\\.|(?!\1)[^\\])*\1 {re.escape(
 _MAX_DEPTH: Final = 1000
 """Ends the search in damaged records whose parents form a cycle."""
 
-_FIELDS: Final = (Field.STATE, Field.CANCEL, Field.ERROR, Field.ATTEMPTS, CANCELLED_NOTE)
+_FIELDS: Final = (Field.STATE, Field.CANCEL, Field.ERROR, Field.ATTEMPTS, CANCELLED_NOTE, COMPENSATED_NOTE)
 
 
 class _Child(NamedTuple):
@@ -78,6 +78,10 @@ def read_decisions(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, 
     for task_id, stored in zip(ids, (yield from _read_fields(queue, ids, _FIELDS)), strict=True):
         if _state(stored) is not State.ARCHIVED:
             continue
+        if stored[CANCELLED_NOTE] and not stored[Field.CANCEL]:
+            continue  # its clean-up has failed, and a rerun continues that
+        if stored[COMPENSATED_NOTE]:
+            found[task_id] = "compensated"  # unless one of the following applies
         last = next(reversed(read_attempts(stored)), None)
         # A task that failed before its worker heard of the request has the mark too.
         is_cancelled = bool(stored[Field.CANCEL]) and (

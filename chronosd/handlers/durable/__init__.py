@@ -32,7 +32,8 @@ same *turns*.
     suspension      ends an attempt at a wait, and freezes it
     parking         parks waits until all ``branches`` are at rest
     provisional     ends a sleep early if it may have cut a branch off
-    clean_up        lets a task that is cancelled in a wait run the steps of its ``finally`` blocks
+    endings         decides the outcome of an attempt that has raised, or was stopped
+    clean_up        lets a cancelled task run the steps of its ``finally`` blocks
     abandoned       stops the children of cancelled waits before the handler goes on
 
     step_sorts      reports a name that has become another sort of step

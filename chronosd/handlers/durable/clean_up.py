@@ -1,4 +1,4 @@
-"""Lets a task that is cancelled in a wait run the steps of its ``finally`` blocks.
+"""Lets a cancelled task run the steps of its ``finally`` blocks.
 
 A sleep unwinds the handler, so such a step is attempted and refused. A note with the sleep records that, and
 holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
@@ -7,7 +7,11 @@ The note names the refused calls, so that a replay which takes another path stil
 Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
 
 A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
-note. So the clean-up always begins at the right place, and survives the death of its worker.
+note. So the clean-up always begins at the right place, and survives the death of its worker. An attempt that
+fails or is stopped in a step leaves the note too, if it has shown a clean-up.
+
+A handler that is cancelled in new work cleans up *in place*, with its local variables. If that was in a step,
+the first call of its clean-up stores the notes of a woken sleeper, so that later attempts can continue it.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from typing import Any, Final
 
 import orjson
 
+from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
 from chronosd.errors import Interrupted, Sleep
 from chronosd.handlers.durable.branches import Branch, awaiting, errors_in
@@ -42,6 +47,8 @@ class CleanUp:
         self._results = results
         self.is_cancelled = CANCELLED_NOTE in stored
         """The task runs only to clean up."""
+        self.is_in_place = False
+        """This attempt was cancelled in new work, and has reached a call of its clean-up."""
         self.is_due = self.is_cancelled
         """The handler has yet to get its cancellation."""
         self.is_replaying = bool(asleep) and not self.is_cancelled
@@ -68,6 +75,10 @@ class CleanUp:
         self._places: set[str] = set()
         """The calls at which this attempt has got the cancellation."""
         self._interrupted: dict[str, Any] | None = None
+        self._stopped_in: set[str] = set()
+        """The calls in which the worker's stop has reached the handler."""
+        self._stopped_around: set[str] = set()
+        """The steps whose functions contain those calls."""
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have got the cancellation."""
 
@@ -98,12 +109,12 @@ class CleanUp:
         if self._expected.get(name) and not is_place:
             self._has_skipped_wait |= self.is_due
             return False
-        if self.is_due or is_place or self._has_swallowed(branch):
+        if self.is_due or is_place or self.has_swallowed(branch):
             self._places.add(name)
             return True
         return False
 
-    def _has_swallowed(self, branch: Branch | None) -> bool:
+    def has_swallowed(self, branch: Branch | None) -> bool:
         """Whether the handler has left the blocks that its cancellation led to. It must begin no new work."""
         if is_handling_cancellation():
             return False
@@ -122,11 +133,35 @@ class CleanUp:
 
     def begin_step(self) -> dict[str, bytes]:
         """The fields to store before a call of the clean-up. They also forbid resuming the task."""
-        if not self.is_cancelled or (self._has_begun and self._places <= self._stored_places):
+        if not (self.is_cancelled or self.is_in_place):
+            return {}
+        if self._has_begun and self._places <= self._stored_places:
             return {}
         self._has_begun = True
         self._stored_places |= self._places
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
+
+    def note_stop(self, running: Iterable[str], around: Iterable[str]) -> None:
+        """The worker has stopped the attempt during these calls. Those that only replay do not count."""
+        self._stopped_in.update(name for name in running if Field.STEP + name not in self._results)
+        self._stopped_around.update(around)
+
+    def note_stop_before(self, name: str, around: Iterable[str]) -> None:
+        """A thread gets the cancellation instead of making this call."""
+        self._stopped_in.add(name)
+        self._stopped_around.update(around)
+
+    def begin_in_place(self) -> dict[str, bytes]:
+        """Makes this the attempt of a woken sleeper that has got its cancellation. Returns the notes of one.
+
+        There are none after a cancellation in plain code, which a replay would run again, to its end.
+        """
+        self.is_in_place, self._expected, self._open = True, {}, set()
+        if not self._stopped_in:
+            return {}
+        self.is_cancelled = True
+        self._places, self._around = self._stopped_in - self._stopped_around, self._stopped_around
+        return _note_of_clean_up(self._places, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
         """Once the handler has ended: the calls that seem to belong to the clean-up, and were not made."""
@@ -151,17 +186,30 @@ class CleanUp:
         if self._interrupted is None and not self.is_cancelled:
             self._interrupted = {"at": sorted(at), "around": sorted(around)}
 
+    def postpone(self) -> None:
+        """A stop has refused a call. The task still owes it if it is cancelled before its next step."""
+        if self.is_replaying:
+            self.interrupt((), ())
+        elif self._stopped_in:
+            self.interrupt(self._stopped_in - self._stopped_around, self._stopped_around)
+
     @property
     def is_owed(self) -> bool:
         """Whether a cancelled attempt has to be followed by another one, which cleans up."""
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def interruption_note(self) -> dict[str, bytes]:
-        """The fields to store once an attempt has ended, if it was cancelled in a wait or in its replay."""
+        """The fields to store once an attempt has ended, after `interrupt`."""
         if self._interrupted is None:
             return {}
         refused = [*(self._expected if self.is_replaying else self._refused).items()]
         return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
+
+    def failure_note(self, frames: Iterable[FrameType]) -> dict[str, bytes]:
+        """The fields to store once an attempt has failed in steps that have these frames around them."""
+        if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
+            return {}
+        return _note_of_clean_up((), ())
 
 
 class WatchedSleep(Sleep):
@@ -184,7 +232,7 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
 
 
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
-    """Whether the code around a wait may catch its cancellation. A sleep does not enter such a block."""
+    """Whether the code around a call may catch its cancellation. A sleep does not enter such a block."""
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
         for part in code
@@ -216,6 +264,10 @@ def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool =
                 *(error.exceptions if isinstance(error, BaseExceptionGroup) else ()),
             ]
     return False
+
+
+def _note_of_clean_up(at: Iterable[str], around: Iterable[str]) -> dict[str, bytes]:
+    return {ASLEEP_NOTE: _encoded({"cleans_up": True, "at": sorted(at), "around": sorted(around)})}
 
 
 def _read(stored: Mapping[str, bytes], field: str) -> dict[str, Any]:

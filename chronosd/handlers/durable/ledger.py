@@ -24,6 +24,7 @@ from chronosd.broker.tasks.steps import (
 )
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep
+from chronosd.handlers.durable.branches import Branch
 from chronosd.handlers.durable.clean_up import CleanUp, is_handling_cancellation
 from chronosd.handlers.durable.order import Order, StoredTurn, Turn
 from chronosd.handlers.durable.parking import GRACE_S, Work
@@ -81,6 +82,9 @@ class Store(Protocol):
 
     def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
         """Stores fields together, a little later. Only the latest values count. From any thread."""
+
+    def continue_as_clean_up(self) -> None:
+        """The attempt goes on as that of a task that was woken to clean up: `stopped_by` is empty again."""
 
 
 class Ledger:
@@ -172,11 +176,17 @@ class Ledger:
         """False once errors may be mere consequences of the attempt's end."""
         return not (self.suspension.is_frozen or self.suspension.is_over or self.stopped_by)
 
-    def check_running(self) -> None:
-        """Raises if the attempt is frozen, or if a sync handler is cancelled and is not cleaning up."""
+    def check_running(self, name: str = "") -> None:
+        """Raises if the attempt is frozen, or if a sync handler is cancelled and is not cleaning up.
+
+        Args:
+            name: the step or wait that is about to begin, if any.
+        """
         self.suspension.interrupt_if_waiting()
         self.suspension.check()
         if self.stopped_by == "request" and not self.is_async() and not is_handling_cancellation():
+            if name:
+                self.suspension.note_stop_before(name)
             raise Interrupted("request")
 
     def reach(self, call: Call, work: Work) -> bool:
@@ -189,6 +199,7 @@ class Ledger:
     def stop_if_cancelled(self, call: Call) -> None:
         """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
         clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
+        self._begin_clean_up_in_place(branch)
         if not clean_up.is_cancelled:
             return
         is_stopped = clean_up.stops(call.name, branch)
@@ -199,7 +210,9 @@ class Ledger:
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
         """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
         clean_up = self.clean_up
-        if not clean_up.is_cancelled:
+        self._begin_clean_up_in_place(work.branch)
+        # in place, a handler that swallows the cancellation may still finish, but not wait
+        if not clean_up.is_cancelled or (clean_up.is_in_place and not work.is_wait):
             return
         if clean_up.stops(call.name, work.branch):
             while clean_up.is_due:
@@ -208,17 +221,31 @@ class Ledger:
             raise asyncio.CancelledError("request")
         self.suspension.begin_clean_up()
 
+    def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
+        """Does nothing unless this is the first call with which a running handler answers a cancellation."""
+        clean_up, store = self.clean_up, self.store
+        if store is None or store.stopped_by != "request" or clean_up.is_cancelled or clean_up.is_in_place:
+            return
+        if clean_up.has_swallowed(branch):
+            return
+        if branch is not None:
+            self.suspension.expect_cancelled_branches()
+        if notes := clean_up.begin_in_place():
+            self.store_soon(notes)
+            store.continue_as_clean_up()
+
     def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
         """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
 
         Args:
             place: see `chronosd.handlers.durable.step_errors.place_of`; None for a wait.
         """
-        self.suspension.interrupt_if_waiting()
-        if isinstance(name, str) and name.isprintable():  # it is not checked yet
+        self.suspension.refuse_if_stopped(name)
+        is_text = isinstance(name, str) and name.isprintable()  # it is not checked yet
+        if is_text:
             self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)
         if not self.is_async():  # else when it is awaited
-            self.check_running()
+            self.check_running(name if is_text else "")
         check_step_name("step", name)
         self.check_unused(name, sort)
         field = Field.STEP + name
@@ -253,7 +280,7 @@ class Ledger:
 
     async def begin_async(self, call: Call) -> None:
         """Begins an awaited call. If an earlier attempt cancelled it, waits to be cancelled again."""
-        self.suspension.interrupt_if_waiting()
+        self.suspension.refuse_if_stopped(call.name)
         self.suspension.check()
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
             self.suspension.suspend(sleep)

@@ -51,14 +51,17 @@ _reported_limits: set[tuple[str, str]] = set()
 class Work:
     """A step that runs, or a wait that does I/O. The attempt does not sleep meanwhile.
 
-    As a context manager, it is among ``working``, the work of its attempt.
+    As a context manager, it is among ``working``, the work of its attempt. ``on_error`` is called just before
+    an exception ends it, and ``on_end`` after any end.
     """
 
-    def __init__(self, field: str, working: set[Work], on_end: Callable[[], None]) -> None:
+    def __init__(
+        self, field: str, working: set[Work], on_error: Callable[[], None], on_end: Callable[[], None]
+    ) -> None:
         self.field = field
         """Identifies the call: see `chronosd.handlers.durable.step_errors.Call`."""
         self.began_at = time.monotonic()
-        self._working, self._on_end = working, on_end
+        self._working, self._on_error, self._on_end = working, on_error, on_end
         self._previous = _current_work.get()
         self.outer = enclosing_work(working)
         """The step whose function has started it."""
@@ -83,6 +86,8 @@ class Work:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
+        if kind is not None:
+            self._on_error()
         self._working.discard(self)
         if kind is not GeneratorExit:  # the garbage collector closes a coroutine in any context
             _current_work.set(self._previous)
@@ -150,6 +155,12 @@ class Parking:
     def unwinding(self) -> list[Branch]:
         """The branches that are to end with the handler, and have not ended yet."""
         return [branch for branch in self._stopped if not branch.done()]
+
+    @property
+    def errors(self) -> list[BaseException]:
+        """The exceptions, other than a cancellation, with which such branches have ended."""
+        ended = (branch for branch in self._stopped if branch.done() and not branch.cancelled())
+        return [error for branch in ended if (error := branch.exception()) is not None]
 
     @property
     def has_ended(self) -> bool:

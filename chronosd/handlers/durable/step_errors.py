@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from itertools import takewhile
 from traceback import walk_tb
 from types import FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple, NoReturn
@@ -27,6 +28,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn
 import orjson
 
 from chronosd.broker.tasks.steps import FORGOTTEN, error_field, is_error_field, is_note_field, note_field
+from chronosd.handlers.durable.clean_up import is_cancellation
 from chronosd.handlers.durable.error_codec import encode_error, rebuild_error
 from chronosd.handlers.frames import is_of_handlers
 from chronosd.handlers.outcome import describe
@@ -183,7 +185,8 @@ class StepErrors:
         _log.warning(
             "step %r is called again, although an earlier attempt has run another step or a child, perhaps"
             " in reaction to its error; if that error is final, catch it within the step and return a value"
-            " instead",
+            " instead; if a `finally` or `with` block has released something that the step needs, run its"
+            " work as a child with task.run, which retries inside the block",
             call.name,
         )
         return {_WARNED: FORGOTTEN}
@@ -337,6 +340,21 @@ class StepErrors:
     def _failures(self, error: BaseException) -> list[_Raised]:
         return [raised for raised in self._origins(error) if raised.sort != "cancellation"]
 
+    def failures_behind(self, error: BaseException) -> list[BaseException]:
+        """The errors of steps and children that have led to an exception, since the latest cancellation."""
+        causes = _linked(error, lambda cause: is_cancellation(cause) or bool(self._failures(cause)))
+        return [cause for cause in causes if self._failures(cause)] if self._raised else []
+
+    def frames_around_failures(self, error: BaseException) -> Iterator[FrameType]:
+        """The frames that `failures_behind` and ``error`` have passed outside steps; none without those."""
+        failures = self.failures_behind(error)
+        for passed in (error, *failures) if failures else ():
+            yield from takewhile(_is_outside_steps, (frame for frame, _ in walk_tb(passed.__traceback__)))
+
+    def repeats_acted_on(self, forgotten: Mapping[str, bytes]) -> bool:
+        """Whether the result of `forget` includes an error that the handler has acted on."""
+        return any(self._form(field).get("acted") for field in forgotten)
+
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
         """The fields to store for an attempt that fails with ``error``; None if it has timed out."""
         all_raised = list(self._raised.values())
@@ -435,6 +453,10 @@ def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool
             waiting.append(current.__context__ if current.__cause__ is None else current.__cause__)
             waiting += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
             waiting += [held for held in current.args if isinstance(held, BaseException)]
+
+
+def _is_outside_steps(frame: FrameType) -> bool:
+    return not str(frame.f_globals.get("__name__")).startswith("chronosd.handlers.durable.")
 
 
 def _current_branch() -> object:

@@ -23,7 +23,6 @@ from chronosd.errors import (
     InvalidPayload,
     InvalidTask,
     PayloadTooLarge,
-    RetryIn,
     SkipRetry,
     Sleep,
     SubtaskFailed,
@@ -31,7 +30,7 @@ from chronosd.errors import (
     ValueChanged,
 )
 from chronosd.handlers import spans
-from chronosd.handlers.durable.clean_up import is_cancellation
+from chronosd.handlers.durable import endings
 from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
 from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
 from chronosd.handlers.durable.order import Turn
@@ -40,7 +39,7 @@ from chronosd.handlers.durable.progress import encode_progress
 from chronosd.handlers.durable.step_errors import Call, fingerprint, place_of
 from chronosd.handlers.durable.waits import Waits
 from chronosd.handlers.earlier_results import result_reader
-from chronosd.handlers.outcome import CANCELLED, Outcome, describe, from_exception
+from chronosd.handlers.outcome import Outcome, from_exception
 from chronosd.handlers.signature import return_type
 from chronosd.task import Task
 from chronosd.values.payload import MAX_RESULT_BYTES, decode_args
@@ -81,6 +80,8 @@ class Steps:
         self.max_payload = 0
         """If it is larger than `MAX_RESULT_BYTES`, it is the limit for a result, as for that of a child."""
         self._has_warned_of_progress = False
+        self._type_problems: set[str] = set()
+        """Why steps were not called. An attempt warns of each reason once."""
 
     def open(self) -> Steps:
         """Returns this object, as a `chronosd.task.StepsSource` must."""
@@ -99,7 +100,10 @@ class Steps:
         """See `chronosd.Task.step`."""
         ledger, place = self.ledger, place_of(sys._getframe(1))
         call = ledger.begin(name, "step", place)
-        step = _Step(name, func, args, kwargs, place, *_reader(name, func, args))
+        try:
+            step = _Step(name, func, args, kwargs, place, *_reader(name, func, args))
+        except (HandlerError, InvalidPayload) as error:
+            raise self._not_called(name, str(error)) from None
         if ledger.is_async():
             return ledger.unawaited.add(name, self._step_async(call, step))
         field, store = Field.STEP + name, self._store
@@ -123,6 +127,17 @@ class Steps:
             if store is not None:
                 store.store_from_thread(field, raw)
             return self._result(call, step, raw, refusal)
+
+    def _not_called(self, name: str, problem: str) -> SkipRetry:
+        """The error for a step whose return type is unusable. It is logged, since handlers may catch it."""
+        text = (
+            f"step {name!r} was not called: {problem}; call the function from one that returns JSON data or"
+            " nothing, as in `lambda: requests.post(url).status_code`"
+        )
+        if problem not in self._type_problems:
+            self._type_problems.add(problem)
+            _log.warning("%s", text)
+        return SkipRetry(text)
 
     def _call_sync(self, call: Call, step: _Step) -> Any:
         """Calls the function of a step. Its error is stored before the handler gets it."""
@@ -272,10 +287,10 @@ class Steps:
         Raises:
             Sleep: it swallowed a sleep, or did not await one.
             SkipRetry: it did not await a step, which was thus never called.
-            Interrupted: it ran only to clean up.
+            Interrupted: it was woken only to clean up.
         """
         self.ledger.suspension.check()
-        if self.ledger.clean_up.is_cancelled:
+        if self.ledger.clean_up.is_cancelled and not self.ledger.clean_up.is_in_place:
             self.ledger.clean_up.is_due = False
             raise Interrupted("request")
         if sleep := self.ledger.unawaited.check():
@@ -287,40 +302,8 @@ class Steps:
         self.ledger.store_soon(self.ledger.errors.forget(None))
 
     def end(self, error: BaseException) -> Outcome | None:
-        """The handler has raised. Returns the outcome of a frozen attempt, whatever the handler made of that.
-
-        Otherwise the errors of steps that may have caused the failure are forgotten.
-        """
-        suspension, clean_up = self.ledger.suspension, self.ledger.clean_up
-        suspension.interrupt_if_waiting()
-        suspension.close()
-        self.ledger.store_soon(clean_up.interruption_note())
-        if suspension.is_frozen:
-            self.ledger.unawaited.close()
-            if suspension.refusal is not None:
-                return from_exception(suspension.refusal.with_traceback(error.__traceback__))
-            return self.ledger.frozen_outcome()
-        if clean_up.is_cancelled and not clean_up.is_due and self.ledger.stopped_by not in ("drain", "lost"):
-            self.ledger.unawaited.close()
-            self._report_clean_up(error)
-            return CANCELLED
-        if self.ledger.stopped_by == "timeout":
-            self.time_out()
-        elif not self.ledger.stopped_by or isinstance(error, RetryIn | SkipRetry):
-            self.ledger.store_soon(self.ledger.errors.forget(error))
-        return None
-
-    def _report_clean_up(self, error: BaseException) -> None:
-        if self.ledger.stopped_by:
-            _log.warning("the clean-up of the cancelled task was stopped: %s", self.ledger.stopped_by)
-        elif not is_cancellation(error):
-            _log.error("the clean-up of the cancelled task has failed: %s", describe(error))
-        elif missed := self.ledger.clean_up.missed_calls():
-            _log.warning(
-                "the clean-up of the cancelled task has not run step %r: the replay has taken another path,"
-                " or the step is called in another thread than the wait",
-                missed[0],
-            )
+        """The handler has raised: see `chronosd.handlers.durable.endings.end`."""
+        return endings.end(self.ledger, error)
 
 
 def outcome_of_error(task: Task[Any], error: BaseException) -> Outcome:
@@ -329,8 +312,8 @@ def outcome_of_error(task: Task[Any], error: BaseException) -> Outcome:
 
 
 def cause_of(task: Task[Any], error: BaseException) -> BaseException:
-    """The error to report for a handler that has raised: a refusal, not the exception that has unwound it."""
-    return (task.stored.ledger.suspension.refusal if isinstance(task.stored, Steps) else None) or error
+    """The error to report for a handler that has raised: see `chronosd.handlers.durable.endings.cause`."""
+    return endings.cause(task.stored.ledger, error) if isinstance(task.stored, Steps) else error
 
 
 def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes]:
@@ -342,16 +325,13 @@ def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes
 def _reader(name: str, func: Callable[..., Any], args: Any) -> tuple[Any, Callable[[bytes], Any]]:
     """The return type of a step's function, and a function that reads a stored result as that type.
 
-    Raises SkipRetry before the function is called if it cannot be read as that.
+    Raises HandlerError or InvalidPayload if no result can be read as that.
     """
     called = args[0] if func is asyncio.to_thread and args else func
-    try:
-        result_type = return_type(called)
-        if result_type is type(None) and isinstance(called, type):  # the annotation of its ``__init__``
-            result_type = called
-        read = result_reader(result_type, f"the result of step {name!r}")
-    except (HandlerError, InvalidPayload) as error:
-        raise SkipRetry(f"step {name!r} was not called: {error}") from None
+    result_type = return_type(called)
+    if result_type is type(None) and isinstance(called, type):  # the annotation of its ``__init__``
+        result_type = called
+    read = result_reader(result_type, f"the result of step {name!r}")
 
     def read_stored(raw: bytes) -> Any:
         try:

@@ -2,11 +2,13 @@
 
 A wait that blocked would not run the ``finally`` blocks around it. They do run here, so the attempt is
 frozen: each later step, wait and cursor raises, and what the handler returns or raises is ignored.
+The same holds from the first step after a stop that the task outlives, and after the handler has raised.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -19,7 +21,7 @@ from types import FrameType
 from typing import Any, Final, NoReturn, Protocol
 
 from chronosd.broker.tasks.steps import Wait
-from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep
+from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep, TaskLost
 from chronosd.handlers.durable.branches import Branch, Snapshot
 from chronosd.handlers.durable.clean_up import CleanUp, WatchedSleep, names_cancellation
 from chronosd.handlers.durable.parking import (
@@ -32,7 +34,9 @@ from chronosd.handlers.durable.parking import (
 )
 from chronosd.handlers.durable.provisional import EarlyWakes
 from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
-from chronosd.task import Task
+from chronosd.task import Task, running_task
+
+_log = logging.getLogger("chronosd.worker")
 
 _UNWIND_S: Final = 0.5
 """How long a sleep waits for branches to end. One that takes longer is assumed to have a clean-up."""
@@ -40,6 +44,9 @@ _UNWIND_S: Final = 0.5
 
 class Stoppable(Protocol):
     """The part of `chronosd.handlers.durable.ledger.Store` that tells why an attempt was stopped."""
+
+    @property
+    def is_lost(self) -> bool: ...
 
     @property
     def stopped_by(self) -> str: ...
@@ -53,6 +60,8 @@ class Suspension:
         self.root: Branch | None = None
         """The asyncio task that runs an async handler."""
         self.store: Stoppable | None = None
+        self.retries_timeout = False
+        """Whether another attempt would follow a timeout of this one."""
         self._working: set[Work] = set()
         self.outcome: Outcome | None = None
         """The outcome of a frozen attempt, unless the worker has stopped it."""
@@ -60,11 +69,15 @@ class Suspension:
         """The handler has returned or raised. Branches that it has left behind may still run."""
         self.refusal: SkipRetry | None = None
         """Why the attempt is frozen, if that is a result which the handler must not get."""
+        self.branch_errors: list[BaseException] = []
+        """After `wind_up`: the errors with which cancelled branches have ended their clean-up."""
+        self.was_stopped = False
+        """The worker had stopped the attempt before it was frozen."""
         self._ending: BaseException | None = None
         self._parking: Parking | None = None
         self._lingering: dict[Work, Sleep] = {}
         self._first_wait = Wait()
-        self._is_provisional = self._was_stopped = False
+        self._is_provisional = self._has_noted_stop = self._has_warned_of_stop = False
         self._around: set[str] = set()
         """The steps within whose functions the attempt was frozen."""
 
@@ -75,7 +88,23 @@ class Suspension:
     @property
     def is_live(self) -> bool:
         """Whether nothing has ended the attempt, so that a cancellation is the handler's own."""
-        return not (self.is_frozen or self.is_over or (self.store is not None and self.store.stopped_by))
+        return not (self.is_frozen or self.is_over or self._stopped_by)
+
+    @property
+    def _stopped_by(self) -> str:
+        return "" if self.store is None else self.store.stopped_by
+
+    @property
+    def _is_lost(self) -> bool:
+        """Unlike `_stopped_by`, this also holds for a pool thread, which the worker cannot stop."""
+        return self.store is not None and self.store.is_lost
+
+    @property
+    def task_goes_on(self) -> bool:
+        """Whether the worker has stopped the attempt, and another one will continue the task."""
+        if self._is_lost or self._stopped_by in ("drain", "lost"):
+            return True
+        return self._stopped_by == "timeout" and self.retries_timeout
 
     def check(self) -> None:
         """Raises what has ended the attempt, if anything has."""
@@ -150,18 +179,57 @@ class Suspension:
         if self._ending is None:
             self._begin_ending(type(error)(*error.args), None)
 
+    def stop(self, reason: str) -> None:
+        """Freezes the attempt with a cancellation, unless it is frozen."""
+        self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(reason))
+
+    def refuse_if_stopped(self, name: str) -> None:
+        """Before a step or wait, which may be a clean-up: freezes a stopped attempt if its task goes on.
+
+        That is not done at the stop itself, so that the handler can still set its cursor, or return.
+        """
+        self.interrupt_if_waiting()
+        if not self.task_goes_on or self.outcome is not None:
+            return
+        if self._is_lost and self.root is None:
+            self.interrupt(TaskLost())
+        reason = "lost" if self._is_lost else self._stopped_by
+        self.stop(reason)
+        self._note_stop()
+        self.clean_up.postpone()
+        if not self._has_warned_of_stop:
+            self._has_warned_of_stop = True
+            _log.warning(
+                "step %r is refused, because the attempt was stopped (%s) and the task goes on; to save work"
+                " at a stop, use plain code or task.cursor",
+                *(name, reason),
+            )
+
+    def _note_stop(self) -> None:
+        """Tells `clean_up` which calls the stop has found, before a call begins or the stop ends one."""
+        if self._has_noted_stop or not self._stopped_by:
+            return
+        self._has_noted_stop, working = True, list(self._working)
+        around = [member.name for work in working if work.outer for member in work.outer.lineage()]
+        self.clean_up.note_stop([work.name for work in working], around)
+
+    def note_stop_before(self, name: str) -> None:
+        """See `CleanUp.note_stop_before`."""
+        outer = enclosing_work(self._working)
+        self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
+
     def interrupt_if_waiting(self) -> None:
         """Freezes an attempt that the worker has stopped where no clean-up may begin.
 
         That is in a wait or in a replay if the task is cancelled, and otherwise on the way to a clean-up.
         """
-        if self.is_frozen or self.store is None or not (stopped_by := self.store.stopped_by):
+        if self.is_frozen or not (stopped_by := self._stopped_by):
             return
         clean_up, unfinished = self.clean_up, [work for work in list(self._working) if work.is_unfinished]
         is_waiting = clean_up.is_replaying or any(work.is_wait for work in unfinished)
         if not (clean_up.is_due or (stopped_by == "request" and is_waiting)):
             return
-        self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(stopped_by))
+        self.stop(stopped_by)
         clean_up.interrupt({work.name for work in unfinished} - self._around, self._around)
         # other branches may unwind after the attempt has ended
         has_branches = self.root is not None and any(work.branch is not self.root for work in unfinished)
@@ -178,21 +246,33 @@ class Suspension:
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
+    def expect_cancelled_branches(self) -> None:
+        """`expect_clean_up` for each branch that the worker's cancellation of the handler has reached."""
+        for branch in self.snapshot(running_task.get(), ()).awaited:
+            if branch.cancelling():
+                self.expect_clean_up(branch)
+
     async def wind_up(self) -> None:
         """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
 
-        A cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels none.
+        A cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels none. After a stop
+        that the task outlives, nothing cleans up, and the process may be about to exit.
         """
-        parking = self._parking
-        if parking is None or not parking.unwinding or isinstance(sys.exception(), GeneratorExit):
+        if isinstance(sys.exception(), GeneratorExit):
+            return
+        may_clean_up = not (self.is_frozen or self.is_over or self.task_goes_on)
+        if may_clean_up and (self._stopped_by or self.clean_up.is_in_place):
+            self.expect_cancelled_branches()
+        if (parking := self._parking) is None:
             return
         with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep
-            if self.is_live:
+            if may_clean_up:
                 await parking.finish_clean_up()
         with suppress(asyncio.CancelledError):
             if parking.unwinding and isinstance(self.outcome, Sleeping):
                 await asyncio.wait(parking.unwinding, timeout=_UNWIND_S)
         self.clean_up.is_needed |= bool(parking.unwinding)
+        self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
         """See `Parking.park`."""
@@ -223,7 +303,8 @@ class Suspension:
 
     def work(self, field: str) -> Work:
         """Surrounds a step or wait."""
-        return Work(field, self._working, self._work_ended)
+        self._note_stop()
+        return Work(field, self._working, self._note_stop, self._work_ended)
 
     def count_running(self) -> int:
         """How many steps and waits have begun and are not parked, without the steps around others."""
@@ -255,7 +336,7 @@ class Suspension:
         sleep, fields = self.wakes.shortened(self.outcome, wait)
         notes = self.clean_up.sleep_note(sleep.name if sleep.wait is None else "", self._around)
         # a wait in the clean-up of a task that was stopped in new work is no place to resume from
-        self.outcome = sleep if self._was_stopped else replace(sleep, notes=notes)
+        self.outcome = sleep if self.was_stopped else replace(sleep, notes=notes)
         return fields
 
     def _freeze(self, sleeps: list[Sleep]) -> BaseException:
@@ -291,7 +372,7 @@ class Suspension:
 
     def _begin_ending(self, ending: BaseException, outcome: Outcome | None) -> None:
         self._ending, self.outcome = ending, outcome
-        self._was_stopped = self.store is not None and bool(self.store.stopped_by)
+        self.was_stopped = bool(self._stopped_by)
         for work in list(self._working):
             work.is_cut_short |= work.parked > 0
             self._around.update(member.name for member in work.lineage() if member is not work)

@@ -186,9 +186,13 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        self._ledger.store_soon(self._ledger.clean_up.begin_step())
+        if notes := self._ledger.clean_up.begin_step():
+            self._ledger.store_soon(notes)
+            yield from self._storing(Field.STEPS, b"1")  # or a crash could leave the task resumable
         if not work.is_wait:
             yield from self._end_replay()
+            self._ledger.suspension.refuse_if_stopped(work.name)  # it may have waited for Redis
+            self._ledger.suspension.check()
 
     def _end_replay(self) -> Calls[None]:
         """Tells Redis that new work follows. A cancellation that has arrived before this prevents it."""

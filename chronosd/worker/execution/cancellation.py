@@ -34,7 +34,7 @@ def disarm(run: Run, outcome: Outcome | None) -> None:
     assert run.timer is not None
     run.timer.cancel()
     # at a drain it is cancelled only so that it can save its work, and may as well complete it
-    if run.cancelled not in (None, Cancelled.DRAIN) and isinstance(outcome, Succeeded):
+    if run.cancelled_by not in (None, Cancelled.DRAIN) and isinstance(outcome, Succeeded):
         _log.warning("handler succeeded although it was cancelled", **_facts(run))
 
 
@@ -44,4 +44,4 @@ def _report_running(run: Run) -> None:
 
 
 def _facts(run: Run) -> dict[str, object]:
-    return {**facts_of(run), "cancelled_by": run.cancelled.value if run.cancelled else None}
+    return {**facts_of(run), "cancelled_by": run.cancelled_by.value if run.cancelled_by else None}

@@ -268,8 +268,8 @@ class Executor:
             return False  # back to the buffer, where it is ended
         run.started_ns = now_ns
         if run.stored and CANCELLED_NOTE in run.stored:
-            # The task was cancelled in a wait, and runs only to clean up. Its steps enforce that, so they are
-            # opened now: otherwise a handler that returns before its first step would succeed.
+            # The task was cancelled, and runs only to clean up. Its steps enforce that, so they are opened
+            # now: otherwise a handler that returns before its first step would succeed.
             task.stored = run.open()
         self._board.start(run.slot, now_ns, now_ns + int(run.handler.timeout * 1e9))
         if self._is_verbose:
@@ -313,7 +313,7 @@ class Executor:
         pool = self.default_pool
         if pool.calls and task in pool.calls:  # its calls of asyncio.to_thread are still running
             ends_with_process = run.cancelled is Cancelled.DRAIN and not self.is_in_process
-            if run.cancelled is not None and not ends_with_process and not isinstance(outcome, Succeeded):
+            if run.cancelled_by is not None and not ends_with_process and not isinstance(outcome, Succeeded):
                 # Like a sync handler: no retry beside the thread, and past the deadline the worker is killed.
                 cells[_CURRENT] = 0
                 pool.when_returned(task, partial(self._calls_returned, run, outcome, context))
@@ -440,7 +440,7 @@ class Executor:
         if why is Cancelled.LOST:
             run.dropped = True
         elif why is Cancelled.REQUEST:
-            if run.cancelled is why:
+            if run.cancelled is why or run.is_cleaning_up:
                 return  # sent again, by a supervisor that has just reloaded: the handler may be cleaning up
             run.cancelled = why
         if not run.started_ns:

@@ -63,6 +63,8 @@ class Run:
     aio: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
     cancelled: Cancelled | None = None
+    is_cleaning_up: bool = False
+    """It was cancelled in a step, and cleans up in place. ``cancelled`` tells of later stops only."""
     opened: ref[Steps] | None = None
     """The steps of a sync handler that has used them, until its timeout."""
     is_reported: bool = False
@@ -94,6 +96,11 @@ class Run:
     def attempt(self) -> int:
         """The attempt's number, from 1."""
         return self.message.retried + self.free_starts + 1
+
+    @property
+    def cancelled_by(self) -> Cancelled | None:
+        """``cancelled``, or else the request that its clean-up answers."""
+        return self.cancelled or (Cancelled.REQUEST if self.is_cleaning_up else None)
 
     def open(self) -> Steps:
         """See `chronosd.task.StepsSource`."""

@@ -1,4 +1,4 @@
--- Part of other scripts. Reads the notes of a task that is cancelled in a wait: see handlers/durable/clean_up.py.
+-- Part of other scripts. Reads the notes of a cancelled task: see handlers/durable/clean_up.py.
 local ASLEEP_NOTE, CANCELLED_NOTE, EMPTY_NOTE = 'step:\31!asleep', 'step:\31!cancelled', '{}\n'
 local IN_WAIT = '0-0' -- the field `cancel` of a task that was cancelled in a wait; no attempt has this entry
 
@@ -16,6 +16,11 @@ end
 -- Whether a clean-up has begun a step, which may have undone earlier ones. `note` is the value of CANCELLED_NOTE.
 local function has_cleaned_up(note)
   return note and note ~= EMPTY_NOTE
+end
+
+-- Whether a dead letter's clean-up has failed, and a rerun continues it. `cancel` is that field of its hash.
+local function has_failed_clean_up(cancel, note)
+  return note and not cancel
 end
 
 -- Whether the task was cancelled, and runs only to clean up.

@@ -1,15 +1,16 @@
 -- Part of other scripts. Appends to a row what is stored of a task, FACTS values:
--- msg, bytes of msg, crashes, enqueued_at, error, unknown_since, key, priority, expires_at.
+-- msg, bytes of msg, crashes, enqueued_at, error, unknown_since, key, priority, expires_at, its note `!compensated`.
 -- msg is false where there is none, where it is longer than `longest`, or where the budget is spent (its length is
 -- returned all the same). Returns the budget that is left.
+--#include has_failed
 --#include states
-local FACTS = 9
+local FACTS = 10
 
 -- Whether a cancellation has archived the task. One that failed before its worker heard of the request has the mark
 -- too, but its last attempt has another outcome. Version 0.1 stored no attempts.
 local function was_cancelled(key)
   local state, attempts = unpack(redis.call('HMGET', key, 'state', 'attempts'))
-  return state == ARCHIVED and (string.match(attempts or '', '^.*"outcome":"(%a+)"') or 'cancelled') == 'cancelled'
+  return state == ARCHIVED and not has_failed(attempts)
 end
 
 local function facts(row, key, budget, longest)
@@ -19,9 +20,9 @@ local function facts(row, key, budget, longest)
     fits = size <= longest and budget >= 0 -- what does not fit is not even read
     task = redis.call(
       'HMGET', key, fits and 'msg' or 'state', 'crashes', 'enqueued_at', 'error', 'unknown_since', 'key', 'priority',
-      'expires_at', 'cancel'
+      'expires_at', 'step:\31!compensated', 'cancel'
     )
-    if task[9] and not task[4] and was_cancelled(key) then task[4] = 'cancelled' end
+    if task[10] and not task[4] and was_cancelled(key) then task[4] = 'cancelled' end
   else
     size = 0
   end

@@ -58,7 +58,13 @@ local function keeps_steps_after_go(key, msg, entry)
 --#include orphans
   local cancel, clean_up = unpack(redis.call('HMGET', key, 'cancel', CANCELLED_NOTE))
   if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
-  if has_cleaned_up(clean_up) or not string.find(msg, '"state":' .. ARCHIVED, 1, true) then
+  local was_archived = string.find(msg, '"state":' .. ARCHIVED, 1, true)
+  redis.call('HDEL', key, 'step:\31!compensated')
+  if was_archived and has_failed_clean_up(cancel, clean_up) then
+    redis.call('HSET', key, 'cancel', entry) -- as in ready.lua
+    return true
+  end
+  if has_cleaned_up(clean_up) or not was_archived then
     forget_steps(key)
     return false
   end

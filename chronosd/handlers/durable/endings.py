@@ -1,0 +1,135 @@
+"""Decides the outcome of an attempt whose handler has raised, and stores what the next attempt needs.
+
+chronosd never starts a clean-up in a task that goes on, and never resumes the work of a cancelled task that
+has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as in plain Python::
+
+    the attempt ends by                           steps in ``finally``        then
+    a wait                                        refused                     the task sleeps
+    a stop, a lost lease, a retried timeout       refused                     it goes on
+    an error, or the last timeout                 run                         a retry or a failure
+    `SkipRetry`, after acting on a step's error   run                         a failure that is a decision
+    a cancellation in a wait or a replay          run in the next attempt     cancelled
+    a cancellation in a step                      run in place                cancelled
+    a cancellation in plain code                  run in place, cannot wait   cancelled
+    the failure of a clean-up's step or child     run                         a retry or a failure
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Final
+
+from chronosd.broker.tasks.steps import COMPENSATED_NOTE, FORGOTTEN
+from chronosd.errors import RetryIn, SkipRetry
+from chronosd.handlers.durable.clean_up import is_cancellation
+from chronosd.handlers.durable.ledger import Ledger
+from chronosd.handlers.outcome import (
+    CANCELLED,
+    Failed,
+    Outcome,
+    Rejected,
+    Sleeping,
+    describe,
+    from_exception,
+)
+
+_log = logging.getLogger("chronosd.worker")
+
+_CANNOT_WAIT: Final = "the clean-up has ended at %r, because it cannot wait after %s"
+
+
+def end(ledger: Ledger, error: BaseException) -> Outcome | None:
+    """Ends the attempt. Returns its outcome, or None if the exception or the worker's stop decides that."""
+    suspension = ledger.suspension
+    suspension.interrupt_if_waiting()
+    suspension.close()
+    ledger.store_soon(ledger.clean_up.interruption_note())
+    is_frozen = suspension.is_frozen
+    suspension.stop("ended")  # for the branches and threads that the handler has left behind
+    if is_frozen:
+        return _end_frozen(ledger, error)
+    if ledger.stopped_by:
+        return _end_stopped(ledger, error)
+    if ledger.clean_up.is_cancelled and not ledger.clean_up.is_due:
+        return _end_clean_up(ledger, error)
+    ledger.store_soon(ledger.clean_up.failure_note(ledger.errors.frames_around_failures(error)))
+    return _end_failed(ledger, error)
+
+
+def cause(ledger: Ledger, error: BaseException) -> BaseException:
+    """The error that has ended the attempt. ``error`` may only have unwound the handler."""
+    if ledger.suspension.refusal is not None:
+        return ledger.suspension.refusal
+    failure = _failure_of_clean_up(ledger, error) if ledger.clean_up.is_cancelled else None
+    return error if failure is None else failure
+
+
+def _end_frozen(ledger: Ledger, error: BaseException) -> Outcome | None:
+    """What the handler has made of the freeze does not count."""
+    suspension, outcome = ledger.suspension, ledger.suspension.outcome
+    ledger.unawaited.close()
+    if suspension.refusal is not None:
+        return from_exception(suspension.refusal.with_traceback(error.__traceback__))
+    if ledger.stopped_by == "timeout" and outcome is None:
+        ledger.store_soon(ledger.errors.forget(None))
+    if isinstance(outcome, Sleeping) and suspension.was_stopped and not suspension.task_goes_on:
+        if ledger.stopped_by == "timeout":  # after the sleep, the work would follow its own clean-up
+            ledger.store_soon(ledger.errors.forget(None))
+            return Failed(_CANNOT_WAIT % (outcome.name, "the last timeout"))
+        if ledger.clean_up.is_in_place:
+            _log.error(_CANNOT_WAIT, outcome.name, "a cancellation outside steps and waits")
+    return ledger.frozen_outcome()
+
+
+def _end_stopped(ledger: Ledger, error: BaseException) -> Outcome | None:
+    if ledger.stopped_by == "timeout":
+        ledger.store_soon(ledger.errors.forget(None))
+    elif ledger.stopped_by == "request" and ledger.clean_up.is_cancelled:
+        ledger.unawaited.close()
+        _log.warning("the clean-up of the cancelled task was stopped: request")
+    elif ledger.stopped_by == "request" and ledger.clean_up.is_in_place:
+        _report_clean_up(ledger, error)
+    elif isinstance(error, RetryIn | SkipRetry):
+        return _end_failed(ledger, error)
+    return None
+
+
+def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
+    ledger.unawaited.close()
+    failure = _failure_of_clean_up(ledger, error)
+    if failure is None:
+        _report_clean_up(ledger, error)
+        return CANCELLED
+    ledger.store_soon(ledger.errors.forget(failure))
+    return from_exception(failure)
+
+
+def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
+    """The next attempt calls the steps again that may have caused the failure."""
+    forgotten = ledger.errors.forget(error)
+    ledger.store_soon(forgotten)
+    if ledger.clean_up.is_cancelled or not ledger.errors.repeats_acted_on(forgotten):
+        return None
+    outcome = from_exception(error)
+    if isinstance(outcome, Rejected):
+        return replace(outcome, fields={**outcome.fields, COMPENSATED_NOTE: FORGOTTEN})
+    return outcome
+
+
+def _failure_of_clean_up(ledger: Ledger, error: BaseException) -> BaseException | None:
+    """Only errors of steps and children count: a handler may end its clean-up with an error of its own."""
+    errors = (error, *ledger.suspension.branch_errors)
+    return next((candidate for candidate in errors if ledger.errors.failures_behind(candidate)), None)
+
+
+def _report_clean_up(ledger: Ledger, error: BaseException) -> None:
+    errors = [other for other in (error, *ledger.suspension.branch_errors) if not is_cancellation(other)]
+    if errors:
+        _log.error("the clean-up of the cancelled task has failed: %s", describe(errors[0]))
+    elif missed := ledger.clean_up.missed_calls():
+        _log.warning(
+            "the clean-up of the cancelled task has not run step %r: the replay has taken another path,"
+            " or the step is called in another thread than the wait",
+            missed[0],
+        )
