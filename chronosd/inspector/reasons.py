@@ -245,6 +245,8 @@ class Reason:
     """The positions at which its errors differ in more than identifiers."""
     failure_times: list[float] = field(default_factory=list, repr=False)
     """``times`` without those of the dead letters that have a `ListedTask.decision`."""
+    compensated_times: list[float] = field(default_factory=list, repr=False)
+    """The ``times`` of the decision ``compensated``, which is reported as a failure all the same."""
 
     @property
     def decisions(self) -> int:
@@ -285,6 +287,8 @@ class Reason:
         insort(self.times, at)
         if task.decision is None:
             insort(self.failure_times, at)
+        elif task.decision == "compensated":
+            insort(self.compensated_times, at)
         if at == self.times[-1]:
             args = shortened(task.args_text, _MAX_ARGS)
             self.samples.append(Sample(task.id, args, at, task.queue, task.decision))

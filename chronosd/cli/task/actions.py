@@ -60,7 +60,8 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
 
     An archived task resumes after its completed steps. If it was cancelled in a sleep, it sleeps for the
     remaining time. --from-start repeats all steps and children, and always requires confirmation. A cancelled
-    task needs it once it has run clean-up steps, or if a child was cancelled with it.
+    task needs it once it has run clean-up steps, or if a child was cancelled with it. A task whose clean-up
+    has failed continues that clean-up. On a terminal, a task that has compensated requires confirmation.
 
     \b
     Examples:
@@ -75,6 +76,10 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
         is_done = found.state is State.COMPLETED
         if is_done and not confirmed_on_terminal("repeat", f"{name}, which has already succeeded", yes):
             return RUNTIME
+        if found.decision == "compensated" and not from_start:
+            note("the failed step is called again, and what the handler did about its error is not undone")
+            if not confirmed_on_terminal("continue", f"{name}, which has compensated", yes):
+                return RUNTIME
         has_steps = from_start and found.has_steps
         if has_steps and not confirmed("repeat", f"the steps of {name}", yes):
             return RUNTIME
@@ -134,9 +139,9 @@ def run_all(
 
     Skips tasks that fail while this command runs, and tasks whose unique lock is held by another task.
 
-    Leaves out decisions, which a rerun would undo: a task that was cancelled while it waited or by its
-    parent, a child whose failure the parent has handled, and a task whose replay has left its path.
-    `task run ID` runs one of them.
+    Leaves out decisions, which a rerun would undo: a task that was cancelled while it waited, with a clean-up
+    or by its parent, a child whose failure the parent has handled, a task whose replay has left its path, and
+    a task that has acted on a step's error and raised SkipRetry. `task run ID` runs one of them.
 
     \b
     Examples:
@@ -211,7 +216,7 @@ def run_all(
 
 
 def _decisions(count: int) -> str:
-    return f"{counted(count, 'decision')} (cancelled or handled)"
+    return f"{counted(count, 'decision')} (cancelled, handled or compensated)"
 
 
 def _print_dry_run(tasks: Sequence[ListedTask], total: int, *, with_queues: bool) -> None:
@@ -305,7 +310,8 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
 
     A task that is active, sleeps or has stored steps is archived with the error "cancelled", and `task run`
     resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too. A
-    sleeping task first runs the steps of its `finally` blocks; cancel it again with --force to stop those.
+    task first runs the steps of its `finally` blocks, and can then only run from its start; cancel it again
+    with --force to stop those steps.
 
     An async handler is interrupted at its next `await`. A sync handler is interrupted at its next step, wait
     or cursor, or at once in a named pool with `concurrency: 1`. If the handler succeeds, so does the task.

@@ -122,7 +122,8 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
     )
     click.echo(f"  {shown(cause.error)}")
     if decisions := cause.decisions:
-        click.echo(f"  {counted(decisions, 'task', 'is')} cancelled or handled, and left out of bulk reruns")
+        tasks = counted(decisions, "task", "is")
+        click.echo(f"  {tasks} cancelled, handled or compensated, and left out of bulk reruns")
     click.echo(f"  show one:  {command('task show', newest.queue, newest.sample)}")
     if failures := [
         sample for reason in cause.reasons for sample in reason.samples if sample.decision is None

@@ -116,11 +116,9 @@ def _of_letters(
 ) -> Iterator[Finding]:
     by_queue: dict[str, list[Failures]] = {}
     for one in letters:
-        count = one.failures_since(since)
-        if count and not any((sample.queue, sample.id) in crashing for sample in one.samples):
-            recent = Failures(
-                one.kinds[0], one.pattern, count, one.failure_times[-1], one.unread_until > since
-            )
+        times = one.reported_since(since)
+        if times and not any((sample.queue, sample.id) in crashing for sample in one.samples):
+            recent = Failures(one.kinds[0], one.pattern, len(times), max(times), one.unread_until > since)
             by_queue.setdefault(one.queues[0], []).append(recent)
     for queue, failures in by_queue.items():
         yield from dead_letter_findings(queue, failures)

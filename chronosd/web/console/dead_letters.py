@@ -39,6 +39,8 @@ class DeadLetterGroup:
     """For a reason: dead letters of its queue were left unread up to this unix time; 0 if none were."""
     failure_times: tuple[float, ...] = ()
     """``times`` without those of the decisions, which bulk reruns leave out."""
+    compensated_times: tuple[float, ...] = ()
+    """See `Reason.compensated_times`."""
 
     @property
     def count(self) -> int:
@@ -66,9 +68,10 @@ class DeadLetterGroup:
         where = {"queue": self.queues[0]} if len(self.queues) == 1 else {"all_queues": "yes"}
         return {**where, "reason": self.reason}
 
-    def failures_since(self, instant: float) -> int:
-        """How many that are no decisions were archived at this unix time or later."""
-        return len(self.failure_times) - bisect_left(self.failure_times, instant)
+    def reported_since(self, instant: float) -> list[float]:
+        """The ``times`` from this unix time on that are reported as failures."""
+        parts = (self.failure_times, self.compensated_times)
+        return [at for times in parts for at in times[bisect_left(times, instant) :]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +134,7 @@ def _of_reason(reason: Reason, unread_until: float, alike: Counter[str]) -> Dead
         tuple(_most(counts.most_common()) for _, counts in sorted(reason.differences.items())),
         unread_until=unread_until,
         failure_times=tuple(reason.failure_times),
+        compensated_times=tuple(reason.compensated_times),
     )
 
 
@@ -152,6 +156,7 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
         by_kind=tuple(kinds.most_common()),
         by_queue=tuple(queues.most_common()),
         failure_times=tuple(sorted(at for reason in cause.reasons for at in reason.failure_times)),
+        compensated_times=tuple(sorted(at for reason in cause.reasons for at in reason.compensated_times)),
     )
 
 
