@@ -8,7 +8,7 @@ from chronosd import Task
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.handler import make_handler
 from chronosd.handlers.outcome import Sleeping
-from chronosd.testing.attempt import attempt
+from chronosd.testing.attempt import attempt, attempt_async
 
 
 class Attempts:
@@ -30,14 +30,25 @@ class Attempts:
     def store_soon(self, fields, within_s):
         self.fields.update(fields)
 
+    def continue_as_clean_up(self):
+        self.stopped_by = ""
+
     def one(self):
+        return self._ended(attempt(make_handler("kind", self.func), b"null", self._next_task()))
+
+    async def one_async(self):
+        """`one` in the running loop, where the branches that the handler leaves behind go on."""
+        return self._ended(await attempt_async(make_handler("kind", self.func), b"null", self._next_task()))
+
+    def _next_task(self):
         self.count += 1
         deadline_at = time.time() + self.timeout_s
         stored = Steps(self.fields, self)
         if self.wakes_early:
             stored.ledger.suspension.wakes.awake_until = time.monotonic() + self.timeout_s / 2
-        task = Task("id", "kind", "default", None, self.count, deadline_at=deadline_at, stored=stored)
-        outcome = attempt(make_handler("kind", self.func), b"null", task)
+        return Task("id", "kind", "default", None, self.count, deadline_at=deadline_at, stored=stored)
+
+    def _ended(self, outcome):
         self.fields |= getattr(outcome, "fields", {})
         return outcome
 

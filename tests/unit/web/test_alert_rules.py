@@ -33,6 +33,7 @@ SUCCEEDED = "chronos_tasks_processed_total queue=q kind=k outcome=succeeded"
 DEAD = "chronos_queue_tasks queue=q state=archived"
 TRIMMED = "chronos_tasks_trimmed_total queue=q state="
 LETTERS = "chronos_dead_letters_total queue=q decision="
+COMPENSATED = f"{LETTERS}compensated"
 DIED = "chronos_worker_exits_total reason=died signal=9"
 OF_KIND = "queue=q kind=k"
 
@@ -108,6 +109,11 @@ CASES = {
             {**UP, ARCHIVED: "0x29 2x30", f"{LETTERS}handled": "0x30 1x30", f"{LETTERS}none": "0x30 1x30"},
             *((29, 41), (31, 38), OF_KIND),
         ),
+        Case(
+            "one failure is handled, and another task has compensated",
+            {**UP, ARCHIVED: "0x29 2x30", f"{LETTERS}handled": "0x30 1x30", COMPENSATED: "0x30 1x30"},
+            *((29, 41), (31, 38), OF_KIND),
+        ),
         Case("tasks expire", {**UP, ARCHIVED: "0x30", EXPIRED: "0+5x30"}, (30,)),
     ],
     "ChronosDeadLettersGrow": [
@@ -124,6 +130,16 @@ CASES = {
             "handled failures",
             {DEAD: "0+5x60", ARCHIVED: "0+5x60", f"{LETTERS}handled": "0+5x60", f"{LETTERS}none": "0x60"},
             (60,),
+        ),
+        Case(
+            "compensations and other failures add up",
+            {
+                DEAD: "0+9x60",
+                f"{LETTERS}cancelled": "0+5x60",
+                COMPENSATED: "0+2x60",
+                f"{LETTERS}none": "0+2x60",
+            },
+            *((15,), (35,), "queue=q"),
         ),
         Case(
             "cancellations beside failures",

@@ -394,7 +394,7 @@ def test_a_worker_that_stops_a_waiting_result_lets_the_handler_clean_up(patient)
             if task.attempt == 1:
                 await shop.step("a")
             else:
-                attempts.stopped_by = "drain"
+                attempts.stopped_by = "timeout"  # the last one
                 root.cancel()
 
         root, other = asyncio.current_task(), asyncio.create_task(stop())
