@@ -41,7 +41,7 @@ local function move(id, sha, msg)
   if state == PENDING then return 'pending' end
   if state == ACTIVE then return 'active' end
   if sha ~= '' and redis.sha1hex(old) ~= sha then return 'changed' end
-  local cleans_up = state == ARCHIVED and not from_start and has_failed_clean_up(cancel, clean_up)
+  local cleans_up = state == ARCHIVED and not from_start and has_failed_clean_up(key, cancel, clean_up)
   local is_resumed = state == ARCHIVED and not from_start and not cleans_up
   if is_resumed and has_cleaned_up(clean_up) then return 'cleaned' end
   local lock, ended = lock_of(old, prefix), has_ended(state)

@@ -37,17 +37,17 @@ while i <= #argv do
   local entry, key, n = argv[i], prefix .. argv[i + 1], tonumber(argv[i + 2])
   local task = redis.pcall('HMGET', key, 'sid', 'state', 'cancel')
   if task[1] == entry and task[2] == ACTIVE then
-    -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
-    if has(is_result, i + 3, n) then
-      redis.call('HDEL', key, 'crashes', 'expires_at')
-    else
-      redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
-    end
     if task[3] == entry and has(is_cancelled_note, i + 3, n) then -- it may clean up in place: see begin_clean_up
       -- only here, so that other steps do not pay for defining its functions
 --#include orphans
       redis.call('HDEL', key, 'expires_at')
       orphan_children(key)
+    end
+    -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
+    if has(is_result, i + 3, n) then
+      redis.call('HDEL', key, 'crashes', 'expires_at')
+    else
+      redis.call('HDEL', key, has(is_cursor, i + 3, n) and 'expires_at' or 'steps')
     end
     local last = i + 2 + 2 * n
     for first = i + 3, math.max(last, i + 3), 4000 do -- unpack has a limit

@@ -18,9 +18,10 @@ local function has_cleaned_up(note)
   return note and note ~= EMPTY_NOTE
 end
 
--- Whether a dead letter's clean-up has failed, and a rerun continues it. `cancel` is that field of its hash.
-local function has_failed_clean_up(cancel, note)
-  return note and not cancel
+-- Whether a dead letter's clean-up has failed, and a rerun continues it. `cancel` and `note` are its fields
+-- `cancel` and CANCELLED_NOTE.
+local function has_failed_clean_up(key, cancel, note)
+  return note and not cancel and has_clean_up(key)
 end
 
 -- Whether the task was cancelled, and runs only to clean up.
