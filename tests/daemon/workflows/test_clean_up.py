@@ -435,22 +435,6 @@ def test_a_wait_beside_a_running_step_cleans_up_too(worker, archived, client):
 
 
 @program
-async def failing_clean_up(task):
-    try:
-        await nap()
-    finally:
-        await task.step("release", int, "one")
-
-
-def test_a_clean_up_that_fails_is_logged_and_not_retried(asleep, archived, client, caplog):
-    task = asleep(failing_clean_up)
-    client.cancel(task)
-    archived(task)
-    assert attempts["failing_clean_up"] == 2
-    assert "the clean-up of the cancelled task has failed: ValueError" in caplog.text
-
-
-@program
 async def looks_up(task):
     try:
         if gate.is_set():

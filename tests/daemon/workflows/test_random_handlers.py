@@ -19,6 +19,7 @@ from tests.support.differential import jobs
 from tests.support.differential.cancelling import Cancellations, holding, may_hang
 from tests.support.differential.comparison import Comparison, report
 from tests.support.differential.programs import generate
+from tests.support.differential.stopping import Stops, leaves_branches_running
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {
@@ -76,6 +77,20 @@ def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspect
     if found := cancellations.disagreements():
         pytest.fail(report(found), pytrace=False)
     assert cancellations.waiting_count
+
+
+def test_no_work_follows_its_clean_up(request, daemon, client, inspector, tmp_path):
+    running = daemon(config=CONFIG, shutdown_timeout="10ms", concurrency=64).start()
+
+    def restart():
+        running.stop()
+        running.start()
+
+    first = request.config.getoption("--program-seed") or 6000
+    seeds = range(first, first + (request.config.getoption("--programs") or 45))
+    programs = filterfalse(leaves_branches_running, filterfalse(may_hang, map(generate, seeds)))
+    if found := Stops(client, inspector, tmp_path, restart).disagreements(programs):
+        pytest.fail(report(found), pytrace=False)
 
 
 def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace, tmp_path):

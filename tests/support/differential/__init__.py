@@ -6,6 +6,7 @@
 ``jobs``        the handlers that run a program in chronosd
 ``comparison``  runs programs both ways, and describes the differences
 ``cancelling``  cancels programs at random moments, and checks what follows
+``stopping``    also stops the daemon and times attempts out, and checks that no work follows its clean-up
 
 The first three do not import chronosd.
 """

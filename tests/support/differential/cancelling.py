@@ -106,12 +106,7 @@ class Cancellations:
         is_time = len(entries) >= run.cancel_after and (state is not State.ACTIVE or random.random() < 0.3)
         if is_time and not run.is_cancelled:
             self._cancel(run)
-        asked = {one.note[:-3] for one in entries if one.what == "received" and one.note.endswith("?#1")}
-        for name in asked - run.sent:
-            run.sent.add(name)
-            with suppress(TaskNotFound):
-                for value in answers(name):
-                    self._client.signal(run.task, name, value, append="queued" in name)
+        send_signals(self._client, run.task, entries, run.sent)
         return True
 
     def _cancel(self, run: _Run) -> None:
@@ -147,7 +142,7 @@ class Cancellations:
             return [NEVER_ENDS]
         if not run.was_waiting:
             return []
-        entries, in_clean_up = run.entries(), _clean_up_calls(run.program)
+        entries, in_clean_up = run.entries(), clean_up_calls(run.program)
         repeated = _effects_after(entries, "rerun")
         rerun = [one for one in repeated if one.id not in self._failed or one.id == run.task.id]
         effects = [one for one in entries if one.what == "effect" and one not in repeated]
@@ -155,7 +150,7 @@ class Cancellations:
         notes = [one.note for one in effects]
         late = effects[notes.index(_RELEASE) + 1 :] if _RELEASE in notes else []
         faults = [f"{one.note} has run in the bulk rerun" for one in rerun]
-        faults += [f"{one.note} is no clean-up" for one in own + late if _call(one.note) not in in_clean_up]
+        faults += [f"{one.note} is no clean-up" for one in own + late if call_of(one.note) not in in_clean_up]
         faults += [f"{note} is repeated" for note, n in Counter(one.note for one in own).items() if n > 1]
         if '"release"' in run.program.source and notes.count(_RELEASE) != 1:
             faults.append(f"released {notes.count(_RELEASE)} times")
@@ -164,18 +159,28 @@ class Cancellations:
         return faults and [*faults, str([(one.what, one.note) for one in entries if one.what != "received"])]
 
 
+def send_signals(client: Client, task: Any, entries: list[Entry], sent: set[str]) -> None:
+    """Sends the signals that a program has asked for, and adds their names to ``sent``."""
+    asked = {one.note[:-3] for one in entries if one.what == "received" and one.note.endswith("?#1")}
+    for name in asked - sent:
+        sent.add(name)
+        with suppress(TaskNotFound):
+            for value in answers(name):
+                client.signal(task, name, value, append="queued" in name)
+
+
 def _effects_after(entries: list[Entry], what: str) -> list[Entry]:
     start = next((place for place, one in enumerate(entries) if one.what == what), len(entries))
     return [one for one in entries[start:] if one.what == "effect"]
 
 
-def _call(name: str) -> str:
+def call_of(name: str) -> str:
     """What identifies a call in the source, without its branch, indexes and turn."""
     return re.split(r"[:#?]", name.rpartition("/")[2])[0]
 
 
-def _clean_up_calls(program: Program) -> set[str]:
+def clean_up_calls(program: Program) -> set[str]:
     """The calls within ``except`` and ``finally`` blocks."""
     blocks = [node for node in ast.walk(ast.parse(program.source)) if isinstance(node, ast.Try)]
     sources = [ast.unparse(node) for block in blocks for node in (*block.handlers, *block.finalbody)]
-    return {_call(name) for source in sources for name in re.findall(r"'([^']*)'", source)}
+    return {call_of(name) for source in sources for name in re.findall(r"'([^']*)'", source)}

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from chronosd import Chain, RetryIn, Signal, SkipRetry, TaskFailed, current_task, handler
+from chronosd.worker.execution import cancellation
+from chronosd.worker.execution.run import Cancelled
 from tests.support.differential.world import Outage, World
 
 _PAUSE_S = 0.004
+_LONG_PAUSE_S = 0.03
+"""Lets stops, timeouts and cancellations find an attempt in a step."""
 
 
 @handler("differential:child")
@@ -30,6 +36,18 @@ async def run_async(ledger: str, source: str, child_queue: str):
         return await _call(ledger, source, child_queue)
 
 
+@handler("differential:slow sync", retention="1h")
+def run_sync_slowly(ledger: str, source: str):
+    with _errors_are_final():
+        return _call(ledger, source, "default", _LONG_PAUSE_S)
+
+
+@handler("differential:slow async", retention="1h")
+async def run_async_slowly(ledger: str, source: str):
+    with _errors_are_final(), _timing_out_at_random():
+        return await _call(ledger, source, "default", _LONG_PAUSE_S)
+
+
 FUNCTIONS = (child, run_sync, run_async)
 
 
@@ -43,16 +61,29 @@ def _errors_are_final() -> Iterator[None]:
         current_task().stored.time_out()
         raise RetryIn(0, charge=False) from error
     except Exception as error:
-        if current_task().max_retry and not isinstance(error, SkipRetry):
+        if current_task().max_retry and not isinstance(error, SkipRetry | RetryIn):
             raise SkipRetry(error) from error
         raise
 
 
-def _world(ledger: str) -> World:
-    return World(ledger, current_task().id, _PAUSE_S)
+@contextmanager
+def _timing_out_at_random() -> Iterator[None]:
+    """Does what a worker does at the timeout, in some early attempts. A real timeout would hit them all."""
+    task, loop = current_task(), asyncio.get_running_loop()
+    run = task.stored.ledger.store.run if hasattr(task.stored, "ledger") else task.stored
+    delay_s = random.uniform(0, 8 * _LONG_PAUSE_S) if task.attempt < 8 else 3600
+    timer = loop.call_later(delay_s, cancellation.cancel, run, Cancelled.TIMEOUT, loop)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
-def _call(ledger: str, source: str, child_queue: str) -> Any:
+def _world(ledger: str, pause_s: float = _PAUSE_S) -> World:
+    return World(ledger, current_task().id, pause_s)
+
+
+def _call(ledger: str, source: str, child_queue: str, pause_s: float = _PAUSE_S) -> Any:
     task = current_task()
 
     def bind(name: str, fails: bool = False, delay: str | None = None) -> Chain:
@@ -60,4 +91,4 @@ def _call(ledger: str, source: str, child_queue: str) -> Any:
             child.bind(ledger, name, fails), queue=child_queue, max_retry=task.max_retry, delay=delay
         )
 
-    return _world(ledger).run(source, task, bind, TaskFailed, Signal)
+    return _world(ledger, pause_s).run(source, task, bind, TaskFailed, Signal)

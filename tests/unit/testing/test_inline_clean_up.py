@@ -1,4 +1,4 @@
-"""An inline task that is cancelled in a wait cleans up, as it does in a worker."""
+"""An inline task that is cancelled in a wait or a retry cleans up, as it does in a worker."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from chronosd import State, current_task, handler
+from chronosd import Interrupted, RetryIn, State, current_task, handler
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.testing import RecordingClient
 
@@ -30,7 +30,20 @@ async def parent() -> None:
         await task.step("release", released.append, "parent")
 
 
-@pytest.mark.parametrize(("function", "expected"), [(child, ["child"]), (parent, ["child", "parent"])])
+@handler("inline clean-up:polling")
+def polling() -> None:
+    def poll() -> None:
+        raise RetryIn("1m", charge=False)
+
+    try:
+        current_task().step("poll", poll)
+    except Interrupted:
+        current_task().step("release", released.append, "polling")
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"), [(child, ["child"]), (parent, ["child", "parent"]), (polling, ["polling"])]
+)
 def test_cancel_runs_the_clean_up(function, expected):
     released.clear()
     client = RecordingClient(inline=True, raise_errors=True)

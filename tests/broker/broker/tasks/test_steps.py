@@ -11,6 +11,8 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Retried
 from chronosd.broker.tasks.steps import (
+    ASLEEP_NOTE,
+    CANCELLED_NOTE,
     Found,
     Stored,
     error_field,
@@ -153,6 +155,15 @@ def test_of_the_ids_that_chronos_go_queues_again_only_a_dead_letter_keeps_its_st
     (run,) = bench.fetch()
     assert (found_in(run.msg)[1] if isinstance(run.msg, list) else {}) == left
     assert bench.run(read_attempt(bench.queue, "a")).fields == left
+
+
+def test_a_failed_clean_up_that_chronos_go_reruns_is_continued(bench: Bench) -> None:
+    end_after_a_step(bench, "archived")
+    note = {ASLEEP_NOTE: b'{"cleans_up":true}\n', CANCELLED_NOTE: b'{"at":["ship"]}\n'}
+    bench.redis.hset(bench.queue.task("a"), mapping=note)
+    Go(bench).run_task("a")
+    bench.fetch()
+    assert bench.run(read_attempt(bench.queue, "a")).fields == CHARGED | note
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])

@@ -15,7 +15,7 @@ from chronosd import Inspector
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.broker.tasks.finish import Archived, Retained, Retried
-from chronosd.broker.tasks.steps import CANCELLED_NOTE
+from chronosd.broker.tasks.steps import CANCELLED_NOTE, note_field
 from chronosd.cli.main import main
 from chronosd.task import State
 from tests.support.queues.bench import Bench
@@ -309,6 +309,18 @@ def test_a_completed_task_is_repeated_after_a_question_on_a_terminal_and_at_once
     assert (call("task", "run", "a").code, bench.look().waiting) == (1, [])
     monkeypatch.setattr("sys.stdin", io.StringIO())
     assert (call("task", "run", "a").code, bench.look().waiting) == (0, ["a"])
+
+
+def test_a_compensated_task_is_continued_after_a_question_on_a_terminal_and_a_note_in_a_script(
+    bench, call, monkeypatch
+):
+    dead(bench, "a")
+    bench.redis.hset(bench.queue.task("a"), note_field("compensated"), "{}\n")
+    monkeypatch.setattr("sys.stdin", Terminal("n\n"))
+    assert (call("task", "run", "a").code, bench.look().waiting) == (1, [])
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+    assert "is not undone" in call("task", "run", "a").err
+    assert bench.look().waiting == ["a"]
 
 
 def test_a_bulk_rerun_names_the_decisions_that_can_only_run_from_their_start(
