@@ -159,20 +159,29 @@ def test_a_task_that_is_cancelled_after_a_stop_cleans_up(new_worker, client, end
     assert effects == ["charge", "began", "refund"]
 
 
-@program
-async def rows(task):
-    try:
-        await task.step("rows", hang)
-    except asyncio.CancelledError:
-        task.cursor = 7
-        raise
+ROWS = """
+    import asyncio
+    from chronosd import current_task, handler
+    from chronosd.handlers.durable import steps
+
+    steps.CURSOR_S = 3600  # only the end of the attempt writes it
+
+    @handler("rows")
+    async def rows():
+        try:
+            await current_task().step("first", int)
+            await asyncio.sleep(3600)
+        except asyncio.CancelledError:
+            current_task().cursor = 7
+            raise
+"""
 
 
-def test_a_cursor_that_is_set_at_a_stop_is_stored(new_worker, client, inspector, monkeypatch):
-    monkeypatch.setattr("chronosd.handlers.durable.steps.CURSOR_S", LONG_S)
-    task = client.enqueue(call("rows"))
-    with new_worker(shutdown_timeout="10ms"):
-        wait_until(lambda: effects)
+def test_a_cursor_that_is_set_at_a_stop_is_written_before_the_worker_exits(daemon, client, inspector):
+    running = daemon(handlers=ROWS, config={"handlers": ["handlers"]}, shutdown_timeout="10ms").start()
+    task = client.enqueue("rows")
+    wait_until(lambda: inspector.find_task(task.id).has_steps)
+    running.stop()
     assert inspector.find_task(task.id).cursor == 7
 
 
