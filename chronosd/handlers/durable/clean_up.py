@@ -81,6 +81,7 @@ class CleanUp:
         """The steps whose functions contain those calls."""
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have got the cancellation."""
+        self._is_winding_up = False
 
     def _count_results(self) -> int:
         return sum(map(is_result_field, list(self._results)))
@@ -98,6 +99,17 @@ class CleanUp:
         if name in self._open and name not in self._places:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
+
+    def wind_up(self, branches: Collection[Branch]) -> None:
+        """A stopped handler has raised, and waits for these cancelled branches. They may only clean up."""
+        self._is_winding_up, self.branches = True, self.branches or branches
+
+    def may_stop(self, *, is_wait: bool) -> bool:
+        """Whether `stops` applies to an awaited call.
+
+        In place, a handler that swallows the cancellation may still finish its steps, but not wait.
+        """
+        return self._is_winding_up or (self.is_cancelled and (is_wait or not self.is_in_place))
 
     def stops(self, name: str, branch: Branch | None) -> bool:
         """Whether an unfinished call of a cancelled task gets the cancellation, instead of cleaning up.

@@ -211,8 +211,7 @@ class Ledger:
         """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
         clean_up = self.clean_up
         self._begin_clean_up_in_place(work.branch)
-        # in place, a handler that swallows the cancellation may still finish, but not wait
-        if not clean_up.is_cancelled or (clean_up.is_in_place and not work.is_wait):
+        if not clean_up.may_stop(is_wait=work.is_wait):
             return
         if clean_up.stops(call.name, work.branch):
             while clean_up.is_due:

@@ -246,11 +246,13 @@ class Suspension:
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
-    def expect_cancelled_branches(self) -> None:
-        """`expect_clean_up` for each branch that the worker's cancellation of the handler has reached."""
-        for branch in self.snapshot(running_task.get(), ()).awaited:
-            if branch.cancelling():
-                self.expect_clean_up(branch)
+    def expect_cancelled_branches(self) -> list[Branch]:
+        """`expect_clean_up` for each branch that the worker's cancellation has reached. Returns them."""
+        branches = self.snapshot(running_task.get(), ()).awaited
+        cancelled = [branch for branch in branches if branch.cancelling() and branch is not self.root]
+        for branch in cancelled:
+            self.expect_clean_up(branch)
+        return cancelled
 
     async def wind_up(self) -> None:
         """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
@@ -262,7 +264,7 @@ class Suspension:
             return
         may_clean_up = not (self.is_frozen or self.is_over or self.task_goes_on)
         if may_clean_up and (self._stopped_by or self.clean_up.is_in_place):
-            self.expect_cancelled_branches()
+            self.clean_up.wind_up(self.expect_cancelled_branches())
         if (parking := self._parking) is None:
             return
         with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep

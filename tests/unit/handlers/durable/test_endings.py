@@ -209,6 +209,25 @@ def test_the_last_timeout_and_a_cancellation_wait_for_all_branches_to_clean_up(r
     assert effects == ["unwound a", "release a", "unwound b", "release b"]
 
 
+@pytest.mark.parametrize("reason", ["timeout", "request"])
+def test_a_branch_that_swallows_its_cancellation_begins_no_work_once_the_handler_has_raised(reason):
+    async def handler(task):
+        async def stubborn():
+            try:
+                with suppress(asyncio.CancelledError):
+                    await task.step("work", asyncio.sleep, LONG_S)
+                for _ in range(20):
+                    await asyncio.sleep(0)
+                await step("more work")
+            finally:
+                await asyncio.gather(step("release"))
+
+        await asyncio.gather(stubborn(), ship(reason, is_retried=False))
+
+    stopped(handler)
+    assert effects == ["release"]
+
+
 def test_a_stop_does_not_wait_for_the_branches():
     async def handler(task):
         await held_in_two_branches("drain")
