@@ -120,9 +120,12 @@ class Cancellations:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
     def rerun_all(self) -> None:
-        """Reruns the dead letters in bulk, and waits until none runs. Failed children may run."""
+        """Reruns the dead letters in bulk, and waits until none runs. Failed children and clean-ups may run."""
         wait_until(self._is_idle, what="the end of all children")
-        dead = self._inspector.list_tasks("default", State.ARCHIVED, limit=1000).tasks
+        pages = [self._inspector.list_tasks("default", State.ARCHIVED)]
+        while pages[-1].next:
+            pages.append(self._inspector.list_tasks("default", State.ARCHIVED, pages[-1].next))
+        dead = [task for page in pages for task in page.tasks]
         self._failed = {task.id for task in dead if (task.error or task.last_err) != "cancelled"}
         for run in self._runs:
             run.note("rerun")
@@ -143,8 +146,9 @@ class Cancellations:
         if not run.was_waiting:
             return []
         entries, in_clean_up = run.entries(), clean_up_calls(run.program)
+        has_failed = run.task.id in self._failed  # in its clean-up, which the rerun continues
         repeated = _effects_after(entries, "rerun")
-        rerun = [one for one in repeated if one.id not in self._failed or one.id == run.task.id]
+        rerun = [one for one in repeated if one.id not in self._failed and not has_failed]
         effects = [one for one in entries if one.what == "effect" and one not in repeated]
         own = [one for one in _effects_after(entries, "cancelled") if one.id == run.task.id]
         notes = [one.note for one in effects]
@@ -154,7 +158,7 @@ class Cancellations:
         faults += [f"{note} is repeated" for note, n in Counter(one.note for one in own).items() if n > 1]
         if '"release"' in run.program.source and notes.count(_RELEASE) != 1:
             faults.append(f"released {notes.count(_RELEASE)} times")
-        if (mark := self._redis.hget(self._key(run), "cancel")) != b"0-0":
+        if (mark := self._redis.hget(self._key(run), "cancel")) != b"0-0" and not has_failed:
             faults.append(f"its field `cancel` is {mark}")
         return faults and [*faults, str([(one.what, one.note) for one in entries if one.what != "received"])]
 
