@@ -120,7 +120,7 @@ class Cancellations:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
     def rerun_all(self) -> None:
-        """Reruns the dead letters in bulk, and waits until none runs. Failed children and clean-ups may run."""
+        """Reruns dead letters in bulk, and waits until none runs. Failed children and clean-ups may run."""
         wait_until(self._is_idle, what="the end of all children")
         pages = [self._inspector.list_tasks("default", State.ARCHIVED)]
         while pages[-1].next:
