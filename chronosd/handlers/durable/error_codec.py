@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, NoReturn
@@ -97,7 +98,8 @@ class _Encoder:
         if cause is not None and id(cause) not in self._open and depth < _MAX_DEPTH:
             form["cause"] = self.error(cause, depth + 1)
         self._open.discard(id(error))
-        return form | encode_http(error, attributes, self._longest_body)
+        encode_briefly = partial(encode_error, with_details=False, with_bodies=False)
+        return form | encode_http(error, attributes, self._longest_body, encode_briefly)
 
     def value(self, value: Any, depth: int) -> Any:
         """A JSON scalar, or a list of a tag and its values."""
@@ -264,7 +266,7 @@ class _Decoder:
             error = new(kind)
             object.__setattr__(error, "args", tuple(map(self.value, form["args"])))
         attributes = {name: self.value(value) for name, value in form["attributes"].items()}
-        for name, value in (attributes | rebuild_http(form, attributes)).items():
+        for name, value in (attributes | rebuild_http(form, attributes, self.error)).items():
             if type(member := getattr(kind, name, None)) is MemberDescriptorType:
                 member.__set__(error, value)
             else:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import orjson
 
@@ -26,19 +26,26 @@ _MAX_HEADERS_BYTES: Final = 8192
 
 _BODY_ATTRIBUTES: Final = ("text", "content", "body", "data")
 
+_BODY_KEYS: Final = ("text", "body", "serves_items", "is_json", "json_error")
+
 _Form = dict[str, Any]
+_EncodeError = Callable[[BaseException], _Form]
+_RebuildError = Callable[[_Form], BaseException]
 
 
-def encode_http(error: BaseException, attributes: Mapping[str, Any], longest_body: int) -> _Form:
+def encode_http(
+    error: BaseException, attributes: Mapping[str, Any], longest_body: int, encode_error: _EncodeError
+) -> _Form:
     """The keys "headers" and "response" of an error's form, as far as the error has these parts.
 
     Args:
         attributes: those of the error, by name.
         longest_body: in bytes. A longer body is left out.
+        encode_error: for the error that ``response.json()`` raises.
     """
     encoders: dict[str, Callable[[Any], _Form]] = {
         "headers": _encode_headers,
-        "response": partial(_encode_response, longest_body=longest_body),
+        "response": partial(_encode_response, longest_body=longest_body, encode_error=encode_error),
     }
     form = {}
     for part, encode in encoders.items():
@@ -74,14 +81,19 @@ def _kept_value(headers: Any, name: str) -> str | None:
     return str(value) if isinstance(value, str) else None
 
 
-def _encode_response(response: Any, longest_body: int) -> _Form:
-    """Its headers, and its body if that fits. Raises any `Exception`."""
-    headers = _encode_headers(response.headers)
+def _encode_response(response: Any, longest_body: int, encode_error: _EncodeError) -> _Form:
+    """Its headers, and as much about its body as fits. Raises any `Exception`."""
+    form = _encode_headers(response.headers)
     with suppress(Exception):  # the headers are of use without the body
         body = response._body if isinstance(response, _Response) else _encode_body(response, longest_body)
         if len(orjson.dumps(body)) <= longest_body:
-            return headers | body
-    return headers
+            form |= body
+            if (
+                len(orjson.dumps(body := body | _encode_decoding(response, body, encode_error)))
+                <= longest_body
+            ):
+                form |= body
+    return form
 
 
 def _encode_body(response: Any, longest: int) -> _Form:
@@ -102,6 +114,24 @@ def _encode_body(response: Any, longest: int) -> _Form:
     return form
 
 
+def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> _Form:
+    """What ``response.json()`` does with the stored text. Each library has its own error for invalid JSON."""
+    if type(vars(response).get("_content")) is not bytes or (text := _text_of(body)) is None:
+        return {}
+    try:
+        decoded = copy(response).json()
+    except ValueError as error:
+        vars(error).pop("doc", None)  # the text once more
+        return {"json_error": encode_error(error)}
+    return {"is_json": decoded == json.loads(text)}
+
+
+def _text_of(body: _Form) -> str | None:
+    sort, part = body.get("body", {}).get("text", ("", ""))
+    text: str | None = orjson.loads(part) if sort == "json" else body.get("text")
+    return text
+
+
 def _encode_part(part: Any) -> list[str]:
     if isinstance(part, bytes):
         return ["bytes", base64.b64encode(part).decode()]
@@ -118,10 +148,16 @@ def _serves_items(response: Any, data: Any) -> bool:
     return all(response[key] is item and response.get(key) is item for key, item in data.items())
 
 
-def rebuild_http(form: _Form, attributes: Mapping[str, Any]) -> dict[str, Remnant]:
+def rebuild_http(
+    form: _Form, attributes: Mapping[str, Any], rebuild_error: _RebuildError
+) -> dict[str, Remnant]:
     """The replacements for those of an error's rebuilt attributes that `encode_http` has described."""
     rebuilt: dict[str, Remnant] = {}
-    for part, stand_in in (("headers", _Headers), ("response", _Response)):
+    stand_ins: dict[str, Callable[[Remnant, _Form], Remnant]] = {
+        "headers": _Headers,
+        "response": partial(_Response, rebuild_error=rebuild_error),
+    }
+    for part, stand_in in stand_ins.items():
         if part in form:
             for name in form[part].get("attributes", [part]):  # version 0.6 stores no names
                 if type(attributes.get(name)) is Remnant:
@@ -160,17 +196,22 @@ class _Headers(Remnant):
 class _Response(Remnant):
     """A remnant of a response that has its headers, and its body if that is stored."""
 
-    def __init__(self, remnant: Remnant, form: _Form) -> None:
+    def __init__(self, remnant: Remnant, form: _Form, rebuild_error: _RebuildError) -> None:
         vars(self).update(vars(remnant))
-        self._body: _Form = {key: form[key] for key in ("text", "body", "serves_items") if key in form}
+        self._body: _Form = {key: form[key] for key in _BODY_KEYS if key in form}
         self.headers = _Headers(Remnant("Headers", bool(form["headers"]), {}, DYNAMIC, self._missing), form)
         for name, (sort, text) in form.get("body", {}).items():
             vars(self)[name] = base64.b64decode(text) if sort == "bytes" else orjson.loads(text)
         if (text := form.get("text")) is not None:
             self.text, self.content = text, text.encode()
-            with suppress(ValueError, RecursionError):  # each library has its own error for that
-                json.loads(text)
-                self.json = partial(json.loads, text)
+        if "json_error" in form:
+            error = rebuild_error(form["json_error"])
+            vars(error)["doc"] = self.text
+            self.json: Callable[..., Any] = partial(_raise, error)
+        elif form.get("is_json", text is not None):  # version 0.6 does not store that
+            with suppress(ValueError, RecursionError):
+                json.loads(self.text)
+                self.json = partial(json.loads, self.text)
         if form.get("serves_items"):
             self.get = lambda key, default=None: self[key]  # an absent key is not answered
 
@@ -178,3 +219,7 @@ class _Response(Remnant):
         if not (self._body.get("serves_items") and key in self.data):
             self._use()
         return self.data[key]
+
+
+def _raise(error: BaseException, **_: object) -> NoReturn:
+    raise error

@@ -230,6 +230,41 @@ def test_a_response_does_not_answer_for_a_body_that_it_lacks(error, use):
     assert (second, calls) == (first, 2)
 
 
+class NoJson(ValueError):
+    pass
+
+
+class StrictResponse(Response):
+    """As in requests, which has its own error for a body that is not JSON."""
+
+    def json(self):
+        try:
+            return super().json()
+        except ValueError as error:
+            raise NoJson(str(error)) from None
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        pytest.param(httpx.Response(502, html="<h1>Bad Gateway</h1>"), id="html"),
+        pytest.param(httpx.Response(502, html="x" * 50_000), id="long"),
+        pytest.param(httpx.Response(503), id="empty"),
+        pytest.param(StrictResponse("zoë".encode("latin-1"), "latin-1"), id="own error"),
+        pytest.param(Response('["zoë"]'.encode(), "latin-1"), id="JSON in another encoding"),
+    ],
+)
+def test_a_replayed_response_decodes_its_body_or_raises_as_the_original_does(response):
+    def use(error):
+        try:
+            return error.response.json()
+        except ValueError as problem:
+            return type(problem).__name__, isinstance(problem, NoJson), str(problem), error.response.text
+
+    (first, replayed), calls = seen_in_attempts(raising(ApiError(response=response)), use)
+    assert (replayed, calls) == (first, 1)
+
+
 def test_a_body_that_is_decoded_into_ordered_dicts_is_replayed():
     error = ApiError(json_body=OrderedDict(error=OrderedDict(code="rate_limit")))
     seen = seen_in_attempts(raising(error), lambda error: error.json_body.get("error", {})["code"])
