@@ -20,7 +20,7 @@ _POLL_S = 0.05
 
 
 def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name: str, value: Any) -> None:
-    """Sends a signal only while the task sleeps in a wait for it, so that no later wait gets the value.
+    """Sends a signal only while the task sleeps in a wait for it. No other wait gets the value.
 
     Args:
         wait_name: the `OpenWait.name`; empty for the first wait for that signal.
@@ -38,11 +38,8 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
 
 
 def _open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
-    waits = [wait for wait in task.waits if wait.kind == "signal" and wait.signal == signal]
-    # A cancelled wait stays stored, and looks open while a later wait awaits the same value.
-    waits = [wait for wait in waits if (wait.race or wait.name) not in task.step_errors] or waits
-    for wait in waits:
-        if name in ("", wait.name):
+    for wait in task.waits:
+        if wait.kind == "signal" and wait.signal == signal and name in ("", wait.name):
             return wait
     if name:
         raise InvalidTask(f"the wait {shortened(name, 200)!r} has ended; see the task's page")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from binascii import a2b_base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
@@ -309,7 +309,9 @@ class TaskDetails:
         wakes_at = scores.get(State.RETRY) if message and not message.last_err else None
         sleeps = _sleeps(fields, wakes_at)
         events = awaited_events(fields) if state is State.RETRY else []
-        waits_for = next(iter(_awaited(waits, events[:1])), "")
+        step_errors = _step_errors(fields)
+        waits_for = next(iter(_awaited(waits, events[:1], step_errors)), "")
+        open_waits = _open_waits(waits, events, sleeps, wakes_at, step_errors)
         return cls(
             queue,
             task_id,
@@ -337,13 +339,13 @@ class TaskDetails:
             signals={name: _decoded(value)[0] for name, value in signals.items()},
             waits_for=waits_for,
             waits_until=waits[waits_for].until or None if waits_for else None,
-            waits=() if state is State.COMPLETED else _open_waits(waits, events, sleeps, wakes_at),
+            waits=() if state is State.COMPLETED else open_waits,
             rejected_signals={
                 wait.signal or name: wait.error
                 for name, wait in waits.items()
                 if wait.error and not wait.child and wait.event(name) not in fields
             },
-            step_errors=_step_errors(fields),
+            step_errors=step_errors,
             cursor=_decoded(cursor)[0] if cursor else None,
             progress=Progress.of(progress) if progress else None,
             returned=number(fields.get(Field.REQUEUES)),
@@ -375,22 +377,29 @@ def _with_prefix(fields: Mapping[str, Any], prefix: str) -> dict[str, Any]:
     }
 
 
-def _awaited(waits: Mapping[str, Wait], events: Sequence[str]) -> list[str]:
-    """The names of the waits for these events, in their order."""
+def _awaited(waits: Mapping[str, Wait], events: Sequence[str], errors: Container[str]) -> list[str]:
+    """The names of the waits for these events, in their order. ``errors`` are `TaskDetails.step_errors`."""
     names: dict[str, list[str]] = {}  # several steps may wait for the next value of one signal
     for name, wait in sorted(waits.items()):
         if wait.has_event:
             names.setdefault(wait.event(name), []).append(name)
+    # A cancelled wait stays stored, and looks open while a later wait awaits the same value.
+    for event, all_names in names.items():
+        names[event] = [name for name in all_names if (waits[name].race or name) not in errors] or all_names
     return [name for event in events for name in names.get(event, ())]
 
 
 def _open_waits(
-    waits: Mapping[str, Wait], events: Sequence[str], sleeps: Mapping[str, float], wakes_at: float | None
+    waits: Mapping[str, Wait],
+    events: Sequence[str],
+    sleeps: Mapping[str, float],
+    wakes_at: float | None,
+    errors: Container[str],
 ) -> tuple[OpenWait, ...]:
     """Children and signals, and then sleeps by their ends. ``wakes_at`` is None unless the task sleeps."""
     timers = {name: wait.until for name, wait in waits.items() if wait.is_timer}
     if events or wakes_at is not None:  # any other wait was left by a branch that has been cancelled
-        names = _awaited(waits, events)
+        names = _awaited(waits, events, errors)
     else:
         names = sorted(name for name, wait in waits.items() if wait.has_event and not wait.failed_id)
     if wakes_at is not None and not events and (current := _done_sleep(sleeps, timers, wakes_at)):

@@ -5,5 +5,6 @@
 local key, field, rejected = KEYS[1], ARGV[1], ARGV[2]
 local value, bytes = unpack(redis.call('HMGET', key, field, 'signals'))
 if value ~= rejected then return end
-redis.call('HDEL', key, field, 'arrived:' .. field) -- first: after it, a server at its memory limit accepts HSET
+-- first: after it, a server at its memory limit accepts HSET
+redis.call('HDEL', key, field, 'arrived:' .. field, field .. '\31wait')
 redis.call('HSET', key, 'signals', math.max((tonumber(bytes or '') or 0) - #field - #value, 0))

@@ -6,7 +6,8 @@
 -- Returns  'stored' | 'duplicate' (the first value stays) | 'timed out' | 'completed' | 'archived' | 'absent' | 'full'
 --          | 'not waiting' (the task does not sleep in that wait, or the wait would not get this value)
 -- Note     A wait has timed out once its deadline has passed, even if its task has not woken yet. An appended value
---          is kept for a later wait. tasks/signal_fields.py describes the fields.
+--          is kept for a later wait, unless it is meant for one wait: a child in another queue may already have won
+--          that wait's race. tasks/signal_fields.py describes the fields.
 --#include awaited
 --#include clock
 --#include once
@@ -51,6 +52,7 @@ if bytes > tonumber(ARGV[6]) then return 'full' end
 redis.call('ZCARD', retry) -- raises, before anything is written, if that is no sorted set
 
 redis.call('HSET', key, field, value, 'arrived:' .. field, string.format('%.6f', now), 'signals', bytes)
+if wait_field ~= '' then redis.call('HSET', key, field .. '\31wait', string.sub(wait_field, #'step:' + 1)) end
 if position > 1 then redis.call('HSET', key, counter, position) end
 if is_late then -- another step may await the position that was passed over
   redis.call('HSET', key, first, 'null')

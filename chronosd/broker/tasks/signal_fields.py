@@ -2,7 +2,8 @@
 
 The first value of a signal is in ``signal:NAME``. Appended values follow in ``signal:NAME\\x1f2`` and so on,
 and ``signal:NAME\\x1fcount`` then has the last position. ``arrived:FIELD`` is the time of a value's arrival.
-A rejected value is deleted, and ``null`` in place of the first value means that its wait has timed out.
+``FIELD\\x1fwait`` names the only wait that may take the value, if it has one. A rejected value is deleted,
+and ``null`` in place of the first value means that its wait has timed out.
 
 Values stay until the task ends. A step that takes one stores its position together with its result, so after
 a crash the value is either taken or not.
@@ -38,6 +39,8 @@ class SignalValue(NamedTuple):
     """The JSON; None if the value has not arrived yet."""
     arrived_at: float | None = None
     """Unix seconds by the server's clock; None also if release 0.4 has sent it."""
+    wait: str = ""
+    """The name of the wait for which the console has sent it; empty if any wait may take it."""
 
 
 class Receipt(NamedTuple):

@@ -73,7 +73,8 @@ def send_signal(
     """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies.
 
     Args:
-        wait: the name of a wait. The value is then stored only while the task sleeps in that wait.
+        wait: the name of a wait. The value is then stored only while the task sleeps in that wait, and no
+            other wait takes it.
     """
     args = [queue.task_prefix, task_id, signal_field(name), value, MAX_SIGNAL_BYTES, "1" if append else ""]
     args.append(Field.STEP + wait if wait else "")
@@ -89,8 +90,8 @@ def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -
     """The first value of a signal at this position or later, or else the position of the next to arrive."""
 
     def parse(reply: Any) -> SignalValue:
-        raw, arrived_at = reply[1:] or (None, None)
-        return SignalValue(reply[0], raw, float(arrived_at) if arrived_at else None)
+        raw, arrived_at, wait = reply[1:] or (None, None, None)
+        return SignalValue(reply[0], raw, float(arrived_at) if arrived_at else None, text(wait))
 
     return call("read_next_signal", (queue.task(task_id),), [signal_field(name), position], parse)
 

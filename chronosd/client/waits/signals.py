@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from chronosd.broker.keys import Field
 from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
 from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 from chronosd.client.core import Core
@@ -98,7 +99,7 @@ class Signals:
         )
 
     def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
-        """The oldest valid value of a wait's signal that no step has taken; else raises `Sleep`."""
+        """The oldest valid value of a wait's signal that is free for this wait; else raises `Sleep`."""
         taken, signal, position = self._ledger.taken, wait.signal or name, 1
         while True:
             asked, releases = taken.first_free(signal, position), taken.releases
@@ -109,9 +110,21 @@ class Signals:
             elif value.raw is None:
                 raise Sleep(name, time_left(wait), wait._replace(position=position if position > 1 else 0))
             elif taken.first_free(signal, position) == position:
-                if not (error := _rejection(read, value.raw)):
+                if value.wait not in ("", name):
+                    position = yield from self._pass_over(signal, value)
+                elif error := _rejection(read, value.raw):
+                    wait = yield from self._drop(name, wait._replace(error=error), value)
+                else:
                     return value
-                wait = yield from self._drop(name, wait._replace(error=error), value)
+
+    def _pass_over(self, signal: str, value: SignalValue) -> Calls[int]:
+        """For a value that is meant for another wait. Returns the position from which to look on."""
+        assert value.raw is not None
+        if Field.STEP + value.wait in self._ledger.waits:
+            return value.position + 1
+        _log.warning("signal %r is dropped: it was sent for the wait %r, which has ended", signal, value.wait)
+        yield from request(self._core, self._waits.drop_signal(self._task, signal, value.raw, value.position))
+        return value.position
 
     def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
         """See `chronosd.broker.workflows.waiting.read_next_signal`."""

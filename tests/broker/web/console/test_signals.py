@@ -15,13 +15,14 @@ from chronosd.broker.tasks.steps import Wait, error_field
 from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
 from chronosd.errors import InvalidTask
+from chronosd.handlers.outcome import Sleeping
 from chronosd.inspector import signals
 from chronosd.inspector.signals import send_to_wait
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.visitor import Visitor
-from tests.support.queues.sleepers import Gatherer, store
+from tests.support.queues.sleepers import CHAIN, Gatherer, store
 from tests.support.waiting import LONG_S
 
 STAGES = ("<i>staging</i>", "production")
@@ -157,6 +158,35 @@ def test_a_race_that_another_option_has_won_refuses_the_value(is_early, parent, 
     assert inspector.find_task(parent.id).signals == {"reject": True}
 
 
+def test_a_value_for_a_race_that_a_child_has_just_won_reaches_no_later_wait(parent, flow, inspector, caplog):
+    def rollout(task):
+        winner, _ = task.first("staging", {"yes": Signal("approve"), "auto": CHAIN})
+        return winner, task.wait_for("production", signal="approve", timeout=None)
+
+    parent.sleep(parent.attempt(rollout))
+    (child,) = flow.fetch("children")
+    flow.succeed(child, name="children")
+    send_to_wait(inspector, inspector.find_task(parent.id), "approve", "staging[yes]", "stale")
+    go_on(parent, rollout)
+    assert "'staging[yes]', which has ended" in caplog.text
+
+    assert flow.client.signal(parent.id, "approve", "fresh")
+    parent.run = flow.take(parent.id)
+    assert parent.attempt(rollout) == ("auto", "fresh")
+
+
+def test_of_waits_that_are_open_together_only_that_of_the_form_takes_its_value(parent, inspector):
+    def take(name):
+        return parent.attempt(lambda task: task.wait_for(name, signal="approve", timeout=None))
+
+    parent.sleep_in({"europe": Wait(signal="approve"), "asia": Wait(signal="approve")})
+    send_to_wait(inspector, inspector.find_task(parent.id), "approve", "asia", "for asia")
+    parent.run = parent.flow.take(parent.id)
+    assert isinstance(take("europe"), Sleeping)
+    parent.flow.client.signal(parent.id, "approve", "for any", append=True)
+    assert (take("europe"), take("asia")) == ("for any", "for asia")
+
+
 def test_a_wait_past_its_deadline_refuses_the_value_before_its_task_wakes(parent, inspector):
     parent.sleep_in({"staging": Wait(signal="approve", until=time.time() - 60)})
     with pytest.raises(InvalidTask, match="timed out"):
@@ -172,6 +202,13 @@ def test_a_cancelled_wait_refuses_the_value_that_a_later_wait_would_get(parent, 
         send_to_wait(inspector, task, "approve", "staging", "stale")
     send_to_wait(inspector, task, "approve", "production", "fresh")
     assert inspector.find_task(parent.id).signals == {"approve": "fresh"}
+
+
+def test_a_cancelled_wait_has_no_button(parent, operator):
+    store(parent, {error_field("1", "staging"): Wait(error="cancelled").encode()})
+    parent.sleep_in({"staging": Wait(signal="approve"), "verify": Wait(signal="approve")})
+    page = operator.get(f"/tasks/default/{parent.id}")
+    assert re.findall(r'name="wait" value="([^"]*)"', page.text) == ["verify"]
 
 
 def test_a_wait_that_was_cancelled_and_is_called_again_takes_the_value(parent, inspector):
