@@ -30,6 +30,7 @@ _MAX_VALUES = 1000
 _MAX_DEPTH = 10
 _MAX_TEXT = 8192
 _MAX_TEXT_OF_REMNANT = 200
+_MAX_SHORT_BODY = 4096
 _ROOM_FOR_TEXT = 56 * 1024
 """Bytes of all longer strings of one error, as JSON."""
 
@@ -53,8 +54,8 @@ def encode_error(error: BaseException, *, with_details: bool, with_bodies: bool)
     """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
 
     Args:
-        with_details: include its stack, and long strings as far as there is room.
-        with_bodies: include the body of an HTTP response even if it is not a short string.
+        with_details: include its stack, an HTTP body of a few KiB, and long strings as far as there is room.
+        with_bodies: include the body of an HTTP response even if it is longer.
     """
     return _Encoder(with_details, with_bodies).error(error, 0)
 
@@ -65,7 +66,8 @@ class _Encoder:
         self._open: set[int] = set()
         self._with_details = with_details
         self._room = _ROOM_FOR_TEXT if with_details else 0
-        self._longest_body = _ROOM_FOR_TEXT if with_bodies else _MAX_TEXT_OF_REMNANT
+        short_body = _MAX_SHORT_BODY if with_details else _MAX_TEXT_OF_REMNANT
+        self._longest_body = _ROOM_FOR_TEXT if with_bodies else short_body
         self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
         """A decoded body may be an OrderedDict, as in Stripe's library. It comes back as a dict."""
         self._hidden: set[str | bytes] = set()

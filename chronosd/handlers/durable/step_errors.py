@@ -41,8 +41,9 @@ MAX_ERRORS_BYTES: Final = 2 * 1024 * 1024
 MAX_ERRORS: Final = 1000
 """Limits for one error, and for all of a task. They do not count towards the limit for results."""
 
-_DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 4
-"""Beyond this total, errors are stored without stacks, long strings and bodies, so that more of them fit."""
+_BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
+_DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
+"""Beyond these totals, errors lose their long bodies, and then stacks and long strings, so that more fit."""
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
@@ -235,9 +236,9 @@ class StepErrors:
 
     def _with_error(self, form: dict[str, Any], error: Exception) -> bytes:
         """The value to store, with as much of the error as there is room for."""
-        for with_bodies in (True, False):
+        for with_bodies, limit in ((True, _BODIES_BYTES), (False, _DETAILS_BYTES)):
             raw = _encoded(form | {"raised": encode_error(error, with_details=True, with_bodies=with_bodies)})
-            if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= _DETAILS_BYTES:
+            if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= limit:
                 return raw
         return _encoded(form | {"raised": encode_error(error, with_details=False, with_bodies=False)})
 

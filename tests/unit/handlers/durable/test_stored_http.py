@@ -314,6 +314,22 @@ def test_a_replayed_error_that_leaves_an_enclosing_step_keeps_its_headers(make, 
     assert (Attempts(handler).until_awake(), len(calls), caplog.text) == (Succeeded(b'"7"'), 1, "")
 
 
+def test_ignored_errors_with_large_bodies_leave_room_for_the_details_of_later_errors(caplog):
+    last = ApiError(response=Response(b"x" * 2000), output="y" * 20_000)
+
+    def handler(task):
+        for number in range(100):
+            with contextlib.suppress(ApiError):
+                task.step(str(number), raising(with_response(b"x" * 30_000)))
+        try:
+            task.step("last", raising(last))
+        except ApiError as error:
+            task.sleep("nap", 1)
+            return len(error.response.text + error.output)
+
+    assert (Attempts(handler).until_awake(), caplog.text) == (Succeeded(b"22000"), "")
+
+
 def test_large_bodies_leave_room_for_as_many_errors_as_a_task_may_have(caplog):
     def call(size):
         request = httpx.Request("GET", "https://shop.example/orders")
