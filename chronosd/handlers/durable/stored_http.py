@@ -88,11 +88,9 @@ def _encode_response(response: Any, longest_body: int, encode_error: _EncodeErro
         body = response._body if isinstance(response, _Response) else _encode_body(response, longest_body)
         if len(orjson.dumps(body)) <= longest_body:
             form |= body
-            if (
-                len(orjson.dumps(body := body | _encode_decoding(response, body, encode_error)))
-                <= longest_body
-            ):
-                form |= body
+            decoding = _encode_decoding(response, body, encode_error)
+            if len(orjson.dumps(body | decoding)) <= longest_body:
+                form |= decoding
     return form
 
 
