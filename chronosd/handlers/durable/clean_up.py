@@ -182,6 +182,11 @@ class CleanUp:
         stopped = self._places - self._open if self._has_skipped_wait else ()
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
+    @property
+    def was_skipped(self) -> bool:
+        """Once the handler has ended: whether its replay has reached neither cancellation nor clean-up."""
+        return not (self.is_in_place or self._places or self._has_skipped_wait)
+
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
         """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""
         if self.is_cancelled:

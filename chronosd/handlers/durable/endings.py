@@ -133,3 +133,8 @@ def _report_clean_up(ledger: Ledger, error: BaseException) -> None:
             " or the step is called in another thread than the wait",
             missed[0],
         )
+    elif ledger.clean_up.was_skipped:
+        _log.warning(
+            "the clean-up of the cancelled task has not finished: in the replay, the handler has returned"
+            " before it got the cancellation"
+        )

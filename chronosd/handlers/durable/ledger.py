@@ -184,7 +184,8 @@ class Ledger:
         """
         self.suspension.interrupt_if_waiting()
         self.suspension.check()
-        if self.stopped_by == "request" and not self.is_async() and not is_handling_cancellation():
+        is_cancelled = self.stopped_by == "request" or self.clean_up.is_in_place
+        if is_cancelled and not self.is_async() and not is_handling_cancellation():
             if name:
                 self.suspension.note_stop_before(name)
             raise Interrupted("request")

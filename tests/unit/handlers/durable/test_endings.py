@@ -14,7 +14,7 @@ from chronosd import RetryIn, SkipRetry, Task, current_task
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, note_field
 from chronosd.errors import Interrupted, TaskLost
 from chronosd.handlers.durable.clean_up import has_clean_up
-from chronosd.handlers.outcome import Failed, Rejected, Sleeping, Succeeded
+from chronosd.handlers.outcome import CANCELLED, Failed, Rejected, Sleeping, Succeeded
 from tests.support.rigs.attempts import Attempts
 from tests.support.waiting import LONG_S
 
@@ -226,6 +226,42 @@ def test_a_branch_that_swallows_its_cancellation_begins_no_work_once_the_handler
 
     stopped(handler)
     assert effects == ["release"]
+
+
+def test_a_thread_gets_the_cancellation_at_its_cursor_while_the_handler_cleans_up():
+    def store_row(task):
+        with suppress(Interrupted):
+            task.cursor = 1
+            effects.append("row")
+
+    async def handler(task):
+        try:
+            await task.step("ship", ship, "request")
+        finally:
+            await step("delete rows")
+            await asyncio.to_thread(store_row, task)
+
+    stopped(handler)
+    assert effects == ["delete rows"]
+
+
+@pytest.mark.parametrize("returns_early", [True, False])
+def test_the_retry_of_a_clean_up_warns_if_it_returns_before_the_cancellation(returns_early, caplog):
+    async def handler(task):
+        if returns_early and "mark" in effects:
+            return
+        try:
+            await task.step("ship", ship, "request")
+        except asyncio.CancelledError:
+            await step("mark")
+            await task.step("refund", fail_once, "refund")
+            raise
+
+    attempts, outcome = stopped(handler)
+    assert isinstance(outcome, Failed)
+    assert attempts.one() is CANCELLED
+    assert effects.count("refund") == (1 if returns_early else 2)
+    assert ("the handler has returned before" in caplog.text) is returns_early
 
 
 def test_a_stop_does_not_wait_for_the_branches():
