@@ -449,6 +449,15 @@ def test_a_clean_up_that_fails_is_retried_reported_and_continued(
     assert (ended(task), effects) == (CANCELLED, ["began", "refund", "refund", "refund"])
 
 
+def test_retry_on_applies_to_the_error_of_a_branch_that_cleans_up(worker, client):
+    broken.add("refund")
+    task = client.enqueue(run_with_final_timeouts.bind("in_a_branch_whose_error_is_dropped"))
+    wait_until(lambda: "began" in effects)
+    client.cancel(task)
+    wait_until(lambda: effects.count("refund") > 1 or client.status(task).done)
+    assert effects.count("refund") > 1
+
+
 def test_a_bulk_rerun_continues_a_clean_up_whose_child_has_failed(cancelled_in_work, inspector, ended):
     broken.add("refund")
     task = cancelled_in_work(subscription)
