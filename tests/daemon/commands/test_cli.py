@@ -445,8 +445,9 @@ def check_ongoing_work(folder: Path, said: list[str]) -> None:
 
 
 @pytest.mark.slow(in_gate=True)
-def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Path, monkeypatch) -> None:
     """With --console it keeps work going until Ctrl-C, and its link opens the console."""
+    monkeypatch.delenv("CHRONOSD_SERVER", raising=False)  # the extra's server, also with --server
     temporary = tmp_path / "t"
     temporary.mkdir()
     with subprocess.Popen(

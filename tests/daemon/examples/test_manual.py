@@ -152,7 +152,7 @@ def test_the_configurations_in_a_document_are_valid(
 @pytest.mark.fresh_interpreters
 def test_the_project_in_readme_greets(daemon: Callable[..., Daemon]) -> None:
     """README's own files, its command and its program, in an empty directory."""
-    one = daemon()
+    one = daemon(env={"CHRONOSD_SERVER": None})  # the extra's server, also with --server
     (configuration,) = blocks("README", "yaml")
     tasks, program = blocks("README", "python")
     one.config_path.write_text(configuration)

@@ -25,6 +25,7 @@ class _LongPathConnection(redis_py.UnixDomainSocketConnection):
 def connect(url: str) -> redis_py.Redis:
     """A plain client that neither retries nor waits long, so that what a test sees is what the server did."""
     client = redis_py.Redis.from_url(url, retry=Retry(NoBackoff(), 0), socket_timeout=10)
+    client.set_response_callback("SMEMBERS", set)  # the lowest redis-py returns a list
     if url.startswith("unix:"):
         client.connection_pool.connection_class = _LongPathConnection
     return client
