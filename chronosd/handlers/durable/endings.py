@@ -109,7 +109,7 @@ def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
     """The next attempt calls the steps again that may have caused the failure."""
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)
-    if ledger.clean_up.is_cancelled or not ledger.errors.repeats_acted_on(forgotten):
+    if ledger.clean_up.is_cancelled or not ledger.errors.repeats_acted_on(error, forgotten):
         return None
     outcome = from_exception(error)
     if isinstance(outcome, Rejected):

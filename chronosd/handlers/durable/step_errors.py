@@ -352,9 +352,14 @@ class StepErrors:
         for passed in (error, *failures) if failures else ():
             yield from takewhile(_is_outside_steps, (frame for frame, _ in walk_tb(passed.__traceback__)))
 
-    def repeats_acted_on(self, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether the result of `forget` includes an error that the handler has acted on."""
-        return any(self._form(field).get("acted") for field in forgotten)
+    def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
+        """Whether the result of `forget` for this error includes an error that the handler has acted on."""
+        if any(self._form(field).get("acted") for field in forgotten):
+            return True
+        # A branch that an ``except`` block has started does not see the block's error in `note_reaction`.
+        caught = [cause for cause in self.failures_behind(error) if cause is not error]
+        origins = (raised for cause in caught for raised in self._failures(cause))
+        return any(raised.field in forgotten and self._is_followed(raised) for raised in origins)
 
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
         """The fields to store for an attempt that fails with ``error``; None if it has timed out."""

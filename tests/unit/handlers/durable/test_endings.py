@@ -485,6 +485,42 @@ def test_a_task_has_compensated_if_it_gives_up_and_a_rerun_would_repeat_what_it_
     assert (note_field("compensated") in attempts.fields) is is_compensated
 
 
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_a_compensation_in_gathered_coroutines_counts_too(sleeps):
+    async def undo(name):
+        await current_task().step(name, asyncio.sleep, 0)
+
+    async def handler(task):
+        try:
+            await task.step("ship", fail_once, "ship")
+        except ConnectionError:
+            await asyncio.gather(undo("refund"), undo("restock"))
+            if sleeps:
+                await task.sleep("settle", 1)
+            raise SkipRetry("refunded") from None
+
+    attempts = Attempts(handler)
+    if sleeps:
+        assert type(attempts.one()) is Sleeping
+    assert type(attempts.one()) is Rejected
+    assert note_field("compensated") in attempts.fields
+
+
+def test_a_step_that_rejects_beside_other_branches_has_not_compensated():
+    async def two_steps(task):
+        await task.step("first", asyncio.sleep, 0.01)
+        await task.step("second", asyncio.sleep, 0)
+
+    async def handler(task):
+        rejecting = task.step("mail", fail_once, "mail", SkipRetry)
+        error, _ = await asyncio.gather(rejecting, two_steps(task), return_exceptions=True)
+        raise error
+
+    attempts = Attempts(handler)
+    assert type(attempts.one()) is Rejected
+    assert note_field("compensated") not in attempts.fields
+
+
 def test_a_step_that_cannot_be_called_warns_once_and_its_error_can_be_caught(caplog):
     def post() -> Task[None]:
         effects.append("post")
