@@ -134,6 +134,17 @@ def test_of_forms_that_are_sent_at_the_same_moment_one_is_accepted(wait, parent,
     assert inspector.find_task(parent.id).signals == {"approve": accepted}
 
 
+def test_a_wait_that_the_task_has_left_without_a_result_refuses_the_value(parent, inspector):
+    parent.sleep_in({"staging": Wait(signal="approve")})
+    read = inspector.find_task(parent.id)
+    inspector.run_task(parent.id, "default")
+    parent.run = parent.flow.take(parent.id)
+    parent.sleep_in({"other": Wait()})
+    with pytest.raises(InvalidTask):
+        send_to_wait(inspector, read, "approve", "staging", True)
+    assert inspector.find_task(parent.id).signals == {}
+
+
 @each_rollout
 def test_a_wait_that_ends_after_the_console_has_read_it_refuses_the_value(rollout, parent, inspector):
     parent.sleep(parent.attempt(rollout))
