@@ -42,7 +42,7 @@ CORE = (
     "tests/daemon/workflows/test_random_handlers.py::test_a_daemon_agrees_with_blocking_waits",
     "tests/daemon/workflows/test_workflows.py",
 )
-"""Prefixes of test ids. Keep the core suite small: `.ci/run full` runs it on every Python."""
+"""Prefixes of test ids. Keep the core suite small: it is the first thing that a contributor runs."""
 
 _LAST_LINE = pytest.StashKey[str]()
 
