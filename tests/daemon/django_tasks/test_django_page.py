@@ -94,5 +94,5 @@ found["committed"] = [ended(result).status for result in sent]
     assert "datetime" in found.pop("not JSON")
     status, error, traceback = found.pop("dictionary")
     assert (status, error) == ("FAILED", "TypeError")
-    assert traceback.endswith("TypeError: unhashable type: 'list'\n")
+    assert re.match("TypeError: .*unhashable type: 'list'", traceback.splitlines()[-1])  # longer since 3.14
     assert found == {"committed": ["SUCCESSFUL"]}
