@@ -46,6 +46,7 @@ def check(request):
     return check
 
 
+@pytest.mark.slow(in_gate=True)
 def test_a_daemon_agrees_with_blocking_waits(check, daemon, client, tmp_path):
     running = daemon(config=CONFIG).start()
     check(Comparison(client, tmp_path), first=0, count=30)
@@ -53,6 +54,7 @@ def test_a_daemon_agrees_with_blocking_waits(check, daemon, client, tmp_path):
     assert [one for one in unhandled if "Sleep" in one["error"]] == []
 
 
+@pytest.mark.slow(in_gate=True)
 def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
     running, killed = daemon(config=CONFIG, workers=2).start(), set()
 
@@ -79,6 +81,7 @@ def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspect
     assert cancellations.waiting_count
 
 
+@pytest.mark.slow(in_gate=True)
 def test_no_work_follows_its_clean_up(request, daemon, client, inspector, tmp_path):
     running = daemon(config=CONFIG, shutdown_timeout="10ms", concurrency=64).start()
 
@@ -93,6 +96,7 @@ def test_no_work_follows_its_clean_up(request, daemon, client, inspector, tmp_pa
         pytest.fail(report(found), pytrace=False)
 
 
+@pytest.mark.slow
 def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace, tmp_path):
     queues = [cluster.queue_on(node) for node in cluster.primaries[:2]]
     daemon(config=CONFIG, redis_url=cluster.url, queues=dict.fromkeys(queues, 1)).start()
@@ -100,6 +104,7 @@ def test_a_cluster_agrees_with_blocking_waits(check, daemon, cluster, namespace,
         check(Comparison(client, tmp_path, *queues), first=2000, count=60)
 
 
+@pytest.mark.slow
 def test_a_worker_in_the_process_agrees_with_blocking_waits(check, client, redis_url, namespace, tmp_path):
     with Worker(jobs.FUNCTIONS, redis=redis_url, namespace=namespace, forward_interval="20ms"):
         check(Comparison(client, tmp_path), first=3000, count=60)
