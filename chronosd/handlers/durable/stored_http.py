@@ -99,7 +99,7 @@ def _encode_body(response: Any, longest: int) -> _Form:
     parts = {name: own[name] for name in _BODY_ATTRIBUTES if type(own.get(name)) in (str, bytes, dict, list)}
     content = own.get("_content")
     if type(content) is bytes and len(content) <= longest:
-        text = copy(response).text  # httpx lets nobody set the encoding once the text has been read
+        text = copy(response).text  # httpx refuses a new encoding once the text has been read
         has_json = callable(getattr(type(response), "json", None))
         if type(text) is str and text.encode() == content and has_json:
             return {"text": text}
