@@ -2,16 +2,23 @@
 
 import json
 
+import django
 import pytest
 
 from tests.daemon.frameworks.conftest import poll
-from tests.support.apps.django_project import manage, run_in_project, write_project
+from tests.support.apps.django_project import IN_MEMORY, manage, run_in_project, write_project
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S
 
 FURTHER_TASKS = """
 @handler(retention="1h")
 async def count_users() -> int:
     return await User.objects.acount()
+"""
+WRITING_TASK = """
+@handler(max_retry=0, retention="1h")
+def rename(n: int) -> bool:
+    return User.objects.update_or_create(username=f"user{n}", defaults={"first_name": "Ada"})[1]
 """
 FURTHER_TESTS = """
 from chronosd import InvalidTask
@@ -53,7 +60,30 @@ def site(project, proxy):
     site.python("manage.py", "startapp", "shop")
     site.write_examples()
     site.append("shop/tasks.py", FURTHER_TASKS)
+    if django.VERSION < (5, 1):  # as the page says; `Project` has set `workers: 1`
+        site.append("mysite/settings.py", 'del DATABASES["default"]["OPTIONS"]\n')
+        site.append("chronos.yaml", "concurrency: 1\n")
     return site
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_burst_of_writing_tasks_causes_neither_a_failure_nor_a_warning(site):
+    one = site.daemon
+    before_5_1 = "workers: 1\nconcurrency: 1\n" * (django.VERSION < (5, 1))
+    one.config_path.write_text(blocks("django", "yaml")[0] + before_5_1)  # with the page's own server
+    site.append("shop/tasks.py", WRITING_TASK)
+    site.python("manage.py", "migrate")
+    report = json.loads(site.python("manage.py", "chronosd", "check", "--json"))
+    one.start()
+    code = f"""
+        from shop.tasks import User, rename
+        tasks = [rename.enqueue(number) for number in range(300)]
+        found = sum(task.result(timeout={LONG_S}) for task in tasks), User.objects.count()
+    """
+    assert run_in_project(one, code) == [300, 300]
+    assert one.stop() == 0
+    assert report["warnings"] == []
+    assert {line["level"] for line in one.log_records()} == {"info"}, one.log_tail()
 
 
 @pytest.mark.slow(in_gate=True)
@@ -101,7 +131,7 @@ def test_functions_are_found_however_they_are_declared_and_the_settings_name_the
         "models.py": "from shop.own import background\n@background\ndef second(): ...",
         "tests.py": "from chronosd import handler\nraise SystemExit",
     }
-    write_project(one.directory, files, "del TASKS\nCHRONOSD_CONFIG = 'other.yaml'")
+    write_project(one.directory, files, f"{IN_MEMORY}del TASKS\nCHRONOSD_CONFIG = 'other.yaml'")
     one.config_path.rename(one.directory / "other.yaml")
     ended = manage(one, "-m", "django", "chronosd", "check", "--json")
     assert ended.returncode == 0, ended.stderr

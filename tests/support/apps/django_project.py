@@ -23,10 +23,14 @@ DJANGO_MODULES = (
 SETTINGS = """
 from pathlib import Path
 
+import django
+
 BASE_DIR = Path(__file__).parent.parent
 SECRET_KEY = "only for tests"
 INSTALLED_APPS = ["shop", "chronosd.contrib.django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db"}}
+if django.VERSION >= (5, 1):
+    DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 60}
 EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
 USE_TZ = True
 TASKS = {
@@ -37,6 +41,9 @@ TASKS = {
     }
 }
 """
+
+IN_MEMORY = 'DATABASES["default"]["NAME"] = ":memory:"\n'
+"""Further settings, with which no version of Django causes a warning about SQLite."""
 
 
 def write_project(folder: Path, files: dict[str, str], settings: str = "") -> None:

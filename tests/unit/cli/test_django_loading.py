@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from chronosd.cli.main import main
-from tests.support.apps.django_project import write_project
+from tests.support.apps.django_project import IN_MEMORY, write_project
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +29,8 @@ def check(tmp_path, monkeypatch, capfd):
 
     def check(files, settings="", config=""):
         ordinary = "from chronosd import handler\n@handler('ordinary')\ndef ordinary(): ..."
-        write_project(tmp_path, {"tasks.py": ordinary, "queueing.py": QUEUEING}, f"del TASKS\n{settings}")
+        settings = f"{IN_MEMORY}del TASKS\n{settings}"
+        write_project(tmp_path, {"tasks.py": ordinary, "queueing.py": QUEUEING}, settings)
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(textwrap.dedent(text))
@@ -134,6 +135,54 @@ def test_a_mistake_in_a_module_that_the_project_can_start_without_is_a_warning(c
     assert hidden.endswith("shop/tasks/__init__.py has the same module name; rename one of them")
     assert copy.startswith("shop.c_copy:job is not loaded: kind 'ordinary' has two handlers")
     assert schedule.startswith("shop.d_schedule:job: schedule big: ")
+
+
+LIBRARY = "env/site-packages/health"
+WITH_LIBRARY = {"settings": "INSTALLED_APPS += ['health']", "config": "pythonpath: [., env/site-packages]"}
+FOR_CELERY = "from missing_celery import shared_task\n\n@shared_task\ndef add(): ...\n"
+
+
+def library(add_on, root=LIBRARY):
+    """An app with the layout of django-health-check 3."""
+    packages = {f"{root}/{folder}__init__.py": "" for folder in ("", "contrib/", "contrib/celery/")}
+    return {**packages, f"{root}/contrib/celery/tasks.py": add_on}
+
+
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_an_add_on_of_a_library_that_cannot_be_imported_is_a_warning_with_a_remedy(check, is_ignored):
+    module = "health.contrib.celery.tasks"
+    settings = WITH_LIBRARY["settings"] + f"\nCHRONOSD_IGNORE_MODULES = [{module!r}]" * is_ignored
+    report = check(library(FOR_CELERY), settings, WITH_LIBRARY["config"])
+    assert kinds(report) == set()
+    remedies = [warning.rpartition("; ")[2] for warning in warnings(report)]
+    assert remedies == [f"to skip the file, add {module} to CHRONOSD_IGNORE_MODULES"] * (not is_ignored)
+
+
+def test_an_add_on_of_a_library_is_still_imported(check):
+    unseen = "import importlib\ngetattr(importlib.import_module('chronosd'), 'handler')('late')(lambda: 1)"
+    report = check(library(unseen), **WITH_LIBRARY)
+    assert (kinds(report), warnings(report)) == ({"late"}, [])
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param(library("") | {f"{LIBRARY}/tasks.py": FOR_CELERY}, id="directly in the app"),
+        pytest.param(library(FOR_CELERY, root="health"), id="not installed"),
+        pytest.param(library(FOR_CELERY + "from chronosd import handler\n@handler\ndef f(): ..."), id="ours"),
+        pytest.param(library(FOR_CELERY + JOB), id="ours through a decorator"),
+    ],
+)
+def test_any_other_tasks_module_that_cannot_be_imported_is_a_problem(check, files):
+    (problem,) = check(files, **WITH_LIBRARY)["problems"]
+    assert "No module named 'missing_celery'" in problem["message"]
+
+
+def test_an_installed_project_is_no_library(check, monkeypatch):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "health.settings")
+    files = library(FOR_CELERY) | {f"{LIBRARY}/settings.py": "from mysite.settings import *"}
+    (problem,) = check(files, **WITH_LIBRARY)["problems"]
+    assert "No module named 'missing_celery'" in problem["message"]
 
 
 def test_a_file_that_is_imported_under_another_name_is_not_imported_again(check):
