@@ -19,7 +19,7 @@ from chronosd.cli.main import main
 from chronosd.cli.top.data import Collector
 from chronosd.config.load import load
 from chronosd.contrib import django as ours
-from tests.support.apps.django_project import write_project
+from tests.support.apps.django_project import IN_MEMORY, write_project
 from tests.support.waiting import LONG_S
 
 pytestmark = pytest.mark.integration
@@ -139,7 +139,7 @@ def test_check_lists_the_handlers_that_the_apps_declare(
         "mails.py": KIND.replace("welcome", "bye"),
         "web.py": "import chronosd, nothing",
     }
-    write_project(project, files)
+    write_project(project, files, IN_MEMORY)
     found = output(capfd, "check")
     handlers = {kind: handler["import"] for kind, handler in found["handlers"].items()}
     assert handlers == {"email:welcome": "shop.tasks:welcome", "email:bye": "shop.mails:bye"}
