@@ -7,6 +7,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -72,6 +73,41 @@ def test_relays_that_work_at_the_same_time_do_not_wait_for_each_other(
         assert sum(one.sent for one in passes) == 1001
         shared = [500, 501] if shop.kind != "sqlite" else [1000, 501]
         assert [one.deleted for one in passes] == shared
+
+
+def test_the_text_of_the_relays_queries_does_not_vary_and_rows_are_still_locked(
+    shop: Database, client: Client
+) -> None:
+    """A tracer names a query after its text. The relay would take an error for a lack of SKIP LOCKED."""
+    queries: list[str] = []
+
+    class Traced:
+        def __init__(self, wrapped):
+            self._wrapped = wrapped
+
+        def __getattr__(self, name):
+            return getattr(self._wrapped, name)
+
+        def cursor(self):
+            return Traced(self._wrapped.cursor())
+
+        def execute(self, query, *values):
+            self._wrapped.execute(query, *values)
+            queries.append(query)
+
+    def queries_of_a_pass() -> list[str]:
+        queries.clear()
+        Outbox(client).add(connection.cursor(), "order:ship")
+        connection.commit()
+        assert relay.run_once().sent == 1
+        return queries.copy()
+
+    relay = Relay(client, lambda: Traced(shop.connect()), after_s=-60)
+    with closing(shop.connect()) as connection, closing(relay):
+        relay.run_once()
+        first, second = queries_of_a_pass(), queries_of_a_pass()
+    assert first == second
+    assert any(query.endswith("FOR UPDATE SKIP LOCKED") for query in second) is (shop.kind != "sqlite")
 
 
 DJANGO = """
