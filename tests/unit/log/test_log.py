@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import fcntl
+import io
 import json
 import logging
 import os
@@ -480,3 +481,36 @@ def test_a_context_copied_for_a_callback_keeps_the_task(target: Path) -> None:
     running_task.set(None)
     assert log.current_task() is None
     assert context.run(log.current_task) is not None
+
+
+def handler_at(level: int) -> logging.Handler:
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setLevel(level)
+    return handler
+
+
+@pytest.mark.parametrize(
+    ("lowered", "owner", "handler", "is_shown"),
+    [
+        ("", "", handler_at(logging.INFO), False),
+        ("", "", handler_at(logging.NOTSET), False),
+        ("shop", "shop", handler_at(logging.WARNING), False),
+        ("", "", handler_at(logging.ERROR), True),
+        ("shop", "shop", handler_at(logging.ERROR), True),
+        ("shop", "shop", logging.NullHandler(), True),
+        ("shop", "", handler_at(logging.INFO), True),
+        ("shop.mail", "shop", handler_at(logging.INFO), True),
+        ("", "shop", handler_at(logging.INFO), True),
+    ],
+)
+def test_a_record_below_the_level_is_hidden_only_if_the_lowered_logger_has_a_log_of_its_own(
+    target: Path, lowered: str, owner: str, handler: logging.Handler, is_shown: bool
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [our_handler()])  # without pytest's
+        patch.setattr(logging.getLogger(owner), "handlers", [*logging.getLogger(owner).handlers, handler])
+        logging.getLogger(lowered).setLevel(logging.DEBUG)
+        logging.getLogger("shop.mail").debug("detail")
+        logging.getLogger("shop.mail").info("sent")
+        logging.getLogger(lowered).setLevel(logging.NOTSET)
+    assert [line["event"] for line in lines(target)] == ["detail"] * is_shown + ["sent"]
