@@ -14,6 +14,7 @@ socket::
     redis_py                             connects and logs in; the only module that imports redis-py
     sentinel                             asks sentinels for the current primary
     credentials, tls                     the login and the TLS context of a new connection
+    handshake                            explains a closed TLS handshake, and decides whether to retry it
     target                               a parsed URL, and the commands that follow the login
     addresses                            resolves host names
     replies                              interprets error replies, and finds the scripts that the server lacks

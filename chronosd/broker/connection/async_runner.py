@@ -14,6 +14,7 @@ from chronosd.broker.commands import Attempt, Command, Confirm, Procedure, check
 from chronosd.broker.connection.addresses import Address, in_thread
 from chronosd.broker.connection.async_connection import AsyncConnection
 from chronosd.broker.connection.cluster import is_blocking
+from chronosd.broker.connection.handshake import ClosedHandshakes
 from chronosd.broker.connection.sentinel import FRESH_S, PrimaryTracker
 from chronosd.broker.connection.target import Password, Target, no_answer, parse
 from chronosd.errors import BrokerError, BrokerUnavailable
@@ -45,6 +46,8 @@ class AsyncRunner:
         self._client_name = client_name
         self._resend = resend
         self._connection: AsyncConnection | None = None
+        self._connected_at = 0.0
+        self._handshakes = ClosedHandshakes()
         self._waiting: deque[asyncio.Event] = deque()
         """Calls that wait for the connection or the sentinels; later ones must not overtake them."""
 
@@ -88,7 +91,10 @@ class AsyncRunner:
             connection = await self.connected(until)
             return await self._converse(connection, commands, until)
         except OSError as error:
-            raise no_answer(error, self.target, maybe_enqueued=is_connected) from error
+            may_be_full = self._handshakes.may_be_full(error, self._connected_at)
+            raise no_answer(
+                error, self.target, maybe_enqueued=is_connected, may_be_full=may_be_full
+            ) from error
         except BrokerUnavailable as error:  # while connecting, perhaps for the second time
             error.maybe_enqueued = is_connected
             raise
@@ -184,6 +190,7 @@ class AsyncRunner:
                 self._connection.fail(ConnectionError("the primary has changed"))
             if self._connection is None or self._connection.lost is not None:
                 self._connection = await AsyncConnection.open(self.target, server, self._client_name, until)
+                self._connected_at = time.monotonic()
             return self._connection
 
     @contextlib.asynccontextmanager

@@ -16,6 +16,7 @@ import hiredis
 from chronosd.broker.commands import pack
 from chronosd.broker.connection.addresses import Address, look_up
 from chronosd.broker.connection.credentials import Login
+from chronosd.broker.connection.handshake import most_telling
 from chronosd.broker.connection.replies import ReplyError, check_greeting, raise_if_full
 from chronosd.broker.connection.target import Target, greeting
 from chronosd.broker.connection.tls import is_name_mismatch
@@ -195,7 +196,8 @@ class SyncConnection:
         target, deadline, (host, port) = self._target, self.deadline, self.server
         addresses = [self._address] if self._address else list(look_up(host, port, deadline.left_s()))
         names = target.certificate_names(host)
-        while True:
+        errors: list[OSError] = []
+        while addresses:
             # a silent address leaves the others their share of the time
             share_s = min(deadline.left_s() / len(addresses), target.connect_timeout_s)
             connection = TcpConnection(
@@ -215,5 +217,5 @@ class SyncConnection:
                 return connection
             except OSError as error:
                 (names if is_name_mismatch(error) and names[1:] else addresses).pop(0)
-                if not addresses:
-                    raise
+                errors.append(error)
+        raise most_telling(errors)

@@ -2,8 +2,11 @@
 
 import json
 
+import pytest
+
 from chronosd import Client
 from tests.support.servers.plain_client import connect
+from tests.support.servers.tls import CERTIFICATE, TlsEnd, tls_server
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
@@ -33,3 +36,33 @@ def test_sync_tasks_that_enqueue_leave_room_for_other_clients(daemon, fresh_serv
         assert "findings" in json.loads(one.run_command("doctor", "--json").stdout)
         assert redis.info("stats")["rejected_connections"] == 0
         wait_until(lambda: redis.info("clients")["connected_clients"] <= 10)
+
+
+@pytest.mark.servers
+def test_a_daemon_starts_once_a_full_tls_server_has_room_and_doctor_names_the_cause(
+    daemon, tmp_path, namespace
+):
+    with tls_server(tmp_path / "server") as (server, url), connect(server.url) as redis:
+        with Client(url, namespace=namespace, timeout=LONG_S) as client:
+            client.enqueue("fan", {})
+        redis.config_set("maxclients", 1)
+        with daemon(handlers=HANDLERS, config={"handlers": ["handlers"], "workers": 1}, redis_url=url) as one:
+            one.start(wait=False)
+            wait_until(lambda: "max number of clients" in one.log_text())
+            assert "max number of clients" in one.run_command("doctor").stdout
+            redis.config_set("maxclients", 20)
+            wait_until(lambda: not redis.xlen(f"{namespace}:{{default}}:stream"))
+
+
+def test_doctor_names_the_options_that_accept_a_self_signed_certificate(daemon, redis_url):
+    def problems(query):
+        output = daemon(redis_url=end.url(query)).run_command("doctor", "--json").stdout
+        return [
+            one["problem"] for one in json.loads(output)["findings"] if one["code"] == "redis-unavailable"
+        ]
+
+    with TlsEnd(redis_url) as end:
+        (problem,) = problems("")
+        for option in ("ssl_ca_certs=FILE", "ssl_cert_reqs=none"):
+            assert option in problem
+            assert not problems(option.replace("FILE", str(CERTIFICATE)))

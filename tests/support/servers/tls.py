@@ -1,4 +1,4 @@
-"""A TLS end before a server: what a provider's load balancer does."""
+"""Servers with TLS: their own, or that of a provider's load balancer before them."""
 
 from __future__ import annotations
 
@@ -6,15 +6,49 @@ import contextlib
 import socket
 import ssl
 import threading
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Self
 from urllib.parse import unquote, urlsplit
 
+from chronosd.broker.embedded.server import EmbeddedServer
 from tests.support.paths import DATA
+from tests.support.servers.ports import free_ports
+from tests.support.servers.server_binaries import server_binary
 from tests.support.waiting import LONG_S
 
 FILES = DATA / "tls"
 CERTIFICATE, KEY = FILES / "server.pem", FILES / "server.key"
 """For localhost, signed by itself, valid for a century; only tests trust it."""
+
+
+@contextlib.contextmanager
+def tls_server(directory: Path) -> Iterator[tuple[EmbeddedServer, str]]:
+    """A server that speaks TLS itself, which the default server cannot, and a URL that trusts it."""
+    (port,) = free_ports(1)
+    options = ["--bind", "127.0.0.1", "--tls-port", str(port), "--tls-auth-clients", "no"]
+    options += ["--tls-cert-file", str(CERTIFICATE), "--tls-key-file", str(KEY), "--appendonly", "no"]
+    with EmbeddedServer(directory, binary=server_binary("valkey-9.1"), extra_args=options) as server:
+        yield server, f"rediss://localhost:{port}?ssl_ca_certs={CERTIFICATE}"
+
+
+@contextlib.contextmanager
+def proxy_without_server(address: str = "127.0.0.1", port: int = 0) -> Iterator[int]:
+    """The port of a listener that closes every connection."""
+
+    def close_all() -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                listener.accept()[0].close()
+
+    with socket.create_server((address, port)) as listener:
+        thread = threading.Thread(target=close_all)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join(LONG_S)
 
 
 class TlsEnd:
