@@ -7,6 +7,7 @@
     loads           how many tasks each worker of a pool has, so that they share a burst
     costs           the CPU time and the memory that each kind needs, for ``concurrency: auto``
     reservations    the memory that each worker has set aside for its tasks
+    shortage        whether a worker has long held tasks back for memory
     row_locks       how a worker owns its row of the loads and the reservations
     link            the connection between the supervisor and a worker
     messages        the orders and reports that it carries

@@ -35,7 +35,7 @@ class Reservation(NamedTuple):
     """One worker's row. Sizes are bytes, and kinds are known by `chronosd.ipc.costs.checksum`."""
 
     used: int = 0
-    """By the worker and its child processes."""
+    """By the worker and its child processes. Workers divide the pages of a preloaded application."""
     held: int = 0
     """The part of that which belongs to running tasks."""
     pending: int = 0

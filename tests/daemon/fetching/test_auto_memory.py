@@ -1,5 +1,6 @@
 """`concurrency: auto` in a container of 512 MiB, with real handlers."""
 
+import json
 import os
 import signal
 from contextlib import closing
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.userns
 
 LIMIT = 512
 KINDS = ("holds", "holds_later", "holds_in_child", "holds_until_released", "listens", "blocks_on_child")
+KINDS += ("uses_model", "uses_pool")
 
 
 @pytest.fixture
@@ -108,6 +110,59 @@ def test_small_tasks_fill_every_slot(make, client, launcher):
     enqueue(client, "holds_later", 2000, 0)
     ledger = make().start(launcher=launcher).ledger
     wait_until(lambda: ledger.entries() and most_at_once(ledger) == 128)
+
+
+def run_one_by_one(client, running, kind, sizes):
+    for number, size in enumerate(sizes, 1):
+        enqueue(client, kind, 1, size, prefix=f"lone-{number}")
+        wait_for_ends(running.ledger, number)
+        wait_until(lambda: not any(row.kinds for row in reservations(running)), what="its measurement")
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_model_that_a_later_task_loads_does_not_starve_its_kind(make, client, launcher):
+    ledger = (running := make(workers=1).start(launcher=launcher)).ledger
+    run_one_by_one(client, running, "uses_model", [0, 300])
+    enqueue(client, "uses_model", 2000, 300)
+    wait_until(lambda: most_at_once(ledger) >= 32 or len(ledger.ends()) > 100)
+    assert most_at_once(ledger) >= 32
+
+
+@pytest.mark.slow
+def test_a_pool_of_buffers_is_not_taken_for_a_model(make, client, launcher):
+    ledger = (running := make(workers=1).start(launcher=launcher)).ledger
+    run_one_by_one(client, running, "uses_pool", [0, 150, 150])
+    enqueue(client, "uses_pool", 12, 150)
+    wait_until(lambda: len(ledger.ends()) == 15 or most_at_once(ledger) > 2)
+    assert most_at_once(ledger) == 2
+
+
+@pytest.mark.slow
+def test_a_preloaded_application_counts_once_where_no_usage_is_shown(make, client, launcher):
+    running = make(workers=4, preload=True)
+    (running.directory / "ballast").write_text("150")
+    enqueue(client, "holds", 100, 10)
+    wait_for_ends(running.start(launcher=launcher).ledger, 100)
+    assert 8 <= most_at_once(running.ledger) <= (LIMIT - 150) / 10
+
+
+@pytest.mark.slow
+def test_a_healthy_backlog_is_reported_once_with_advice_that_suits_it(make, client, tmp_path):
+    def remedies():
+        findings = json.loads(running.run_command("doctor", "--json").stdout)["findings"]
+        return [(one["remedy"], one["is_error"]) for one in findings if one["code"] == "memory-short"]
+
+    running = make(workers=1)
+    (running.directory / "impatient").touch()
+    enqueue(client, "holds_until_released", 4, 100)
+    running.start(launcher=containers.imitated(tmp_path / "cgroup", 200))
+    ((remedy, is_error),) = wait_until(remedies)
+    assert ("memory limit" in remedy, "max_in_flight" in remedy, is_error) == (True, True, False)
+    release(running)
+    wait_for_ends(running.ledger, 4)
+    wait_until(lambda: not running.ask("status")["workers"][0]["short_of_memory"])
+    (warning,) = running.log_records("tasks have been held back for memory for a minute")
+    assert warning["advice"] == remedy
 
 
 def test_tasks_that_never_end_all_start_and_so_does_a_large_one_behind_them(make, client, launcher):

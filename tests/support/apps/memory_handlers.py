@@ -3,9 +3,11 @@
 import asyncio
 import subprocess
 import sys
+import threading
 import time
 from contextlib import asynccontextmanager
 
+from chronosd.ipc import shortage
 from tests.support.apps.ledger import Ledger
 
 HOLD_S = 0.4
@@ -14,6 +16,11 @@ ledger = Ledger.of_environment()
 _ballast = ledger.path.with_name("ballast")
 _BALLAST_BYTES = int(_ballast.read_text()) << 20 if _ballast.exists() else 0
 application = b"x" * _BALLAST_BYTES
+_model, _loading = [], threading.Lock()
+_pool = []
+
+if ledger.path.with_name("impatient").exists():
+    shortage.LASTING_S = 0.5
 
 
 @asynccontextmanager
@@ -38,6 +45,25 @@ async def holds_later(task):
         data = b"x" * (task.args << 20)
         await asyncio.sleep(HOLD_S)
         del data
+
+
+def uses_model(task):
+    with ledger.run(task.id):
+        with _loading:
+            if task.args and not _model:
+                _model.append(b"x" * (task.args << 20))
+        time.sleep(HOLD_S)
+
+
+def uses_pool(task):
+    with ledger.run(task.id):
+        try:
+            buffer = _pool.pop()
+        except IndexError:
+            buffer = b"x" * (task.args << 20)
+        time.sleep(HOLD_S)
+        if buffer:
+            _pool.append(buffer)
 
 
 def holds_in_child(task):

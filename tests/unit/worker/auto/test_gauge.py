@@ -160,3 +160,54 @@ print(gauge.use().now - before)
 """
     assert printed_by(source)[0] < 10
     assert printed_by(source, MALLOC_ARENA_MAX="8")[0] > 80
+
+
+SIBLINGS = """
+def measure():
+    gauge = Gauge(mount=os.environ["MOUNT"])
+    os.write(1, b"%d " % (gauge.use().now - gauge.counted_by_siblings()))
+
+def preload(size, workers):
+    application = b"x" * (size << 20)
+    for _ in range(workers):
+        if not os.fork():
+            barrier.wait()
+            measure()
+            barrier.wait()
+            os._exit(0)
+    for _ in range(workers):
+        os.wait()
+
+pools = {pools}
+barrier = __import__("multiprocessing").Barrier(sum(workers for _, workers in pools))
+for pool in pools:
+    if not os.fork():
+        preload(*pool)
+        os._exit(0)
+for pool in pools:
+    os.wait()
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("pools", [[(100, 1)], [(100, 4)], [(100, 2), (0, 3)], [(60, 2), (40, 2)]], ids=str)
+def test_without_a_usage_the_workers_together_count_each_preloaded_application_once(tmp_path, pools):
+    (tmp_path / "memory.max").write_text(str(512 * MIB))
+    sizes = printed_by(SIBLINGS.format(pools=pools), MOUNT=str(tmp_path))
+    assert 100 <= sum(sizes) < 100 + 15 * len(sizes)
+
+
+@pytest.mark.integration
+def test_the_forks_of_a_task_do_not_pass_for_workers(tmp_path):
+    (tmp_path / "memory.max").write_text(str(512 * MIB))
+    source = """
+application, (go, say_go) = b"x" * (50 << 20), os.pipe()
+for _ in range(3):
+    if not os.fork():
+        os._exit(len(os.read(go, 1)))
+print(Gauge(mount=os.environ["MOUNT"]).counted_by_siblings())
+os.write(say_go, b"...")
+for _ in range(3):
+    os.wait()
+"""
+    assert printed_by(source, MOUNT=str(tmp_path)) == [0]

@@ -81,6 +81,41 @@ def test_a_cache_that_leaves_less_than_its_own_size_free_lets_tasks_run_together
     assert machine.most["predict"] == 64
 
 
+@pytest.mark.parametrize("earlier", [1, 2], ids=["after a lone task", "after two together"])
+@pytest.mark.parametrize(("limit", "workers"), [(1024, 2), (512, 1)])
+def test_a_model_that_a_later_task_loads_is_not_counted_for_every_task(limit, workers, earlier):
+    machine = Machine(limit, workers)
+    for worker in machine.workers:
+        machine.workers = [worker, *(other for other in machine.workers if other is not worker)]
+        machine.run(jobs(earlier, "predict"))
+        machine.run(loading := jobs(1, "predict"), until=have_started(loading))
+        worker.caches["predict"] = 300
+        machine.run(until=lambda task=loading[0]: task.ended_at)
+    assert machine.run(jobs(600, "predict")) < 20
+    assert machine.most["predict"] >= 64
+
+
+@pytest.mark.parametrize("lone_tasks", [1, 2])
+@pytest.mark.parametrize("buffer", [100, 150])
+def test_the_buffers_of_an_applications_pool_still_count_for_every_task(buffer, lone_tasks):
+    machine = Machine(512, workers=1)
+    machine.run(jobs(1, "render"))
+    for _ in range(lone_tasks):
+        machine.run(jobs(1, "render", buffer=buffer))
+    machine.run([Job("render", buffer=buffer, duration_s=0.3 + number % 3 / 10) for number in range(30)])
+    assert machine.most["render"] >= 2
+
+
+def test_a_tiny_kind_is_not_held_back_even_if_nothing_is_free():
+    machine = Machine(512, workers=1)
+    machine.run(jobs(500, "ping", 0.02))
+    needs, budget = machine.workers[0].needs, machine.workers[0].budget
+    budget.update(0, [], machine.now)
+    assert all(budget.start(0, needs.of("ping"), machine.now) for _ in range(64))
+    needs.of("ping").peak = 0.26 * MIB
+    assert not budget.admits(needs.of("ping"), machine.now)
+
+
 def test_a_new_kind_starts_beside_the_guesses_for_running_tasks():
     machine = Machine(512)
     machine.run(listeners := jobs(64, "listen", duration_s=FOREVER), until=lambda: listeners[2].started_at)

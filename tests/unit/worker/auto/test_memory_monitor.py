@@ -41,6 +41,9 @@ class Bench:
         peak, self.peak_mib = max(self.peak_mib, self.used_mib), 0
         return Use(self.used_mib * MIB, peak * MIB)
 
+    def counted_by_siblings(self):
+        return 0
+
     def oom_kills(self):
         return self.kills
 
