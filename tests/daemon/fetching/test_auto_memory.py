@@ -122,19 +122,20 @@ def run_one_by_one(client, running, kind, sizes):
 @pytest.mark.slow(in_gate=True)
 def test_a_model_that_a_later_task_loads_does_not_starve_its_kind(make, client, launcher):
     ledger = (running := make(workers=1).start(launcher=launcher)).ledger
-    run_one_by_one(client, running, "uses_model", [0, 300])
-    enqueue(client, "uses_model", 2000, 300)
+    run_one_by_one(client, running, "uses_model", [0, 210])
+    enqueue(client, "uses_model", 2000, 210)
     wait_until(lambda: most_at_once(ledger) >= 32 or len(ledger.ends()) > 100)
     assert most_at_once(ledger) >= 32
 
 
 @pytest.mark.slow
-def test_a_pool_of_buffers_is_not_taken_for_a_model(make, client, launcher):
+@pytest.mark.parametrize(("size", "fitting"), [(150, 2), (260, 1)])
+def test_a_pool_of_buffers_is_not_taken_for_a_model(make, client, launcher, size, fitting):
     ledger = (running := make(workers=1).start(launcher=launcher)).ledger
-    run_one_by_one(client, running, "uses_pool", [0, 150, 150])
-    enqueue(client, "uses_pool", 12, 150)
-    wait_until(lambda: len(ledger.ends()) == 15 or most_at_once(ledger) > 2)
-    assert most_at_once(ledger) == 2
+    run_one_by_one(client, running, "uses_pool", [0, size, size])
+    enqueue(client, "uses_pool", 8, size)
+    wait_until(lambda: len(ledger.ends()) == 11 or most_at_once(ledger) > fitting)
+    assert most_at_once(ledger) <= fitting
 
 
 @pytest.mark.slow

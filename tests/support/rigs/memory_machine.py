@@ -51,7 +51,6 @@ class Worker:
     caches: dict = field(default_factory=dict)
     in_tasks: float = 0.0
     pool: float = 0.0
-    is_short: bool = False
 
     @property
     def used(self):
@@ -98,21 +97,18 @@ class Machine:
 
     def _step(self):
         self.now += STEP_S
-        have_ended = [self._advance(worker) for worker in self.workers]
+        for worker in self.workers:
+            self._advance(worker)
         if self.free < 0:
             raise OutOfMemory(Counter(job.kind for worker in self.workers for job in worker.running))
-        for worker, has_ended in zip(self.workers, have_ended, strict=True):
+        for worker in self.workers:
             used = int(worker.used * MIB)
             worker.needs.observe(used, used, Counter(job.kind for job in worker.running), self.now)
-            if has_ended and worker.is_short and not self.keeps_blocks:
-                worker.needs.note_trim()
         for worker in self.workers:
             self._start(worker)
         self.most |= Counter(job.kind for worker in self.workers for job in worker.running)
 
     def _advance(self, worker):
-        """Returns whether a task has ended."""
-        count = len(worker.running)
         worker.pool = max(worker.pool, sum(job.buffer for job in worker.running))
         for job in list(worker.running):
             worker.caches.setdefault(job.kind, job.cache)
@@ -122,18 +118,16 @@ class Machine:
                 job.ended_at = self.now
         held = sum(job.size_at(self.now - job.started_at) for job in worker.running)
         worker.in_tasks = max(held, worker.in_tasks) if self.keeps_blocks else held
-        return len(worker.running) < count
 
     def _start(self, worker):
         others = [other.budget.reservation(self.now) for other in self.workers if other is not worker]
         worker.budget.update(int(self.free * MIB), others, self.now)
-        refused, worker.is_short = set(), False
+        refused = set()
         for job in list(self.queue):
             if len(worker.running) == SLOTS:
                 return
             if job.kind in refused or not worker.budget.start(0, worker.needs.of(job.kind), self.now):
                 refused.add(job.kind)
-                worker.is_short = True
                 continue
             self.queue.remove(job)
             worker.running.append(job)

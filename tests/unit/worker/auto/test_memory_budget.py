@@ -81,18 +81,38 @@ def test_a_cache_that_leaves_less_than_its_own_size_free_lets_tasks_run_together
     assert machine.most["predict"] == 64
 
 
-@pytest.mark.parametrize("earlier", [1, 2], ids=["after a lone task", "after two together"])
-@pytest.mark.parametrize(("limit", "workers"), [(1024, 2), (512, 1)])
-def test_a_model_that_a_later_task_loads_is_not_counted_for_every_task(limit, workers, earlier):
-    machine = Machine(limit, workers)
+def load_later(machine, *, earlier=1, model=0, buffer=0):
+    """In each worker, a lone task that is not the first loads a model, or adds a buffer to a pool."""
     for worker in machine.workers:
         machine.workers = [worker, *(other for other in machine.workers if other is not worker)]
         machine.run(jobs(earlier, "predict"))
-        machine.run(loading := jobs(1, "predict"), until=have_started(loading))
-        worker.caches["predict"] = 300
+        machine.run(loading := jobs(1, "predict", buffer=buffer), until=have_started(loading))
+        worker.caches["predict"] = model
         machine.run(until=lambda task=loading[0]: task.ended_at)
+
+
+@pytest.mark.parametrize("earlier", [1, 2], ids=["after a lone task", "after two together"])
+@pytest.mark.parametrize(("limit", "workers", "model"), [(1024, 2, 300), (512, 1, 220)])
+def test_a_model_that_a_later_task_loads_is_not_counted_for_every_task(limit, workers, model, earlier):
+    load_later(machine := Machine(limit, workers), earlier=earlier, model=model)
     assert machine.run(jobs(600, "predict")) < 20
     assert machine.most["predict"] >= 64
+
+
+@pytest.mark.parametrize("share", [0.12, 0.2, 0.3, 0.33, 0.4])
+@pytest.mark.parametrize(("limit", "workers"), [(512, 1), (512, 2), (1024, 2), (2048, 2)])
+def test_a_pool_whose_buffer_looks_like_a_model_stays_within_the_limit(limit, workers, share):
+    load_later(machine := Machine(limit, workers), buffer=(buffer := share * limit))
+    machine.run([Job("predict", buffer=buffer, duration_s=0.3 + number % 3 / 10) for number in range(60)])
+    assert machine.free >= 0
+
+
+def test_blocks_that_the_allocator_keeps_are_not_tried_as_a_model():
+    machine = Machine(512, workers=1, keeps_blocks=True)
+    machine.run(jobs(1, "render"))
+    machine.run(jobs(1, "render", 220))
+    machine.run(jobs(6, "render", 220))
+    assert machine.most["render"] == 1
 
 
 @pytest.mark.parametrize("lone_tasks", [1, 2])
