@@ -153,3 +153,15 @@ def test_each_database_is_judged_by_itself(warnings):
         tiles=SQLITE | {"ENGINE": "django.contrib.gis.db.backends.spatialite"},
     )
     assert [text.split()[0] for text in found] == ["DATABASES['maps']", "DATABASES['tiles']"]
+
+
+@pytest.mark.parametrize(("top_level", "of_pool", "count"), [(16, 2, 1), (2, 16, 1), (2, 3, 0)])
+def test_the_workers_of_all_pools_warn_as_check_does(warnings, top_level, of_pool, count):
+    def named_worker(config):
+        return worker_config(config, pools_of(config)["first"])
+
+    keys = f"concurrency: {top_level}\npools: {{first: {{queues: [default], concurrency: {of_pool}}}"
+    keys += ", second: {queues: [mail]}}"
+    of_check = warnings(pooled(True), keys)
+    assert len(of_check) == count
+    assert warnings(pooled(True), keys, narrow=named_worker) == of_check
