@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from time import monotonic
 
+from chronosd.broker.connection.tls import is_untrusted
+
 CROWDED_S = 2.0
 """For how long closed handshakes are retried while the server answers no call."""
 _FORGET_S = 10.0
@@ -32,8 +34,20 @@ def handshaking() -> Iterator[None]:
     except _CLOSED as error:
         raise HandshakeClosed(
             "connection closed during the TLS handshake: either the server has reached its max number of"
-            " clients (raise maxclients, or use fewer connections), or a proxy has no server behind it"
+            " clients, or a proxy has no server behind it"
         ) from error
+
+
+def tls_remedy(error: BaseException | None) -> str:
+    """What to do about a closed handshake or an untrusted certificate; empty for other errors."""
+    if isinstance(error, HandshakeClosed):
+        return "raise maxclients or use fewer connections, or start the server behind the proxy"
+    if error is not None and is_untrusted(error):
+        return (
+            "to trust a self-signed certificate, add the option ssl_ca_certs=FILE to the URL, or"
+            " ssl_cert_reqs=none to accept any certificate"
+        )
+    return ""
 
 
 def most_telling(errors: Sequence[OSError]) -> OSError:

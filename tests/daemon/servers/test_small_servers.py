@@ -1,12 +1,13 @@
 """A daemon on a server that allows few connections."""
 
 import json
+import re
 
 import pytest
 
 from chronosd import Client
 from tests.support.servers.plain_client import connect
-from tests.support.servers.tls import CERTIFICATE, TlsEnd, tls_server
+from tests.support.servers.tls import CERTIFICATE, TlsEnd, proxy_without_server, tls_server
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
@@ -54,15 +55,22 @@ def test_a_daemon_starts_once_a_full_tls_server_has_room_and_doctor_names_the_ca
             wait_until(lambda: not redis.xlen(f"{namespace}:{{default}}:stream"))
 
 
-def test_doctor_names_the_options_that_accept_a_self_signed_certificate(daemon, redis_url):
-    def problems(query):
-        output = daemon(redis_url=end.url(query)).run_command("doctor", "--json").stdout
-        return [
-            one["problem"] for one in json.loads(output)["findings"] if one["code"] == "redis-unavailable"
-        ]
+def unavailable(one):
+    findings = json.loads(one.run_command("doctor", "--json").stdout)["findings"]
+    return [finding for finding in findings if finding["code"] == "redis-unavailable"]
 
+
+def test_doctor_names_the_options_that_accept_a_self_signed_certificate(daemon, redis_url):
     with TlsEnd(redis_url) as end:
-        (problem,) = problems("")
+        (finding,) = unavailable(daemon(redis_url=end.url()))
         for option in ("ssl_ca_certs=FILE", "ssl_cert_reqs=none"):
-            assert option in problem
-            assert not problems(option.replace("FILE", str(CERTIFICATE)))
+            assert option in finding["remedy"]
+            assert option not in finding["problem"]
+            assert not unavailable(daemon(redis_url=end.url(option.replace("FILE", str(CERTIFICATE)))))
+
+
+def test_doctor_names_both_causes_of_a_closed_handshake_with_their_remedies(daemon):
+    with proxy_without_server() as port:
+        (finding,) = unavailable(daemon(redis_url=f"rediss://127.0.0.1:{port}"))
+    assert re.search("max number of clients.*proxy", finding["problem"])
+    assert re.search("maxclients.*proxy", finding["remedy"])
