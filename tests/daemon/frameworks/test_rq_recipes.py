@@ -15,6 +15,12 @@ PROBES = """
 import os, time
 
 @rq_job
+@at_most_once
+def run_script(statements: list[str]) -> None:
+    for sql in statements:
+        run_query(sql)
+
+@rq_job
 def process_id():
     return os.getpid()
 
@@ -34,7 +40,8 @@ ENDLESS = """
 def app(project):
     """Not started yet. Its `kill_grace` is so long that only the recipe can stop a query."""
     app = project("celery", [*blocks("celery", "yaml", "RQ"), "kill_grace: 1h\n"])
-    app.append("jobs.py", "\n".join([*blocks("celery", "python", "RQ"), PROBES]))
+    recipes = [*blocks("celery", "python", "RQ"), *blocks("celery", "python", "Never run a job twice")]
+    app.append("jobs.py", "\n".join([*recipes, PROBES]))
     return app
 
 
