@@ -132,9 +132,13 @@ class Supervisor(Core):
         self.notifier.status(self.status.line())
         self.notifier.ready()
 
+    @property
+    def _drain_s(self) -> float:
+        return self.config.systemd_shutdown_timeout if self.notifier.is_active else super()._drain_s
+
     def _begin_stop(self) -> None:
         if not self.fleet.stopping:
-            self.notifier.stopping(self.config.shutdown_timeout + self.config.kill_grace + _CLOSING_S)
+            self.notifier.stopping(self._drain_s + self.config.kill_grace + _CLOSING_S)
         super()._begin_stop()
 
     def _has_children(self) -> bool:

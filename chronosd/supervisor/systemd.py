@@ -46,6 +46,11 @@ class Notifier:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
         self._socket.setblocking(False)
 
+    @property
+    def is_active(self) -> bool:
+        """Whether a service manager receives the notifications."""
+        return self._socket is not None
+
     def ready(self) -> None:
         """The start or the reload is complete."""
         self._change_state("READY=1")

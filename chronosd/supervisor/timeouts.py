@@ -262,7 +262,7 @@ class _StuckWorkers:
         """When to kill the worker; sooner after a cancellation, because the task may be doing harm."""
         config = self._fleet.config
         cancelled_at = min((worker.cancelled[entry][0] for entry in cancelled), default=math.inf)
-        return min(self._stuck_since[worker] + config.shutdown_timeout, cancelled_at + config.kill_grace)
+        return min(self._stuck_since[worker] + config.cleanup_timeout, cancelled_at + config.kill_grace)
 
     def _is_surplus(self, worker: SupervisedWorker, now: float) -> bool:
         """Whether the worker was replaced as stuck, and newer stuck workers use up its pool's limit."""

@@ -89,7 +89,10 @@ class InlineWorker:
 def _load_once(config: Config) -> Registry:
     key = (config.path, config.text)
     if key not in _registries:
-        _registries[key] = load(config)
+        # an adapter needs a daemon, and its library has its own ways to run tasks in tests
+        _registries[key] = load(
+            config.model_copy(update={config.adapted.key: None}) if config.adapted else config
+        )
     return _registries[key]
 
 

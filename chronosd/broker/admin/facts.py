@@ -43,6 +43,7 @@ from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import MessageError
 from chronosd.headers import decode as decode_headers
 from chronosd.task import State
+from chronosd.values.opaque import before_opaque, without_opaque
 from chronosd.values.payload import decode_args
 from chronosd.wording import json_text
 
@@ -511,11 +512,10 @@ def _of_parts(task: ListedTask, head: bytes, payload: bytes, length: int, tail: 
     if not is_cut:
         return found
     try:
-        return replace(
-            found, args=None, args_start=a2b_base64(payload, strict_mode=True).decode("utf-8", "ignore")
-        )
+        start = a2b_base64(payload, strict_mode=True).decode("utf-8", "ignore")
     except ValueError:
         return None
+    return replace(found, args=None, args_start=before_opaque(start))
 
 
 def seconds(value: Any, per_second: int) -> float | None:
@@ -537,7 +537,7 @@ def _read(raw: Raw) -> tuple[Message | None, Any, str]:
     except MessageError as error:
         return None, None, f"undecodable message: {error}"
     args, problem = _decoded(message.payload)
-    return message, args, problem
+    return message, without_opaque(args), problem
 
 
 def _decoded(payload: bytes) -> tuple[Any, str]:

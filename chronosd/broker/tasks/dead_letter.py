@@ -39,6 +39,7 @@ from chronosd.broker.tasks.finish import (
 from chronosd.broker.tasks.options import NO_OPTIONS, Declared, TaskOptions
 from chronosd.errors import MessageError
 from chronosd.task import State
+from chronosd.values.opaque import without_opaque
 from chronosd.values.payload import decode_args, go_escapes
 from chronosd.wording import printable
 
@@ -200,8 +201,9 @@ def _embedded(payload: bytes) -> orjson.Fragment | None:
     if len(payload) > MAX_ARGS_BYTES:
         return None
     try:
-        decode_args(payload)
+        args = decode_args(payload)
         from_json(b"[%b]" % payload)  # the parser of typed handlers, which allows less nesting
     except (MessageError, ValueError):
         return None
-    return orjson.Fragment(payload)
+    shown = without_opaque(args)
+    return orjson.Fragment(payload if shown is args else orjson.dumps(shown))

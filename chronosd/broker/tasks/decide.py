@@ -32,6 +32,7 @@ from chronosd.broker.tasks.finish import (
 )
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import MessageError
+from chronosd.values.opaque import has_opaque
 
 _WAS_RUNNING = "was running when its worker died"
 NOT_RENEWED = "its lease was not renewed"
@@ -220,7 +221,8 @@ def _charge(
         Field.REQUEUES: "",
         **_attempt(queue, row, message, death, "crashed" if did else "interrupted", error),
     }
-    is_poison = crashes >= policy.max_crashes
+    # An adapter needs one more attempt, to tell its library of the loss.
+    is_poison = crashes >= policy.max_crashes + has_opaque(message.payload)
     is_final = did in (OVERRAN, OVERRAN_AT_CPU_LIMIT) and message.kind in policy.final_timeouts
     if not is_poison and not is_final and message.retried < message.max_retry:
         charged = replace(message, retried=message.retried + 1, last_err=error)

@@ -38,6 +38,7 @@ from chronosd.errors import BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.task import State, state_named
 from chronosd.tracebacks import fold_libraries
+from chronosd.values.opaque import has_opaque
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
@@ -273,6 +274,7 @@ def _details_as_json(
     facts["fields"].pop("plan", None)  # the options of all later tasks, in an internal format
     for name in ("raw", "message", "places", "step_starts"):
         del facts[name]
+    is_opaque = found.message is not None and has_opaque(found.message.payload)
     message = None
     if found.message is not None:
         message = asdict(found.message)
@@ -284,7 +286,7 @@ def _details_as_json(
         "places": {state.label: at for state, at in found.places.items()},
         "message": message,
         "timeout_s": found.timeout_s,
-        "raw": found.raw.decode("utf-8", "backslashreplace"),
+        "raw": "" if is_opaque else found.raw.decode("utf-8", "backslashreplace"),
         "workflow_id": workflow_of(found.id) or None,
         "waiting": [asdict(reason) for reason in reasons],
         "group": group and {**asdict(group), "failed": [_listed_as_json(listed) for listed in group.failed]},

@@ -119,8 +119,9 @@ def _import_provider(release: Release, config: Config, source_folder: str) -> An
 
 
 def _packages(config: Config) -> set[str]:
-    """The top-level packages that have the handlers and Django's settings."""
-    named = (config.django, *config.handler_modules, *(handler.path for handler in config.handlers.values()))
+    """The top-level packages that have the handlers, Django's settings and an adapted application."""
+    paths = (handler.path for handler in config.handlers.values())
+    named = (config.django, config.adapted and config.adapted.path, *config.handler_modules, *paths)
     return {name.replace(":", ".").partition(".")[0] for name in named if name}
 
 

@@ -66,6 +66,8 @@ def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Ou
 
 
 def _uncharged_if_terminated(run: Run, outcome: Outcome, error: BaseException) -> Outcome:
+    if run.handler.is_adapted:  # its library has reported the failure by now
+        return outcome
     may_retry = isinstance(outcome, Failed) and run.message.max_retry > 0
     # Rejected too: `retry_on` rejects unlisted errors, including those that a platform's stop causes
     if isinstance(outcome, Failed | Rejected) and termination.explains(error, may_retry=may_retry):

@@ -1,0 +1,36 @@
+"""The key ``celery``: the adapter that it selects, and the defaults that it changes.
+
+No other module outside ``contrib/celery`` knows which library the adapter is for.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+DEFAULTS: dict[str, str | int] = {
+    "workers": "auto",
+    "concurrency": 1,
+    "preload": "true",
+    "shutdown_timeout": "1d",
+    "max_payload": "32MiB",
+}
+"""Like ``celery worker``, which forks a process per CPU, and waits for its tasks when it stops."""
+
+SYSTEMD_STOP_S = 90.0
+"""Replaces that ``shutdown_timeout`` under systemd. It is systemd's default, so Celery's worker gets it."""
+
+
+class AdaptedApplication(NamedTuple):
+    """An application that is written for another task queue."""
+
+    key: str
+    """The key of chronos.yaml that names it."""
+    path: str
+    """Its import path."""
+    adapter: str
+    """The import path of its `chronosd.handlers.loading.adapter.Adapter`."""
+
+
+def adapted(path: str) -> AdaptedApplication:
+    """The application that is the value of the key."""
+    return AdaptedApplication("celery", path, "chronosd.contrib.celery.adapter:CeleryAdapter")

@@ -1,0 +1,117 @@
+"""Stands in for ``celery worker``: finds the application's tasks, and sends the worker's signals."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, _state, signals
+from celery.app import trace
+from celery.utils.log import task_logger
+from celery.utils.nodenames import default_nodename
+from kombu.serialization import prepare_accept_content
+
+from chronosd.config.pools import pool_of, pools_of
+from chronosd.contrib.celery import attempt, findings
+from chronosd.errors import HandlerError
+from chronosd.handlers.kind import Declaration, Kind
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+_NO_LIMIT = "365d"
+
+
+class CeleryAdapter:
+    """A `chronosd.handlers.loading.adapter.Adapter`.
+
+    It is also the sender of the worker's signals, with the attributes that receivers read: ``app``,
+    ``hostname``, ``concurrency`` and ``pool_cls``.
+    """
+
+    def __init__(self, app: Any, config: Config) -> None:
+        if not isinstance(app, Celery):
+            raise HandlerError(f"must be a Celery application (got {type(app).__name__})")
+        self.app = app
+        self.hostname: str = default_nodename(None)
+        self.concurrency = config.workers
+        self.pool_cls = _pool_name(all(pool.uses_main_thread for pool in pools_of(config).values()))
+        self._config = config
+        self._worker = attempt.WorkerContext(self.hostname, (), config.max_crashes)
+        self._has_own_logging = False
+
+    def declarations(self) -> list[Declaration]:
+        self.app.loader.init_worker()
+        trace.setup_worker_optimizations(self.app, self.hostname)  # also makes it the app of all threads
+        tasks = sorted(self.app.tasks.values(), key=lambda task: (findings.is_built_in(task), task.name))
+        return [self._declare(task) for task in tasks if not findings.has_own_strategy(task)]
+
+    def _declare(self, task: Any) -> Declaration:
+        default_limit = None if "timeout" in self._config.model_fields_set else _NO_LIMIT
+        kind: Kind[Any] = Kind(
+            task.name, timeout=task.time_limit or self.app.conf.task_time_limit or default_limit, retry_on=()
+        )
+        handler: Any = partial(attempt.run, self._worker, task)
+        handler.__module__, handler.__qualname__ = task.__module__, type(task).__name__
+        declaration = handler.declaration = Declaration(kind, handler, task.__module__, is_adapted=True)
+        return declaration
+
+    def problems(self) -> Iterable[str]:
+        return findings.problems(self.app, self._config)
+
+    def warnings(self, native: Sequence[Declaration]) -> Iterable[str]:
+        return findings.warnings(self.app, self._config, native)
+
+    def meaning(self) -> str:
+        return findings.meaning(self.app, self._config)
+
+    def start(self) -> None:
+        """Sends the signals of Celery's main process."""
+        conf, root = self.app.conf, logging.getLogger()
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=conf, options={})
+        # The daemon's log replaces the handlers that Celery would add.
+        options = {
+            "loglevel": root.level,
+            "logfile": None,
+            "format": conf.worker_log_format,
+            "colorize": False,
+        }
+        self._has_own_logging = bool(signals.setup_logging.send(sender=None, **options))
+        if not self._has_own_logging:
+            signals.after_setup_logger.send(sender=None, logger=root, **options)
+            signals.after_setup_task_logger.send(sender=None, logger=task_logger, **options)
+        signals.worker_init.send(sender=self)
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)
+        signals.worker_ready.send(sender=self)
+
+    def start_worker(self, config: Config, is_draining: Callable[[], bool]) -> None:
+        """Does what a process of Celery's pool does. Receivers open connections for this thread."""
+        is_prefork = pool_of(config).uses_main_thread
+        self.pool_cls = _pool_name(is_prefork)
+        self._worker.is_draining = is_draining
+        self._worker.accept = prepare_accept_content(self.app.conf.accept_content)
+        _state._set_task_join_will_block(is_prefork)  # `get` in a task raises, since it could deadlock
+        self.app.loader.init_worker_process()
+        signals.worker_process_init.send(sender=self.hostname)
+        self._build_tracers()  # only now: Sentry replaces `build_tracer`, and may be set up by that signal
+        atexit.register(
+            signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0
+        )
+
+    def _build_tracers(self) -> None:
+        """A tracer decides when it is built whether to log successes, which is up to ``log.successes``."""
+        level = trace.logger.level
+        if not self._has_own_logging:
+            trace.logger.setLevel(logging.WARNING)
+        for name, task in self.app.tasks.items():
+            task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
+        trace.logger.setLevel(level)
+
+
+def _pool_name(is_prefork: bool) -> str:
+    """Celery's Django support closes connection pools after each task only under ``prefork``."""
+    return "prefork" if is_prefork else "threads"

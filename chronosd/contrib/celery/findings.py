@@ -1,0 +1,192 @@
+"""What ``chronosd check`` says of a Celery application: whatever would differ from ``celery worker``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import celery
+from celery import Celery, signals
+from kombu.common import Broadcast
+
+from chronosd.client.options import DEFAULT_QUEUE
+from chronosd.config.celery import DEFAULTS, SYSTEMD_STOP_S
+from chronosd.config.durations import span
+from chronosd.config.pools import pools_of
+from chronosd.contrib.celery.transport import Transport
+from chronosd.handlers.kind import Declaration
+from chronosd.wording import counted
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+_NEVER_SENT = {
+    "heartbeat_sent": "use /livez or `chronosd status` as the health check",
+    "task_rejected": "use `on_dead_letter`",
+    "task_unknown": "use `on_dead_letter`",
+    "worker_shutdown": "use worker_process_shutdown",
+    "worker_shutting_down": "use worker_process_shutdown",
+}
+"""Signals, each with its replacement."""
+
+_REPLACED = {
+    "worker_concurrency": "workers",
+    "worker_max_memory_per_child": "recycle",
+    "worker_max_tasks_per_child": "recycle",
+}
+"""Celery's settings, each with the key of chronos.yaml that replaces it."""
+
+
+def is_built_in(task: celery.Task) -> bool:
+    """Whether it is one of Celery's own, such as ``celery.chord_unlock``."""
+    return bool(task.__module__.startswith("celery."))
+
+
+def has_own_strategy(task: celery.Task) -> bool:
+    """Whether it takes over the consumer's handling of messages, as those of celery-batches do."""
+    return bool(task.Strategy != celery.Task.Strategy)
+
+
+def problems(app: Celery, config: Config) -> Iterator[str]:
+    """The settings with which tasks would fail, or would exceed a limit."""
+    if str(app.conf.result_backend).startswith("rpc"):
+        yield "result_backend rpc:// needs Celery's broker; use Redis or a database"
+    if app.conf.task_protocol != 2:
+        yield f"task_protocol must be 2 (got {app.conf.task_protocol!r})"
+    if not app.conf.worker_disable_rate_limits:
+        yield from _missing_rate_limits(app, config)
+
+
+def _missing_rate_limits(app: Celery, config: Config) -> Iterator[str]:
+    for task in app.tasks.values():
+        if not task.rate_limit or is_built_in(task):
+            continue
+        routed = _queue_of(app, task)
+        names = [name for name in config.all_queues if routed in (None, name)]
+        limits = (config.all_queues[name].per_kind.get(task.name) for name in names)
+        if names and not any(limit and limit.rate_limit for limit in limits):
+            rate = task.rate_limit if "/" in str(task.rate_limit) else f"{task.rate_limit}/s"
+            entry = f"per_kind: {{{json.dumps(task.name)}: {{rate_limit: {rate}}}}}"
+            place = f"the queue {routed}" if routed else "its queue"
+            yield f"{task.name} has a rate_limit; add the limit for all hosts together to {place}: {entry}"
+
+
+def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
+    """What the application expects, and does not get."""
+    with app.connection_for_write() as connection:  # does not connect
+        if not _is_ours(connection.transport_cls):
+            yield (
+                "new tasks and retries go to Celery's broker; set broker_transport ="
+                ' "chronosd.contrib.celery:Transport", and use no "+" in the scheme of broker_url'
+            )
+    routes = {task.name: _queue_of(app, task) for task in app.tasks.values()}
+    yield from _of_queues(app, config)
+    yield from _of_threads(app, config, routes)
+    yield from _of_worker(app, config)
+    yield from _of_native_handlers(app, config, native)
+
+
+def _is_ours(transport: object) -> bool:
+    """A name is not resolved: Celery's old broker may need a library that is not installed."""
+    if isinstance(transport, type):
+        return issubclass(transport, Transport)
+    return str(transport).startswith(__package__)
+
+
+def _queue_of(app: Celery, task: celery.Task) -> str | None:
+    """The queue of a plain call, which this adds to ``app.amqp.queues``; None if that cannot be told."""
+    options = {"queue": task.queue} if getattr(task, "queue", None) else {}
+    try:
+        return str(app.amqp.router.route(options, task.name, (), {}, task)["queue"].name)
+    except Exception:  # a router may need the arguments
+        return None
+
+
+def _of_queues(app: Celery, config: Config) -> Iterator[str]:
+    for name in sorted(app.amqp.queues.keys() - config.all_queues.keys()):
+        if isinstance(app.amqp.queues[name], Broadcast):
+            yield f"{name} is a Broadcast queue, so sending to it raises NotSupported"
+        else:
+            yield f"the queue {name} is not in this file, so its tasks wait for another daemon"
+
+
+def _of_threads(app: Celery, config: Config, routes: dict[str, str | None]) -> Iterator[str]:
+    threaded = {
+        name for pool in pools_of(config).values() if not pool.uses_main_thread for name in pool.queues
+    }
+    has_default_limit = app.conf.task_soft_time_limit or app.conf.task_time_limit
+    limited = [
+        task.name
+        for task in app.tasks.values()
+        if (has_default_limit or task.soft_time_limit or task.time_limit)
+        and routes[task.name] in threaded
+        and not is_built_in(task)
+    ]
+    if limited:
+        yield (
+            "time limits cannot interrupt threads: a soft limit is ignored, and a hard limit kills the"
+            f" worker; route {_some(limited)} to a pool with `concurrency: 1`"
+        )
+
+
+def _of_worker(app: Celery, config: Config) -> Iterator[str]:
+    for setting, key in _REPLACED.items():
+        if app.conf[setting] and not (config.has_key(key) or config.pools):
+            yield f"{setting} is ignored; set `{key}` in this file"
+    if app.conf.worker_pool not in ("prefork", "solo") and not (
+        config.has_key("concurrency") or config.pools
+    ):
+        yield "worker_pool is ignored; for threads, set `concurrency` in this file"
+    if app.conf.worker_direct:
+        yield "worker_direct is ignored; give each host a queue of its own"
+    for name, advice in _NEVER_SENT.items():
+        if getattr(signals, name).receivers:
+            yield f"the signal {name} is never sent; {advice}"
+    if signals.worker_ready.receivers and not config.preload:
+        yield "without `preload`, each new worker sends the signal worker_ready"
+    if app.steps["worker"] or app.steps["consumer"]:
+        yield "bootsteps are not run; use worker_process_init or `lifespan`"
+    for task in filter(has_own_strategy, app.tasks.values()):
+        yield f"{task.name} has its own Strategy, and is not run; keep `celery worker` and its broker for it"
+
+
+def _of_native_handlers(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
+    """chronosd's own handlers would lose ``concurrency: auto`` to a default that is meant for Celery's."""
+    if config.has_key("concurrency"):
+        return
+    chosen = {name for name, pool in config.pools.items() if pool.concurrency}
+    slowed = {queue for pool in pools_of(config).values() if pool.name not in chosen for queue in pool.queues}
+    kinds: dict[str, list[str]] = {}
+    for declaration in native:
+        if (queue := declaration.kind.queue or DEFAULT_QUEUE) in slowed:
+            kinds.setdefault(queue, []).append(declaration.kind.name)
+    for queue, names in kinds.items():
+        pool = next((name for name, pool in config.pools.items() if queue in pool.queues), None)
+        if queue in app.amqp.queues:
+            remedy = 'declare `queue="native"` for them, and add that queue and ' + _pool_for("native")
+        else:
+            remedy = f"add `concurrency: auto` to the pool {pool}" if pool else f"add {_pool_for(queue)}"
+        yield f"each worker runs one task of {_some(names)} at a time; {remedy}"
+
+
+def _pool_for(queue: str) -> str:
+    return f"`pools: {{native: {{queues: [{queue}], concurrency: auto}}}}`"
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+def meaning(app: Celery, config: Config) -> str:
+    """The number of tasks, and the defaults that the key has changed."""
+    count = sum(not is_built_in(task) for task in app.tasks.values())
+    parts = [f"{counted(count, 'task')} of {config.celery}, which Celery {celery.__version__} retries"]
+    if changed := [key for key in DEFAULTS if not config.has_key(key)]:
+        values = (f"`{key}: {DEFAULTS[key]}`" for key in changed)
+        parts.append(f"this key sets {', '.join(values)}")
+    if "shutdown_timeout" in changed:
+        parts.append(f"a stop waits {span(SYSTEMD_STOP_S)} under systemd, and in a container until its kill")
+    if app.conf.beat_schedule:
+        parts.append("beat_schedule still needs `celery beat`")
+    return "; ".join(parts)

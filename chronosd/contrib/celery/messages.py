@@ -1,0 +1,61 @@
+"""How a task carries one of Celery's messages. Its kind is the name of Celery's task, and its payload is::
+
+    {"args": "(2, 3)", "kwargs": "{}", "chronosd:opaque": "the message, in kombu's JSON"}
+
+The first two are Celery's ``argsrepr`` and ``kwargsrepr``. The producer never decodes the body, so no
+serializer, signature or number is changed on the way.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from kombu.message import Message
+from kombu.utils import json
+
+from chronosd.broker.tasks.options import check_name
+from chronosd.errors import InvalidTask
+from chronosd.values.opaque import OPAQUE
+
+
+def payload_of(message: Mapping[str, Any]) -> dict[str, str]:
+    """The arguments of the task for a message of kombu's virtual channel, whose body is base64."""
+    headers = message["headers"]
+    return {
+        "args": _valid_text(headers.get("argsrepr", "(...)")),
+        "kwargs": _valid_text(headers.get("kwargsrepr", "{...}")),
+        OPAQUE: json.dumps(message),
+    }
+
+
+def _valid_text(shown: object) -> str:
+    """A repr may have lone surrogates, which a payload may not."""
+    return str(shown).encode(errors="replace").decode()
+
+
+def message_of(payload: Mapping[str, str], accept: Collection[str], *, is_redelivered: bool) -> Message:
+    """The message in a task's arguments. Reading its body raises ContentDisallowed unless it is accepted."""
+    sent = json.loads(payload[OPAQUE])
+    return Message(
+        b64decode(sent["body"]),
+        content_type=sent["content-type"],
+        content_encoding=sent["content-encoding"],
+        headers=sent["headers"],
+        properties=sent["properties"],
+        delivery_info={**sent["properties"]["delivery_info"], "redelivered": is_redelivered},
+        accept=accept,
+    )
+
+
+def task_ids(celery_id: str) -> tuple[str, ...]:
+    """The ids to try for a message, in order; none if a task cannot have Celery's id.
+
+    Celery's ids are not unique: a retry or a replacement is sent while its predecessor is still active.
+    """
+    try:
+        check_name("task_id", f"{celery_id}+2")
+    except InvalidTask:
+        return ()
+    return celery_id, f"{celery_id}+1", f"{celery_id}+2"

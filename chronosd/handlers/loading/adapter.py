@@ -1,0 +1,38 @@
+"""What chronosd asks of an adapter, which runs an application that is written for another task queue.
+
+The implementation is in ``contrib``, a layer above its callers; `Config.adapted` names it. Its library keeps
+defining, retrying and reporting tasks, and chronosd only delivers them. See also `Declaration.is_adapted`,
+and :mod:`chronosd.values.opaque` for the library's messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from chronosd.handlers.kind import Declaration
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+
+class Adapter(Protocol):
+    """Its class is called with the application and the configuration. That may raise HandlerError."""
+
+    def declarations(self) -> Sequence[Declaration]:
+        """Imports the application's tasks, and returns a handler for each. It is called first."""
+
+    def problems(self) -> Iterable[str]:
+        """The settings that keep the daemon from starting."""
+
+    def warnings(self, native: Sequence[Declaration]) -> Iterable[str]:
+        """What the application expects, and does not get. ``native`` are the daemon's other handlers."""
+
+    def meaning(self) -> str:
+        """A sentence for ``chronosd check``."""
+
+    def start(self) -> None:
+        """Called after the imports, in a template or a worker, but not in a check."""
+
+    def start_worker(self, config: Config, is_draining: Callable[[], bool]) -> None:
+        """Called in the main thread of each worker before its lifespan, with its pool's configuration."""
