@@ -1,0 +1,309 @@
+"""A Celery application through starts, stops, reloads and faults, and on its way to chronosd and back."""
+
+import json
+import os
+import random
+import signal
+from contextlib import suppress
+
+import pytest
+
+from tests.support.apps.django_project import manage, write_project
+from tests.support.servers.sentinels import Sentinels
+from tests.support.waiting import LONG_S, wait_until
+
+BRIEF = """
+results = [flaky.delay(2), chord([add.s(1, 1), add.s(2, 2)])(total.s()), crash.delay(1)]
+app.control.revoke("gone")
+results += [record.apply_async(task_id="gone"), started(hold.delay("never"))]
+results[-1].revoke(terminate=True)
+found = [outcome(result)[1] for result in results]
+"""
+BRIEF_OUTCOMES = [2, 6, "WorkerLostError", "TaskRevokedError", "TaskRevokedError"]
+
+
+def test_signals_are_sent_once_and_in_the_thread_of_the_tasks(project):
+    one = project().start()
+    assert one.stop() == 0
+    sent = one.ledger.entries("signal")
+    of_workers = ["worker_process_init"] * 2 + ["worker_process_shutdown"] * 2
+    assert [entry.id for entry in sent] == ["celeryd_init", "worker_init", "worker_ready", *of_workers]
+    assert {entry.note for entry in sent} == {"MainThread"}
+
+
+def test_the_log_has_a_task_s_lines_and_retries_but_no_successes(project):
+    more = """
+        from celery.utils.log import get_task_logger
+
+        @app.task
+        def talks():
+            get_task_logger(__name__).info("hello")
+    """
+    one = project(more=more).start()
+    task_id = one.script(
+        "outcome(flaky.delay(1)); result = talks.delay(); outcome(result); found = result.id"
+    )
+    assert one.stop() == 0
+    assert [record["task_id"] for record in one.log_records("hello")] == [task_id]
+    assert "retry: Retry in 0s" in one.log_text()
+    assert "succeeded" not in one.log_text()
+
+
+def test_sentry_gets_one_event_for_a_failure_when_it_is_set_up_in_the_worker(project, inspector):
+    more = """
+        @signals.worker_process_init.connect
+        def set_up_sentry(**_):
+            import sentry_sdk
+            from sentry_sdk.integrations.celery import CeleryIntegration
+
+            def keep(event, hint):
+                note("event", event.get("tags", {}).get("celery_task_id", "-"))
+
+            sentry_sdk.init(
+                "http://key@127.0.0.1:1/1",
+                before_send=keep,
+                integrations=[CeleryIntegration()],
+                auto_enabling_integrations=False,
+                send_client_reports=False,
+            )
+    """
+    one = project(more=more, workers=1).start()
+    task_id = one.script("outcome(flaky.delay(1)); found = fail_unless.delay('absent').id")
+    wait_until(lambda: inspector.queue_stats("celery").archived)
+    assert [entry.id for entry in one.ledger.entries("event")] == [task_id]
+
+
+def test_with_concurrency_tasks_share_a_process_in_threads(project):
+    one = project(workers=1, concurrency="auto").start()
+    found = one.script("""
+        held = [started(hold.delay("go")) for _ in range(3)]
+        Path("go").touch()
+        found = [outcome(result)[1] for result in (*held, waits_for_another.delay())]
+    """)
+    assert found == ["released"] * 3 + [2]
+
+
+def test_a_reload_does_not_wait_for_a_running_task_and_a_stop_does(project):
+    one = project(workers=1).start()
+    task_id = one.script("found = started(hold.delay('go')).id")
+    (one.directory / "more.py").write_text("@app.task\ndef fresh():\n    return 'new code'\n")
+    assert one.run_command("reload", "--wait").returncode == 0
+    assert one.script("found = outcome(fresh.delay())") == ["SUCCESS", "new code"]
+
+    one.send(signal.SIGTERM)
+    (waiting,) = wait_until(lambda: one.log_records("waiting for tasks"))
+    assert waiting["timeout_s"] == 90  # the tests' daemons report to a socket, as under systemd
+    (one.directory / "go").touch()
+    assert one.wait() == 0
+    assert one.script(f"found = outcome(app.AsyncResult({task_id!r}))") == ["SUCCESS", "released"]
+
+
+def test_a_stop_that_interrupts_tasks_repeats_only_those_with_acks_late(project):
+    one = project(shutdown_timeout="100ms").start()
+    ids = one.script("found = [started(task.delay('go')).id for task in (hold, hold_late)]")
+    assert one.stop() == 0
+    (one.directory / "go").touch()
+    one.start()
+    found = one.script(f"found = [outcome(app.AsyncResult(task_id)) for task_id in {ids!r}]")
+    assert found == [["FAILURE", "WorkerLostError"], ["SUCCESS", "released"]]
+    assert [one.ledger.starts()[task_id] for task_id in ids] == [1, 2]
+
+
+def test_a_shutdown_receiver_that_hangs_does_not_hold_up_a_stop(project):
+    more = "signals.worker_process_shutdown.connect(lambda **_: time.sleep(3600), weak=False)"
+    assert project(more=more, workers=1).start().stop() == 0
+
+
+def test_a_task_whose_start_meets_an_outage_runs_once_afterwards(project, proxy, redis_url):
+    more = """
+        from celery.worker.request import Request
+
+        class Pausing(Request):
+            def __init__(self, *args, **kwargs):
+                note("fetched")
+                wait_for_file("is down")
+                super().__init__(*args, **kwargs)
+
+        record.Request = Pausing
+    """
+    one = project(more=more, redis_url=proxy.url, backend_url=redis_url, workers=1).start()
+    task_id = one.script("found = record.delay().id")
+    wait_until(lambda: one.ledger.entries("fetched"))
+    proxy.mode = "swallow"
+    (one.directory / "is down").touch()
+    wait_until(lambda: one.log_records("task waits for redis before it starts"))
+    proxy.mode = "pass"
+    assert one.script(f"found = outcome(app.AsyncResult({task_id!r}))") == ["SUCCESS", None]
+    assert one.ledger.starts()[task_id] == 1
+
+
+def test_celery_beat_stays_as_a_producer(project):
+    schedule = {"often": {"task": "shop.record", "schedule": 0.2, "args": ["by beat"]}}
+    one = project(settings={"beat_schedule": schedule}).start()
+    with one.celery("beat"):
+        assert wait_until(lambda: one.ledger.entries("start"))[0].note == "by beat"
+
+
+def test_on_a_cluster(project, cluster, redis_url):
+    assert project(redis_url=cluster.url, backend_url=redis_url).start().script(BRIEF) == BRIEF_OUTCOMES
+
+
+@pytest.mark.slow
+def test_through_a_failover_of_sentinels(project, tmp_path, redis_url):
+    with Sentinels(tmp_path) as sentinels:
+        one = project(redis_url=sentinels.url, backend_url=redis_url).start()
+        ids = one.script("found = [early.delay(0.1).id for _ in range(100)]")
+        first = sentinels.primary
+        sentinels.fail_over()
+        wait_until(lambda: sentinels.primary != first and sentinels.agree_on(sentinels.primary))
+        states = one.script(f"found = [outcome(app.AsyncResult(task_id))[0] for task_id in {ids!r}]")
+        assert states == ["SUCCESS"] * 100
+        assert one.ledger.starts() == dict.fromkeys(ids, 1)
+        assert one.script(BRIEF) == BRIEF_OUTCOMES
+        assert one.stop() == 0
+
+
+@pytest.mark.slow
+def test_600_tasks_end_in_the_backend_through_kills_reloads_and_stops(project):
+    one = project(workers=4, max_crashes=20, retry={"base": "10ms"}).start()
+    early_ids, late_ids, chord_ids = one.script("""
+        early_ids, late_ids, chord_ids = [], [], []
+        for _ in range(30):
+            early_ids += [early.delay(0.1).id for _ in range(7)]
+            late_ids += [late.delay(0.1).id for _ in range(7)]
+            header = [early.s(0.1) for _ in range(3)] + [late.s(0.1) for _ in range(2)]
+            ids = [member.freeze().id for member in header]
+            early_ids, late_ids = early_ids + ids[:3], late_ids + ids[3:]
+            chord_ids.append(chord(header)(early.si(0)).id)
+        found = [early_ids, late_ids, chord_ids]
+    """)
+    assert len({*early_ids, *late_ids, *chord_ids}) == 600
+
+    def kill_worker():
+        with suppress(ProcessLookupError):
+            os.kill(random.choice(wait_until(one.worker_pids)), signal.SIGKILL)
+
+    def kill_daemon():
+        one.kill()
+        one.start()
+
+    def stop():
+        assert one.stop() == 0
+        one.start()
+
+    def reload():
+        assert one.run_command("reload", "--wait").returncode == 0
+
+    for number, fault in enumerate([kill_worker, kill_daemon, kill_worker, reload, kill_worker, stop] * 3):
+        wait_until(lambda due=25 * (number + 1): len(one.ledger.starts()) >= due)
+        fault()
+
+    def outcomes(ids):
+        return {
+            tuple(ended) for ended in one.script(f"found = [outcome(app.AsyncResult(x)) for x in {ids!r}]")
+        }
+
+    assert outcomes(late_ids) == {("SUCCESS", 1)}
+    assert outcomes(early_ids) == {("SUCCESS", 1), ("FAILURE", "WorkerLostError")}
+    assert outcomes(chord_ids) <= {("SUCCESS", 1), ("FAILURE", "ChordError"), ("FAILURE", "WorkerLostError")}
+    starts = one.ledger.starts()
+    assert max(starts[task_id] for task_id in early_ids + chord_ids) == 1
+    assert max(starts[task_id] for task_id in late_ids) > 1
+
+
+@pytest.mark.slow
+def test_a_move_and_a_rollback_with_backlogs_lose_no_task(project, proxy, inspector):
+    old = {"broker_url": proxy.url, "broker_transport_options": {"global_keyprefix": inspector.namespace}}
+    backlog = """
+        results = [add.delay(1, 1), flaky.delay(2), add.apply_async((1, 1), countdown=1)]
+        results += [(add.s(0, 1) | add.s(1)).delay(), chord([add.s(0, 1), add.s(0, 1)])(total.s())]
+        results += [add.delay(1, 1) for _ in range(20)]
+        found = [result.id for result in results]
+    """
+    before = project(settings=old | {"broker_transport": None})
+    after = project(settings=old)
+
+    def values(ids):
+        return set(after.script(f"found = [outcome(app.AsyncResult(x))[1] for x in {ids!r}]"))
+
+    in_old_broker, in_chronosd = before.script(backlog), after.script(backlog)
+    after.start()
+    with before.celery_worker():
+        assert values(in_old_broker + in_chronosd) == {2}
+    assert after.stop() == 0
+
+    in_chronosd = after.script(backlog)
+    after.write_settings(**old, broker_transport=None)
+    in_old_broker = after.script(backlog)
+    after.start()
+    with after.celery_worker():
+        assert values(in_old_broker + in_chronosd) == {2}
+    assert after.stop() == 0
+    stats = inspector.queue_stats("celery")
+    assert (stats.pending, stats.scheduled, stats.active, stats.archived) == (0, 0, 0, 0)
+
+
+DJANGO_SETTINGS = """
+INSTALLED_APPS = ["shop", "django_celery_results"]
+CELERY_BROKER_TRANSPORT = "chronosd.contrib.celery:Transport"
+CELERY_RESULT_BACKEND = "django-db"
+CELERY_RESULT_EXTENDED = True
+del TASKS
+"""
+DJANGO_APP = """
+import os
+from celery import Celery
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.settings")
+app = Celery("mysite")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+"""
+DJANGO_TASKS = """
+import os
+from celery import shared_task
+
+@shared_task
+def add(x, y):
+    return x + y
+
+@shared_task
+def total(values):
+    return sum(values)
+
+@shared_task
+def crash():
+    os.kill(os.getpid(), 9)
+"""
+DJANGO_SCRIPT = f"""
+import django, json
+django.setup()
+from celery import chord
+from django_celery_results.models import TaskResult
+from shop.tasks import add, crash, total
+
+for result in (add.delay(1, 2), chord([add.s(1, 1), add.s(2, 2)])(total.s()), crash.delay()):
+    result.get(timeout={LONG_S}, interval=0.02, propagate=False)
+print(json.dumps(sorted(TaskResult.objects.values_list("task_name", "status"))))
+"""
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_django_project_stores_its_results_in_its_database(project):
+    one = project(celery="mysite.celery:app", queues=["celery"], workers=1)
+    (one.directory / "shop.py").unlink()
+    write_project(one.directory, {"tasks.py": DJANGO_TASKS}, DJANGO_SETTINGS)
+    (one.directory / "mysite/celery.py").write_text(DJANGO_APP)
+    (one.directory / "mysite/__init__.py").write_text("from .celery import app as celery_app\n")
+    assert manage(one, "-m", "django", "migrate").returncode == 0
+    one.start()
+    ended = manage(one, "-c", DJANGO_SCRIPT)
+    assert ended.returncode == 0, ended.stderr + one.log_tail()
+    stored = [["shop.tasks.add", "SUCCESS"]] * 3 + [
+        ["shop.tasks.crash", "FAILURE"],
+        ["shop.tasks.total", "SUCCESS"],
+    ]
+    assert json.loads(ended.stdout) == stored
+    assert not [
+        record for record in one.log_records() if record["level"] == "warning" and "warning" in record
+    ]

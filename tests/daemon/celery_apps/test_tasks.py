@@ -1,0 +1,303 @@
+"""What a Celery application sees of its tasks under a daemon."""
+
+import json
+
+import pytest
+
+from chronosd import Client, State
+from tests.support.waiting import wait_until
+
+SCENARIOS = """
+calls = {
+    "plain": lambda: add.delay(2, 3),
+    "by name": lambda: app.send_task("shop.add", (1, 1)),
+    "large numbers": lambda: echo.delay([2**70, "\\ud800"]),
+    "compressed": lambda: add.apply_async((4, 4), compression="gzip"),
+    "request": lambda: describe.apply_async(headers={"tenant": "acme"}),
+    "topic": lambda: describe.apply_async(queue="feeds", routing_key="feed.rss"),
+    "failure": lambda: fail_unless.delay("absent"),
+    "expected failure": lambda: expected_failure.delay(),
+    "retries": lambda: flaky.delay(3),
+    "too many retries": lambda: flaky.delay(9),
+    "replaced": lambda: replaced.delay(1),
+    "rejected": lambda: requeued_once.delay(),
+    "get in a task": lambda: waits_for_another.delay(),
+    "soft limit": lambda: cleans_up.delay(),
+    "hard limit": lambda: hold.apply_async(("never",), time_limit=0.3),
+    "countdown": lambda: add.apply_async((1, 2), countdown=0.2),
+    "expired": lambda: add.apply_async((1, 2), countdown=0.3, expires=0.1),
+    "chain": lambda: (add.s(1, 2) | add.s(10) | add.s(100)).delay(),
+    "broken chain": lambda: (fail_unless.s("absent") | add.s(1)).delay(),
+    "chord": lambda: chord([add.s(n, n) for n in range(5)])(total.s()),
+    "broken chord": lambda: chord([add.s(1, 1), fail_unless.s("absent")])(total.s()),
+    "map": lambda: total.map([[1, 2], [3]]).delay(),
+    "killed": lambda: crash.delay(1),
+    "sys.exit": lambda: exits.delay(),
+}
+found = {name: outcome(call()) for name, call in calls.items()}
+"""
+
+REQUEST = {"is_main_thread": True, "is_eager": False, "has_own_id": True}
+OUTCOMES = {
+    "plain": ["SUCCESS", 5],
+    "by name": ["SUCCESS", 2],
+    "large numbers": ["SUCCESS", [2**70, "\ud800"]],
+    "compressed": ["SUCCESS", 8],
+    "request": ["SUCCESS", REQUEST | {"routing_key": "celery", "tenant": "acme"}],
+    "topic": ["SUCCESS", REQUEST | {"routing_key": "feed.rss", "tenant": None}],
+    "failure": ["FAILURE", "KeyError"],
+    "expected failure": ["FAILURE", "ValueError"],
+    "retries": ["SUCCESS", 3],
+    "too many retries": ["FAILURE", "MaxRetriesExceededError"],
+    "replaced": ["SUCCESS", 101],
+    "rejected": ["SUCCESS", "second delivery"],
+    "get in a task": ["FAILURE", "RuntimeError"],
+    "soft limit": ["SUCCESS", "cleaned up"],
+    "hard limit": ["FAILURE", "TimeLimitExceeded"],
+    "countdown": ["SUCCESS", 3],
+    "expired": ["REVOKED", "TaskRevokedError"],
+    "chain": ["SUCCESS", 113],
+    "broken chain": ["FAILURE", "KeyError"],
+    "chord": ["SUCCESS", 20],
+    "broken chord": ["FAILURE", "ChordError"],
+    "map": ["SUCCESS", [3, 3]],
+    "killed": ["FAILURE", "WorkerLostError"],
+    "sys.exit": ["FAILURE", "WorkerLostError"],
+}
+
+
+def archived(tasks, task_id, queue="celery"):
+    def found():
+        task = tasks.show_task(queue, task_id)
+        return task.state is State.ARCHIVED and task
+
+    return wait_until(found, what=f"the dead letter {task_id}")
+
+
+def wait_gone(tasks, task_id):
+    wait_until(lambda: Client.sharing(tasks).status(task_id, "celery").state is None)
+
+
+def test_the_scenarios_end_as_in_celery(running):
+    assert running.script(SCENARIOS) == OUTCOMES
+
+
+@pytest.mark.slow
+def test_celery_s_own_worker_ends_the_scenarios_in_the_same_way(project, proxy):
+    one = project(settings={"broker_url": proxy.url, "broker_transport": None})
+    with one.celery_worker():
+        assert one.script(SCENARIOS) == OUTCOMES
+
+
+def test_a_dead_letter_has_the_task_s_stack_and_a_rerun_continues_its_chain(running, tasks, tmp_path):
+    first, last = running.script(f"""
+        result = (fail_unless.s({str(tmp_path / "fixed")!r}) | add.s(1)).delay()
+        outcome(result)
+        found = [result.parent.id, result.id]
+    """)
+    dead = archived(tasks, first)
+    assert dead.message.last_err == "KeyError: 'customer'"
+    assert "in fail_unless" in dead.stack
+    assert "in look_up" in dead.stack
+
+    (tmp_path / "fixed").touch()
+    assert running.run_command("task", "run", "celery", first).returncode == 0
+    rerun = f"until(lambda: app.backend.get_task_meta({last!r}, cache=False)['result'] == 2)"
+    running.script(rerun)
+    assert running.ledger.starts()[first] == 2
+
+
+def test_retries_expected_errors_and_ignored_tasks_leave_no_dead_letter(running, tasks):
+    ids = running.script("""
+        results = [flaky.delay(3), expected_failure.delay()]
+        [outcome(result) for result in results]
+        results.append(ignored.delay())
+        until(lambda: results[-1].state == "DONE")
+        found = [result.id for result in results]
+    """)
+    for task_id in ids:
+        for suffix in ("", "+1", "+2"):
+            wait_gone(tasks, task_id + suffix)
+    assert running.ledger.starts()[ids[0]] == 4
+
+
+def test_messages_may_share_an_id_or_have_one_that_no_task_can_have(running):
+    running.script("""
+        for number in range(5):
+            record.apply_async(task_id="shared", countdown=0.3)
+        found = outcome(add.apply_async((1, 2), task_id="x" * 2000))
+        assert found == ["SUCCESS", 3]
+        until(lambda: ledger.starts()["shared"] == 5)
+    """)
+    assert running.ledger.starts()["shared"] == 5
+
+
+def test_content_that_is_not_accepted_is_never_decoded(running, tasks, tmp_path):
+    task_id = running.script(f"""
+        class Unpickled:
+            def __reduce__(self):
+                return os.mkdir, ({str(tmp_path / "decoded")!r},)
+        found = echo.apply_async((Unpickled(),), serializer="pickle").id
+    """)
+    assert "ContentDisallowed" in archived(tasks, task_id).message.last_err
+    assert not (tmp_path / "decoded").exists()
+
+
+def test_a_command_enqueues_a_celery_task_in_the_form_of_apply_async(running, tasks):
+    def enqueue(args):
+        done = running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery", "--json")
+        return json.loads(done.stdout)["id"]
+
+    enqueue({"kwargs": {"label": "by command"}})
+    wait_until(lambda: [entry for entry in running.ledger.entries("start") if entry.note == "by command"])
+    for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
+        assert '{"args": [...], "kwargs": {...}}' in archived(tasks, enqueue(wrong)).message.last_err
+
+
+# -- lost workers ---------------------------------------------------------------------------------------
+
+
+def test_a_killed_task_is_not_repeated_and_celery_learns_of_it(running, tasks):
+    task_id, ended = running.script("""
+        result = crash.apply_async((1,), link_error=errback.s())
+        found = [result.id, outcome(result)]
+    """)
+    assert ended == ["FAILURE", "WorkerLostError"]
+    assert "WorkerLostError" in archived(tasks, task_id).message.last_err
+    assert running.notes("errback", task_id) == running.notes("task_failure", task_id) == ["WorkerLostError"]
+    assert running.ledger.starts()[task_id] == 1
+
+    tasks.run_task(task_id)
+    wait_gone(tasks, task_id)
+    assert running.ledger.starts()[task_id] == 2
+
+
+def test_a_chord_ends_when_a_member_is_killed(running):
+    found = running.script("found = outcome(chord([add.s(1, 1), crash.s(1)])(total.s()))")
+    assert found == ["FAILURE", "ChordError"]
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        ("crash_late.delay(2)", ["SUCCESS", "survived"]),
+        ("crash_late.delay(9)", ["FAILURE", "WorkerLostError"]),
+        ("crash_rejected.delay(9)", ["FAILURE", "WorkerLostError"]),
+    ],
+)
+def test_with_acks_late_a_task_has_max_crashes_attempts(project, call, expected):
+    one = project(retry={"base": "10ms"}).start()
+    task_id, ended = one.script(f"result = {call}; found = [result.id, outcome(result)]")
+    assert ended == expected
+    assert one.ledger.starts()[task_id] == 3
+
+
+def test_celery_learns_of_a_loss_even_with_max_crashes_of_one(project):
+    one = project(max_crashes=1).start()
+    assert one.script("found = outcome(crash.delay(1))") == ["FAILURE", "WorkerLostError"]
+
+
+def test_a_task_that_outlasts_its_time_limit_is_killed_and_reported(running):
+    assert running.script("found = outcome(unstoppable.delay())") == ["FAILURE", "WorkerLostError"]
+
+
+@pytest.mark.parametrize("method", ["store_result", "on_chord_part_return"])
+def test_a_kill_after_the_result_is_stored_keeps_it_and_ends_the_chord_once(project, method):
+    more = f"""
+        from celery.backends.redis import RedisBackend
+
+        def dying(self, *args, usual=RedisBackend.{method}, **kwargs):
+            usual(self, *args, **kwargs)
+            if not ledger.entries("died"):
+                note("died")
+                os.kill(os.getpid(), signal.SIGKILL)
+
+        RedisBackend.{method} = dying
+    """
+    one = project(more=more, workers=1).start()
+    member, ended = one.script("""
+        result = chord([early.s(0)])(record.si("callback"))
+        outcome(result)
+        outcome(add.delay(1, 1))
+        found = [ledger.entries("start")[0].id, outcome(result)]
+    """)
+    assert ended == ["SUCCESS", None]
+    assert one.stop() == 0
+    assert [entry.note for entry in one.ledger.entries("start")] == ["early", "callback"]
+    assert one.notes("task_failure", member) == []
+
+
+def test_a_failure_stays_final_when_the_platform_terminates_every_process(project, inspector):
+    more = """
+        import subprocess
+
+        @app.task(bind=True)
+        def converts(self):
+            note("start", self.request.id)
+            os.kill(os.getpid(), signal.SIGTERM)
+            subprocess.run(["sh", "-c", "kill $$"], check=True)
+    """
+    one = project(more=more).start()
+    task_id = one.script("found = converts.delay().id")
+    assert "CalledProcessError" in archived(inspector, task_id).message.last_err
+    assert one.notes("task_failure", task_id) == ["CalledProcessError"]
+
+
+# -- revoke ---------------------------------------------------------------------------------------------
+
+
+def test_a_revoked_task_never_starts_even_if_it_is_sent_later(running):
+    delayed, unsent, states = running.script("""
+        delayed = record.apply_async(countdown=3600)
+        delayed.revoke()
+        app.control.revoke("unsent")
+        unsent = record.apply_async(task_id="unsent")
+        found = [delayed.id, unsent.id, [delayed.state, outcome(unsent)[0]]]
+    """)
+    assert states == ["REVOKED", "REVOKED"]
+    assert running.run_command("task", "run", "celery", delayed).returncode == 0
+    for task_id in (delayed, unsent):
+        assert wait_until(lambda task_id=task_id: running.notes("task_revoked", task_id)) == ["revoked"]
+        assert not running.ledger.starts()[task_id]
+
+
+def test_a_revoked_member_ends_its_chord(running):
+    found = running.script("""
+        app.control.revoke("member")
+        found = outcome(chord([add.s(1, 1), add.s(2, 2).set(task_id="member")])(total.s()))
+    """)
+    assert found == ["FAILURE", "ChordError"]
+
+
+def test_revoke_spares_a_running_task(running, tmp_path):
+    found = running.script(f"""
+        result = started(hold.delay({str(tmp_path / "go")!r}))
+        result.revoke()
+        during = result.state
+        Path({str(tmp_path / "go")!r}).touch()
+        found = [during, outcome(result)]
+    """)
+    assert found == ["PENDING", ["SUCCESS", "released"]]
+
+
+@pytest.mark.parametrize("name", ["hold", "hold_late"])
+def test_terminate_interrupts_a_running_task(running, tasks, name):
+    task_id, ended = running.script(f"""
+        result = started({name}.delay("never"))
+        result.revoke(terminate=True)
+        found = [result.id, outcome(result)]
+    """)
+    assert ended == ["REVOKED", "TaskRevokedError"]
+    assert archived(tasks, task_id).message.last_err == "cancelled"
+    assert running.notes("task_revoked", task_id) == ["terminated"]
+
+
+def test_revoke_finds_the_application_in_another_thread(running):
+    found = running.script("""
+        result = record.apply_async(countdown=3600)
+        thread = threading.Thread(target=result.revoke)
+        thread.start()
+        thread.join()
+        found = result.state
+    """)
+    assert found == "REVOKED"

@@ -1,0 +1,109 @@
+"""What a producer stores, and what it is told of things that need Celery's broker or worker."""
+
+import json
+import time
+
+import pytest
+
+from chronosd import State
+from tests.support.waiting import wait_until
+
+REFUSED = {
+    "app.control.ping()": "chronosd status",
+    "app.control.inspect().active()": "chronosd status",
+    "app.control.rate_limit('shop.add', '1/s')": "chronosd status",
+    "app.control.revoke('id', reply=True)": "the task's result",
+    "app.control.revoke('id', terminate=True, signal='USR1')": "the default signal",
+    "app.control.purge()": "chronosd queue purge",
+    "channel.queue_delete('celery')": "chronosd queue purge",
+    "channel.basic_get('celery')": "chronosd run",
+    "channel.client.lrange('celery', 0, -1)": "chronosd.Inspector",
+    "add.apply_async((1, 2), queue=Broadcast('everywhere'))": "one queue for each host",
+    "add.apply_async((1, 2), exchange='news', routing_key='sport', exchange_type='topic')": "no queue",
+    "Producer(channel).publish({'hello': 1}, routing_key='celery')": "a separate kombu connection",
+}
+
+
+def test_what_needs_celery_s_broker_raises_an_error_that_names_the_replacement(project, inspector):
+    errors = project().script(f"""
+        from kombu import Producer
+        from kombu.common import Broadcast
+        channel = app.connection().default_channel
+        found = {{call: error_of(eval, call, globals()) for call in {list(REFUSED)!r}}}
+    """)
+    for call, replacement in REFUSED.items():
+        assert str(errors[call]).startswith("NotSupported: "), call
+        assert replacement in errors[call]
+    assert inspector.queue_stats("celery").pending == 0
+
+
+def test_celery_s_worker_does_not_start_on_the_transport(project):
+    one = project()
+    with one.celery("worker", "-P", "solo", "--without-mingle") as process:
+        wait_until(lambda: process.poll() is not None)
+    assert "use `chronosd run`" in (one.directory / "celery.log").read_text()
+
+
+def test_an_exchange_routes_by_the_application_s_queues_although_no_worker_has_bound_them(project, inspector):
+    project().script(
+        "add.apply_async((1, 1), exchange='news', routing_key='feed.rss', exchange_type='topic')"
+    )
+    assert [stats.pending for stats in inspector.stats_of(["celery", "feeds"])] == [0, 1]
+
+
+def test_the_length_of_a_queue_is_real(project):
+    found = project().script("""
+        add.delay(1, 1), add.delay(1, 1), add.apply_async((1, 1), countdown=3600)
+        channel = app.connection().default_channel
+        _, unpacked, _ = channel.queue_declare("celery", passive=True)
+        found = [
+            unpacked,
+            channel.queue_declare(queue="celery", durable=True, auto_delete=False).message_count,
+            app.amqp.queues["celery"](channel).queue_declare().message_count,
+            sum(channel.client.llen(name) for name in ("celery", "celery\\x06\\x163")),
+            channel.queue_declare("feeds").message_count,
+        ]
+    """)
+    assert found == [2, 2, 2, 2, 0]
+
+
+def test_a_server_that_is_down_is_an_operational_error_also_for_health_checks(project, proxy, redis_url):
+    one = project(redis_url=proxy.url, backend_url=redis_url)
+    proxy.mode = "refuse"
+    found = one.script("found = [error_of(add.delay, 1, 1), error_of(app.connection().ensure_connection)]")
+    assert [error.partition(":")[0] for error in found] == ["OperationalError"] * 2
+
+
+@pytest.mark.parametrize(("broker_url", "priority"), [("redis://old/0", -3), ("amqp://old//", 3)])
+def test_options_become_those_of_the_task(project, inspector, broker_url, priority):
+    one = project(settings={"broker_url": broker_url, "task_send_sent_event": True})
+    task_id = one.script("found = add.apply_async((1, 2), countdown=600, priority=3, time_limit=7).id")
+    task = inspector.show_task("celery", task_id)
+    assert (task.message.kind, task.priority, task.timeout_s) == ("shop.add", priority, 7)
+    assert task.places[State.SCHEDULED] == pytest.approx(time.time() + 600, abs=120)
+
+
+def test_commands_show_a_task_by_its_name_and_reprs_without_the_message(project, inspector):
+    one = project()
+    short, long = one.script("""
+        hidden = {"argsrepr": "('***',)", "kwargsrepr": "{'card': '***'}"}
+        calls = [echo.apply_async((text,), {"card": "4242"}, **hidden) for text in ("a", "a" * 100_000)]
+        found = [call.id for call in calls]
+    """)
+    shown = {"args": "('***',)", "kwargs": "{'card': '***'}"}
+    details = json.loads(one.run_command("task", "show", "celery", short, "--json").stdout)
+    assert (details["message"]["kind"], details["args"], details["raw"]) == ("shop.echo", shown, "")
+    for words in (("show", "celery", short), ("show", "celery", long), ("ls", "celery", "--json")):
+        printed = one.run_command("task", *words).stdout
+        assert "shop.echo" in printed
+        assert "{'card': '***'}" in printed
+        assert "opaque" not in printed
+    listed = inspector.list_tasks("celery", "pending", brief=True).tasks
+    assert [json.loads(task.args_text.replace("…", "}")) for task in listed] == [shown, shown]
+
+
+def test_a_notification_of_a_dead_letter_has_the_reprs_without_the_message(project, inspector):
+    one = project(on_dead_letter={"kind": "report", "queue": "reports"}).start()
+    one.script("fail_unless.apply_async(('secret',), argsrepr='(***)')")
+    (report,) = wait_until(lambda: inspector.list_tasks("reports", "pending").tasks)
+    assert report.args["args"] == {"args": "(***)", "kwargs": "{}"}

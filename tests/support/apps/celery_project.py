@@ -1,0 +1,157 @@
+"""A daemon, or Celery's own worker, for the application in ``celery_app.py``, and scripts that call it.
+
+The tests' own process never imports Celery, which would keep the application in global variables.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import yaml
+
+from tests.support.daemons import fork_server
+from tests.support.daemons.daemon import ROOT, Daemon
+from tests.support.waiting import LONG_S, wait_until
+
+TRANSPORT = "chronosd.contrib.celery:Transport"
+
+CELERY_MODULES = ("celery.app.amqp", "celery.app.task", "celery.backends.redis", "celery.canvas")
+"""For the fork server. None of these makes an application."""
+
+_BEFORE = f"""
+import json, time
+from celery import chain, chord, group
+from shop import *
+
+def until(condition):
+    deadline = time.monotonic() + {LONG_S}
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"still waiting for {{condition}}"
+        time.sleep(0.01)
+    return value
+
+def outcome(result):
+    '''Polls, because the subscription of `get` can miss a result in Celery 5.3.'''
+    until(result.ready)
+    value = result.result
+    return [result.state, type(value).__name__ if isinstance(value, BaseException) else value]
+
+def error_of(call, *args, **kwargs):
+    try:
+        call(*args, **kwargs)
+    except Exception as error:
+        return f"{{type(error).__name__}}: {{error}}"
+
+def started(result):
+    until(lambda: ledger.starts()[result.id])
+    return result
+
+found = None
+"""
+
+
+class CeleryProject(Daemon):
+    """Has only the keys that a reader of the manual writes, unless a test adds some.
+
+    Args:
+        backend_url: the server for Celery's results; by default the daemon's.
+        settings: Celery's.
+        more: source code to append to the application.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        redis_url: str,
+        namespace: str,
+        backend_url: str = "",
+        settings: dict[str, Any] | None = None,
+        more: str = "",
+        **keys: Any,
+    ) -> None:
+        super().__init__(directory, redis_url=redis_url, namespace=namespace, config=keys)
+        shutil.copy(Path(__file__).with_name("celery_app.py"), directory / "shop.py")
+        (directory / "more.py").write_text(textwrap.dedent(more))
+        self._backend_url = (backend_url or redis_url).replace("unix://", "redis+socket://")
+        self.write_settings(**settings or {})
+
+    def write_config(self, keys: Any) -> None:
+        own = {"namespace": self.namespace, "redis": self.redis_url, "pythonpath": [".", str(ROOT)]}
+        usual = {"queues": ["celery", "feeds"], "celery": "shop:app", "workers": 2, "log": {"format": "json"}}
+        written = {key: value for key, value in (own | usual | keys).items() if value is not None}
+        self.config_path.write_text(yaml.safe_dump(written, sort_keys=False))
+
+    def write_settings(self, **settings: Any) -> None:
+        usual = {
+            "broker_url": "redis://127.0.0.1:1/0",  # never contacted
+            "broker_transport": TRANSPORT,
+            "result_backend": self._backend_url,
+            "result_backend_transport_options": {"global_keyprefix": f"{self.namespace}:results:"},
+        }
+        (self.directory / "celery.json").write_text(json.dumps(usual | settings))
+
+    def worker_pids(self) -> list[int]:
+        """With ``preload``, workers are the template's children."""
+        found = []
+        for child in psutil.Process(self.pid).children(recursive=True):
+            with suppress(psutil.Error):
+                if " ".join(child.cmdline()).startswith("chronosd: worker"):
+                    found.append(child.pid)
+        return found
+
+    def script(self, code: str, *, timeout_s: float = 2 * LONG_S) -> Any:
+        """Runs code as a producer. Returns what it has put into ``found``, through JSON."""
+        source = f"{_BEFORE}{textwrap.dedent(code)}\nprint(json.dumps(found))"
+        ended = fork_server.run(
+            "-c",
+            source,
+            cwd=self.directory,
+            env=self.environment,
+            timeout_s=timeout_s,
+            preload=CELERY_MODULES,
+        )
+        assert ended.returncode == 0, ended.stderr + self.log_tail()
+        return json.loads(ended.stdout)
+
+    def notes(self, what: str, task_id: str) -> list[str]:
+        """The texts of the ledger's entries."""
+        return [entry.note for entry in self.ledger.entries(what) if entry.id == task_id]
+
+    @contextmanager
+    def celery(self, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Runs Celery's own command."""
+        with (self.directory / "celery.log").open("ab") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "celery", "-A", "shop", *words],
+                cwd=self.directory,
+                env=self.environment | {"C_FORCE_ROOT": "1"},
+                stdout=log,
+                stderr=log,
+            )
+        try:
+            yield process
+        finally:
+            with suppress(psutil.Error):
+                children = psutil.Process(process.pid).children(recursive=True)
+                for one in (process, *children):
+                    with suppress(psutil.Error):
+                        one.kill()
+            process.wait()
+
+    @contextmanager
+    def celery_worker(self) -> Iterator[subprocess.Popen[bytes]]:
+        """``celery worker``, once it is ready."""
+        before = len(self.notes("signal", "worker_ready"))
+        with self.celery("worker", "-c", "2", "--without-mingle", "--without-gossip") as process:
+            wait_until(lambda: len(self.notes("signal", "worker_ready")) > before, what="Celery's worker")
+            yield process

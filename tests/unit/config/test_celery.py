@@ -1,0 +1,35 @@
+"""The defaults that the key ``celery`` changes, and the waits that its long stop must not lengthen."""
+
+from pathlib import Path
+
+import pytest
+
+from chronosd.config.load import parse
+from chronosd.config.pools import pools_of
+
+
+def config_of(text):
+    return parse(f"queues: [celery]\n{text}", source="chronos.yaml", base=Path("/srv"), env={})
+
+
+def test_the_file_overrides_the_defaults_of_the_key():
+    config = config_of("celery: shop:app\npreload: false")
+    assert (config.preload, config.concurrency, config.max_payload) == (False, 1, 32 << 20)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("celery: shop:app", (86400, 90, 25)),
+        ("celery: shop:app\nshutdown_timeout: 1h", (3600, 3600, 3600)),
+        ("handlers: [shop]", (25, 25, 25)),
+    ],
+)
+def test_the_long_default_is_only_for_running_tasks_outside_systemd(text, seconds):
+    config = config_of(text)
+    assert (config.shutdown_timeout, config.systemd_shutdown_timeout, config.cleanup_timeout) == seconds
+
+
+def test_only_with_the_key_does_the_default_pool_use_the_main_thread():
+    texts = ("celery: shop:app", "celery: shop:app\nconcurrency: 2", "handlers: [shop]\nconcurrency: 1")
+    assert [pools_of(config_of(text))["default"].uses_main_thread for text in texts] == [True, False, False]
