@@ -35,6 +35,7 @@ def _has_user_namespaces() -> bool:
 
 NEEDS: dict[str, Callable[[], object]] = {
     "browser": lambda: shutil.which("chromium") and _has("playwright"),
+    "celery_sources": lambda: "CELERY_SOURCES" in os.environ,
     "databases": lambda: (
         shutil.which("mariadbd")
         and (shutil.which("postgres") or glob.glob("/usr/lib/postgresql/*/bin/postgres"))

@@ -1,0 +1,151 @@
+"""Runs Celery's integration tests of tasks and canvas, from the sources in ``$CELERY_SOURCES``.
+
+They mostly wait, so they run in several parts at once, each with its own server and worker. No test is rerun,
+because no plugin of pytest is loaded unless it is named here.
+
+As a program, it runs all of them on one worker, and prints those that do not pass::
+
+    python -m tests.support.apps.celery_suite chronosd
+    python -m tests.support.apps.celery_suite celery
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Collection
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import yaml
+
+from chronosd.broker.embedded.server import EmbeddedServer
+from tests.support.daemons.daemon import ROOT
+from tests.support.servers.ports import free_ports
+from tests.support.servers.replication import server_options
+from tests.support.waiting import LONG_S, wait_until
+
+PARTS = 7
+TEST_LIMIT_S = 300
+"""The limit that most of the tests have themselves."""
+SESSION_LIMIT_S = 600
+"""After this time a part begins no further test, and fails."""
+RUN_LIMIT_S = SESSION_LIMIT_S + TEST_LIMIT_S + LONG_S
+FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
+
+_APP = "tests.support.apps.celery_suite_app:app"
+_COMMANDS = {
+    "chronosd": ("chronosd", "run"),
+    "celery": ("celery", "-A", _APP, "worker", "--concurrency=1", "--loglevel=info"),
+}
+_PLUGINS = ("pytest_timeout", "celery.contrib.pytest", "tests.support.apps.celery_suite_plugin")
+_BROKER_VARIABLES = ("TEST_BROKER", "CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
+_BACKEND_VARIABLES = ("TEST_BACKEND", "CELERY_RESULT_BACKEND")
+
+
+class Results(NamedTuple):
+    outcomes: dict[str, str]
+    """pytest's word for each test, by ``class::method``."""
+    failures: str
+    """pytest's output for the parts that have failed."""
+
+
+def run_suite(directory: Path, worker: str, left_out: Collection[str] = ()) -> Results:
+    """Runs the tests on ``chronosd`` or ``celery``, with one task at a time, as Celery's fixture has it."""
+    with ExitStack() as stack:
+        parts = [_Part(directory / str(index), port, stack) for index, port in enumerate(free_ports(PARTS))]
+        for part in parts:
+            part.start_worker(worker)
+        runs = {part: part.start_tests(worker, index, left_out) for index, part in enumerate(parts)}
+        deadline = time.monotonic() + RUN_LIMIT_S
+        failed = [part for part, run in runs.items() if run.wait(deadline - time.monotonic()) != 0]
+    outcomes = {name: outcome for part in parts for name, outcome in part.outcomes().items()}
+    return Results(outcomes, "\n".join(part.read("tests.log") for part in failed))
+
+
+class _Part:
+    """A copy of the tests, and the only server that they and their worker know."""
+
+    def __init__(self, directory: Path, port: int, stack: ExitStack) -> None:
+        self._directory, self._stack = directory, stack
+        sources = Path(os.environ["CELERY_SOURCES"])
+        shutil.copytree(sources / "t", directory / "t", ignore=shutil.ignore_patterns("unit", "smoke"))
+        shutil.copy(sources / "pyproject.toml", directory)  # pytest's settings
+        stack.enter_context(EmbeddedServer(directory / "server", extra_args=server_options(port)))
+        self._url = f"redis://127.0.0.1:{port}/0"
+        foreign = ("CELERY_", "CHRONOSD_", "DJANGO_", "PYTEST_", "NOTIFY_SOCKET", "NO_WORKER")
+        self._env = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
+        self._env |= dict.fromkeys((*_BROKER_VARIABLES, *_BACKEND_VARIABLES), self._url)
+        self._env |= {
+            "REDIS_HOST": "127.0.0.1",
+            "REDIS_PORT": str(port),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "PYTHONPATH": os.pathsep.join([str(directory), str(ROOT)]),
+            "RUNTIME_DIRECTORY": str(directory / "run"),
+            "TMPDIR": str(directory),
+        }
+
+    def start_worker(self, worker: str) -> None:
+        settings = {}
+        if worker == "chronosd":
+            settings["broker_transport"] = "chronosd.contrib.celery:Transport"
+            config = {"redis": self._url, "queues": ["celery"], "celery": _APP, "workers": 1}
+            (self._directory / "chronos.yaml").write_text(yaml.safe_dump(config))
+        (self._directory / "integration-tests-config.json").write_text(json.dumps(settings))
+        self._worker = self._start(_COMMANDS[worker], "worker.log")
+
+    def start_tests(self, worker: str, index: int, left_out: Collection[str]) -> subprocess.Popen[bytes]:
+        wait_until(self._is_worker_ready)
+        part = {"worker": worker, "index": index, "count": PARTS, "left_out": list(left_out)}
+        (self._directory / "part.json").write_text(json.dumps(part))
+        plugins = [word for plugin in _PLUGINS for word in ("-p", plugin)]
+        limits = (f"--timeout={TEST_LIMIT_S}", f"--session-timeout={SESSION_LIMIT_S}")
+        return self._start(("pytest", *plugins, *limits, "-q", "--tb=short", *FILES), "tests.log")
+
+    def outcomes(self) -> dict[str, str]:
+        assert (self._directory / "outcomes.json").exists(), self.read("tests.log")
+        return dict(json.loads(self.read("outcomes.json")))
+
+    def read(self, name: str) -> str:
+        return (self._directory / name).read_text(errors="replace")
+
+    def _is_worker_ready(self) -> bool:
+        assert self._worker.poll() is None, self.read("worker.log")
+        return " ready" in self.read("worker.log")
+
+    def _start(self, words: tuple[str, ...], log_name: str) -> subprocess.Popen[bytes]:
+        with (self._directory / log_name).open("wb") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-m", *words], cwd=self._directory, env=self._env, stdout=log, stderr=log
+            )
+        self._stack.callback(_end, process)
+        return process
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()  # Celery's children would survive a kill
+    try:
+        process.wait(LONG_S)
+    finally:
+        process.kill()
+
+
+def main(worker: str) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        results = run_suite(Path(directory), worker)
+    print(results.failures, file=sys.stderr)
+    for name, outcome in sorted(results.outcomes.items()):
+        if outcome != "passed":
+            print(outcome, name)
+    print(dict(Counter(results.outcomes.values())))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,83 @@
+"""A pytest plugin that makes Celery's integration tests use a separate worker: see `celery_suite`."""
+
+import json
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+from celery.contrib.testing import worker
+from celery.contrib.testing.manager import Manager
+from celery.exceptions import ChordError
+from celery.result import AsyncResult
+
+from chronosd import Inspector
+from tests.support.waiting import LONG_S, wait_until
+
+PART = json.loads(Path("part.json").read_text())
+LONGEST = "test_chord::test_disabling_flag_allow_error_cb_on_chord_header"
+"""It waits for more than two minutes, so it gets a part of its own."""
+
+
+def pytest_configure():
+    worker.start_worker = lambda *_, **__: nullcontext()
+    AsyncResult.get = _without_race(AsyncResult.get)
+
+
+def _without_race(get):
+    """Closes a race of the caller, for which Celery reruns the tests of failing chords.
+
+    `get` raises the error of a failed header task. If the whole chord fails between its reading the header
+    and the body, it raises the body's ChordError instead, on any worker. A second call rereads the header.
+    """
+
+    def wrapper(*args, **kwargs):
+        try:
+            return get(*args, **kwargs)
+        except ChordError:
+            return get(*args, **kwargs)
+
+    return wrapper
+
+
+def pytest_collection_finish():
+    """Replaces the two helpers that need the remote control of Celery's worker."""
+    if PART["worker"] == "chronosd":
+        Manager.wait_until_idle = _wait_until_idle
+        sys.modules["t.integration.test_canvas"].assert_ping = _assert_ping
+
+
+def _assert_ping(manager):
+    """Some tests begin with `inspect().ping()`. A task shows just as well that there is a worker."""
+    assert manager.app.send_task("celery.ping").get(timeout=LONG_S) == "pong"
+
+
+def _wait_until_idle(_manager):
+    """Separates the tests. Celery's own method needs `purge` and `inspect`."""
+    with Inspector.from_config("chronos.yaml") as inspector:
+        wait_until(lambda: (stats := inspector.queue_stats("celery")).pending + stats.active == 0)
+
+
+def _name(node_id):
+    return node_id.partition("::")[2]
+
+
+def pytest_collection_modifyitems(items):
+    """Keeps this part's share. A name in ``left_out`` covers all parameters of its test."""
+    left_out = set(PART["left_out"])
+    names = {item: _name(item.nodeid).partition("[")[0] for item in items}
+    if unknown := {*left_out, LONGEST} - set(names.values()):
+        raise pytest.UsageError(f"not among Celery's tests: {sorted(unknown)}")
+    others = [item for item in items if names[item] not in {*left_out, LONGEST}]
+    shares = [others[index :: PART["count"] - 1] for index in range(PART["count"] - 1)]
+    shares.append([item for item in items if names[item] == LONGEST])
+    items[:] = shares[PART["index"]]
+
+
+def pytest_terminal_summary(terminalreporter):
+    outcomes = {
+        _name(report.nodeid): outcome
+        for outcome in ("passed", "skipped", "xfailed", "xpassed", "failed", "error")  # the later one counts
+        for report in terminalreporter.stats.get(outcome, ())
+    }
+    Path("outcomes.json").write_text(json.dumps(outcomes))
