@@ -45,6 +45,11 @@ IDLE_S = 60
 """Long enough to include the maintenance that runs once a minute."""
 
 
+def write_metadata(folder):
+    """For PYTHONPATH: the environments do not install chronosd itself, and a daemon asks for its version."""
+    (folder / "chronosd.egg-info").write_text(f"Name: chronosd\nVersion: {_PROJECT['version']}\n")
+
+
 class Application(ExitStack):
     """The application of one queue, such as `huey` or `huey hiredis`, on a fresh server."""
 
@@ -57,8 +62,7 @@ class Application(ExitStack):
         port = self.enter_context(server(self._folder, aof=aof))
         self.redis = self.enter_context(redis.Redis("127.0.0.1", port))
         self.server_pid = self.redis.info("server")["process_id"]
-        # the environment does not install chronosd itself, and a daemon asks for its version
-        (self._folder / "chronosd.egg-info").write_text(f"Name: chronosd\nVersion: {_PROJECT['version']}\n")
+        write_metadata(self._folder)
         self._env = {key: value for key, value in os.environ.items() if not key.startswith("CHRONOSD_")}
         self._env |= dict.fromkeys(["PEERS_URL", "CHRONOSD_REDIS_URL"], f"redis://127.0.0.1:{port}/0")
         self._env |= {

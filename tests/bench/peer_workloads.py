@@ -18,6 +18,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import psutil
+import redis
 
 from tests.bench.latency_relay import delayed
 from tests.bench.peer_setup import LIMIT_S, OURS, end, heavy_libraries, interpreter, server
@@ -43,7 +44,10 @@ class Trial(ExitStack):
         self._command = [python or interpreter(queue), "-c", program]
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
         self._port = self.enter_context(server(self.folder, aof=aof))
-        self._env = os.environ | {
+        # these would lead a producer or a worker to another server
+        foreign = ("CELERY_", "CHRONOSD_CONFIG", "CHRONOSD_REDIS_URL")
+        self._env = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
+        self._env |= {
             "PEERS_SHAPE": json.dumps(asdict(shape)),
             "PEERS_PORT": str(self._port),
             "RUNTIME_DIRECTORY": str(self.folder / "run"),
@@ -85,6 +89,10 @@ class Trial(ExitStack):
     def stop(self):
         while self.parents:
             end(self.parents.pop())
+
+    def server_pid(self):
+        with redis.Redis("127.0.0.1", self._port) as client:
+            return client.info("server")["process_id"]
 
     def pss_mib(self):
         """The memory of all workers that were started, with their parents and children."""

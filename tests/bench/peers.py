@@ -4,8 +4,9 @@
     python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
     python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
-`--work` runs a workload of peer_workloads.py or peer_defaults.py, or one of peer_costs.py.
-`--work defaults` runs all of peer_defaults.py. Without `--work`, one worker runs empty tasks.
+`--work` runs a workload of peer_workloads.py, peer_defaults.py, peer_celery.py or peer_costs.py.
+`--work defaults` runs all of peer_defaults.py, and `--work celery` all of peer_celery.py. Without `--work`,
+one worker runs empty tasks.
 
 In each round every queue in turn, chronosd first, gets a fresh server with the same settings, its tasks by
 the fastest way its public interface has, then one worker. Tasks are counted by their handlers in a shared
@@ -32,21 +33,26 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.bench import peer_costs, peer_defaults, peer_workloads
+from tests.bench import peer_celery, peer_costs, peer_defaults, peer_workloads
 from tests.bench.peer_setup import CODE, LIMIT_S, OURS, PEERS, command, end, server
 
 _POLL_S = 0.002
 # workload: the function that measures it, and the peers that take part
 _WORK = {
-    name: (partial(module.measure, name), peer_workloads.RIVALS)
-    for module in (peer_defaults, peer_workloads)
+    name: (partial(module.measure, name), module.RIVALS)
+    for module in (peer_defaults, peer_workloads, peer_celery)
     for name in module.WORKLOADS
 } | {
     "producer": (peer_costs.producer, peer_costs.PRODUCERS),
     "stored": (peer_costs.stored, peer_costs.PRODUCERS),
     "idle": (peer_costs.idle, tuple(peer_costs.IDLE_QUEUES)[1:]),
 }
-_SETS = {"defaults": peer_defaults.WORKLOADS, "all": _WORK}
+_SETS = {"defaults": peer_defaults.WORKLOADS, "celery": peer_celery.WORKLOADS, "all": _WORK}
+# option: the workloads that take it
+_OPTIONS = {
+    "scale": [*peer_defaults.WORKLOADS, *peer_celery.WORKLOADS],
+    "baseline": [*peer_defaults.WORKLOADS],
+}
 
 
 @dataclass
@@ -114,8 +120,8 @@ def main() -> int:
     )
     parser.add_argument("peers", nargs="*", help=f"of {', '.join(list(PEERS)[1:])}; by default all")
     parser.add_argument("--work", action="append", choices=[*_WORK, *_SETS])
-    parser.add_argument("--scale", type=float, help="multiplies the tasks of the workloads of `defaults`")
-    parser.add_argument("--baseline", help="the Python of another chronosd, which those workloads also run")
+    parser.add_argument("--scale", type=float, help="multiplies the tasks of `defaults` and `celery`")
+    parser.add_argument("--baseline", help="the Python of another chronosd, which `defaults` also runs")
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
@@ -123,16 +129,17 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     chosen = {name: _WORK[name] for word in args.work or () for name in _SETS.get(word, [word])}
-    of_defaults = {name: value for name in ("scale", "baseline") if (value := getattr(args, name))}
-    if of_defaults and not (chosen and chosen.keys() <= peer_defaults.WORKLOADS.keys()):
-        parser.error(f"--scale and --baseline apply only to {', '.join(peer_defaults.WORKLOADS)}")
+    given = {name: value for name in _OPTIONS if (value := getattr(args, name))}
+    for name in given:
+        if not (chosen and chosen.keys() <= set(_OPTIONS[name])):
+            parser.error(f"--{name} applies only to {', '.join(_OPTIONS[name])}")
     if chosen:
         if args.tasks or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks and concurrency")
         for name, (_, rivals) in chosen.items():
             if not set(args.peers) <= {OURS, *rivals}:
                 parser.error(f"the workload {name} runs on {', '.join(rivals)}")
-        options = {"aof": args.aof, **of_defaults}
+        options = {"aof": args.aof, **given}
         found = {
             name: measure(args.peers, args.repeat or (7 if name == "producer" else 1), **options)
             for name, (measure, _) in chosen.items()

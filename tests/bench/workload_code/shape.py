@@ -23,3 +23,7 @@ class Shape:
     is_async: bool = False
     """Queues that are built on asyncio get an async handler."""
     preload: bool = False
+    worker: str = ""
+    """For unchanged_app.py: `chronosd` or `celery`, followed by keys or flags as `name=value`."""
+    stores_results: bool = False
+    """For unchanged_app.py: the server is also Celery's result backend."""

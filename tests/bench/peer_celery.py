@@ -1,0 +1,107 @@
+"""One Celery application on chronosd and on Celery's worker: `python -m tests.bench.peers --work celery`.
+
+Both run workload_code/unchanged_app.py in the same environment, which has only Celery, its Redis transport
+and chronosd's dependencies. Both have their defaults, except for the options in a row's name, and start with
+all tasks waiting. The server is the broker and, except in `celery-empty`, also the result backend.
+
+    tasks_per_s      after a warm-up, until nine tenths of the tasks have ended or for MEASURE_S
+    workers_cpu_us   the CPU time of all the worker's processes for each task, in that period
+    total_cpu_us     the same, with the server's CPU time
+    memory_mib       the PSS of all the worker's processes at the end of that period
+    delay_cpu_us     the producer's CPU time for each call of `delay`; omitted for waiting tasks
+"""
+
+import sys
+import tempfile
+import time
+from collections import defaultdict, namedtuple
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+import chronosd
+from chronosd.cli.bench.lab import cpu_s
+from tests.bench.peer_costs import PACKAGES, write_metadata
+from tests.bench.peer_setup import OURS, environment
+from tests.bench.peer_workloads import CODE, MEASURE_S, Trial, medians
+from tests.bench.workload_code.shape import RECORD, Shape
+
+RIVALS = ("celery",)
+_THREADS = "celery pool=threads concurrency=128"
+_ON_DEFAULTS = (OURS, "celery")
+_WAITING = Shape(tasks=10_000, wait_s=0.05, stores_results=True)
+
+# name: (shape, workers); ratios are those of the first worker to the others
+WORKLOADS = {
+    "celery-empty": (Shape(tasks=10_000), _ON_DEFAULTS),
+    "celery-results": (Shape(tasks=6_000, stores_results=True), _ON_DEFAULTS),
+    "celery-computing": (Shape(tasks=2_000, compute_s=0.005, stores_results=True), _ON_DEFAULTS),
+    "celery-waiting": (replace(_WAITING, tasks=300), _ON_DEFAULTS),
+    "celery-waiting-auto": (
+        _WAITING,
+        (f"{OURS} concurrency=auto", "celery", _THREADS, f"{_THREADS} prefetch-multiplier=64"),
+    ),
+}
+
+Sample = namedtuple("Sample", "at ended workers_cpu_s server_cpu_s")
+
+
+def ended(trial):
+    return sum(bool(record[-1]) for record in RECORD.iter_unpack((trial.folder / "records").read_bytes()))
+
+
+def sample(trial, server_pid):
+    parent = psutil.Process(trial.parent.pid)
+    pids = [process.pid for process in [parent, *parent.children(recursive=True)]]
+    workers_s, server_s = cpu_s(pids), cpu_s([server_pid])
+    return Sample(time.monotonic(), ended(trial), workers_s, server_s)
+
+
+def backlog(trial):
+    tasks, server_pid = trial.shape.tasks, trial.server_pid()
+    delay_s = float(trial.call("enqueue"))
+    trial.start()
+    trial.wait(lambda: ended(trial))
+    warm_at = time.monotonic() + MEASURE_S / 5  # a slow worker would need long for its first tenth
+    trial.wait(lambda: ended(trial) >= tasks * 0.1 or time.monotonic() > warm_at)
+    first = sample(trial, server_pid)
+    trial.wait(lambda: ended(trial) >= tasks * 0.9 or time.monotonic() > first.at + MEASURE_S)
+    last = sample(trial, server_pid)
+    if last.ended == tasks:
+        print("the backlog ended before the measurement, so the rate is too low", file=sys.stderr)
+    seconds, count, workers_s, server_s = (now - then for now, then in zip(last, first, strict=True))
+    if not count:
+        raise RuntimeError("no task ended during the measurement; raise --scale")
+    figures = {
+        "tasks_per_s": count / seconds,
+        "workers_cpu_us": workers_s / count * 1e6,
+        "total_cpu_us": (workers_s + server_s) / count * 1e6,
+        "memory_mib": trial.pss_mib(),
+    }
+    return figures if trial.shape.wait_s else figures | {"delay_cpu_us": delay_s * 1e6}
+
+
+def run_trial(shape, *, aof):
+    python = environment("plain-chronosd-celery", [*PACKAGES[OURS], *PACKAGES["celery"]])
+    with tempfile.TemporaryDirectory(prefix="peers-") as metadata:
+        write_metadata(Path(metadata))
+        path = [CODE, Path(chronosd.__file__).parents[1], metadata]
+        with Trial("unchanged", shape, path, aof=aof, python=python) as trial:
+            (trial.folder / "records").write_bytes(bytes(RECORD.size * shape.tasks))
+            return backlog(trial)
+
+
+def measure(workload, peers, repeat, *, aof, scale=1):
+    """{figure: {worker: median}} of rounds in which the workers take turns."""
+    shape, workers = WORKLOADS[workload]
+    shape = replace(shape, tasks=max(round(shape.tasks * scale), 20))
+    rounds = defaultdict(lambda: defaultdict(list))
+    for name in workers * repeat:
+        if name.split()[0] in (OURS, *(peers or RIVALS)):
+            figures = run_trial(replace(shape, worker=name), aof=aof)
+            for figure, value in figures.items():
+                rounds[figure][name].append(value)
+            line = ", ".join(f"{figure} {value:,.1f}" for figure, value in figures.items())
+            print(f"{workload}, {name}: {line}", file=sys.stderr, flush=True)
+    return medians(rounds)
