@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
 _NEVER_SENT = {
-    "heartbeat_sent": "use /livez or `chronosd status` as the health check",
+    "heartbeat_sent": "use /livez as the health check",
     "task_rejected": "use `on_dead_letter`",
     "task_unknown": "use `on_dead_letter`",
     "worker_shutdown": "use worker_process_shutdown",

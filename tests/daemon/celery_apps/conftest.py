@@ -6,6 +6,7 @@ import pytest
 from chronosd import Inspector
 from tests.support.apps.celery_project import CeleryProject
 from tests.support.processes import OF_THE_SESSION
+from tests.support.waiting import LONG_S
 
 
 @pytest.fixture
@@ -33,5 +34,5 @@ def running(tmp_path_factory, server):
 
 @pytest.fixture
 def tasks(running):
-    with Inspector(running.redis_url, namespace=running.namespace) as inspector:
+    with Inspector(running.redis_url, namespace=running.namespace, timeout=LONG_S) as inspector:
         yield inspector

@@ -109,7 +109,7 @@ def test_native_handlers_are_told_which_pool_to_add(project, queue):
 
 def test_an_in_process_worker_refuses_the_key(project):
     worker = Worker.from_config(project().config_path)
-    with pytest.raises(ConfigError, match="needs the processes of `chronosd run`"), worker:
+    with pytest.raises(ConfigError, match="needs a daemon"), worker:
         pass
 
 

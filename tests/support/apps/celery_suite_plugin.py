@@ -54,7 +54,7 @@ def _assert_ping(manager):
 
 def _wait_until_idle(_manager):
     """Separates the tests. Celery's own method needs `purge` and `inspect`."""
-    with Inspector.from_config("chronos.yaml") as inspector:
+    with Inspector.from_config("chronos.yaml", timeout=LONG_S) as inspector:
         wait_until(lambda: (stats := inspector.queue_stats("celery")).pending + stats.active == 0)
 
 

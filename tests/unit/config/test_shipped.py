@@ -68,7 +68,7 @@ def test_the_shipped_json_schema_is_current() -> None:
 def test_the_json_schema_explains_every_key_and_knows_the_short_forms() -> None:
     schema = json_schema.json_schema()
     assert schema["required"] == ["queues"]
-    assert schema["anyOf"] == [{"required": ["handlers"]}, {"required": ["django"]}]
+    assert schema["anyOf"] == [{"required": [key]} for key in ("handlers", "django", "celery")]
     sections = [schema, *schema["$defs"].values()]
     for section in sections:
         assert section["additionalProperties"] is False
