@@ -36,6 +36,7 @@ class CeleryAdapter:
     def __init__(self, app: Any, config: Config) -> None:
         if not isinstance(app, Celery):
             raise HandlerError(f"must be a Celery application (got {type(app).__name__})")
+        config = config.with_all_pools()  # a worker's has only its own pool
         self.app = app
         self.hostname: str = default_nodename(None)
         self.concurrency = config.workers
