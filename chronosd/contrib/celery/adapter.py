@@ -15,15 +15,19 @@ from celery.utils.log import task_logger
 from celery.utils.nodenames import default_nodename
 from kombu.serialization import prepare_accept_content
 
+from chronosd import log
 from chronosd.config.pools import pool_of, pools_of
-from chronosd.contrib.celery import attempt, findings
+from chronosd.contrib.celery import attempt, findings, outages, reprs
 from chronosd.errors import HandlerError
 from chronosd.handlers.kind import Declaration, Kind
 
 if TYPE_CHECKING:
+    from chronosd.client.client import Client
     from chronosd.config.schema import Config
 
 _NO_LIMIT = "365d"
+
+_log = log.get_logger("chronosd.worker")
 
 
 class CeleryAdapter:
@@ -44,10 +48,12 @@ class CeleryAdapter:
         self._config = config
         self._worker = attempt.WorkerContext(self.hostname, (), config.max_crashes)
         self._has_own_logging = False
+        self._imported: set[str] = set()
 
     def declarations(self) -> list[Declaration]:
         self.app.loader.init_worker()
         trace.setup_worker_optimizations(self.app, self.hostname)  # also makes it the app of all threads
+        self._imported = set(self.app.tasks)
         tasks = sorted(self.app.tasks.values(), key=lambda task: (findings.is_built_in(task), task.name))
         return [self._declare(task) for task in tasks if not findings.has_own_strategy(task)]
 
@@ -89,16 +95,23 @@ class CeleryAdapter:
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)
         signals.worker_ready.send(sender=self)
 
-    def start_worker(self, config: Config, is_draining: Callable[[], bool]) -> None:
+    def start_worker(
+        self, config: Config, is_draining: Callable[[], bool], new_client: Callable[[float], Client]
+    ) -> None:
         """Does what a process of Celery's pool does. Receivers open connections for this thread."""
         is_prefork = pool_of(config).uses_main_thread
         self.pool_cls = _pool_name(is_prefork)
         self._worker.is_draining = is_draining
         self._worker.accept = prepare_accept_content(self.app.conf.accept_content)
+        outages.use(new_client(outages.PATIENCE_S))
+        reprs.install()
         _state._set_task_join_will_block(is_prefork)  # `get` in a task raises, since it could deadlock
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
         self._build_tracers()  # only now: Sentry replaces `build_tracer`, and may be set up by that signal
+        if late := sorted(self.app.tasks.keys() - self._imported):
+            warning = f"tasks that a signal registers are not run: {', '.join(late)}; register them on import"
+            _log.warning("adapter warning", warning=warning)
         atexit.register(
             signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0
         )

@@ -145,8 +145,9 @@ def _of_worker(app: Celery, config: Config) -> Iterator[str]:
             yield f"the signal {name} is never sent; {advice}"
     if signals.worker_ready.receivers and not config.preload:
         yield "without `preload`, each new worker sends the signal worker_ready"
-    if app.steps["worker"] or app.steps["consumer"]:
-        yield "bootsteps are not run; use worker_process_init or `lifespan`"
+    if steps := {*app.steps["worker"], *app.steps["consumer"]}:
+        names = sorted(getattr(step, "__name__", str(step)) for step in steps)
+        yield f"bootsteps are not run: {_some(names)}; do their work in worker_process_init or `lifespan`"
     for task in filter(has_own_strategy, app.tasks.values()):
         yield f"{task.name} has its own Strategy, and is not run; keep `celery worker` and its broker for it"
 

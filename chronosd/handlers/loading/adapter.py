@@ -8,7 +8,7 @@ and :mod:`chronosd.values.opaque` for the library's messages.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from chronosd.handlers.kind import Declaration
 
@@ -34,5 +34,11 @@ class Adapter(Protocol):
     def start(self) -> None:
         """Called after the imports, in a template or a worker, but not in a check."""
 
-    def start_worker(self, config: Config, is_draining: Callable[[], bool]) -> None:
-        """Called in the main thread of each worker before its lifespan, with its pool's configuration."""
+    def start_worker(
+        self, config: Config, is_draining: Callable[[], bool], new_client: Callable[[float], Any]
+    ) -> None:
+        """Called in the main thread of each worker before its lifespan, with its pool's configuration.
+
+        Args:
+            new_client: makes a `chronosd.Client` of the worker's server, with a timeout in seconds.
+        """

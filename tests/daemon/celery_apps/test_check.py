@@ -29,6 +29,7 @@ def test_it_lists_the_tasks_and_the_changed_defaults_and_sends_no_signal(project
     changed = re.findall(r"`(\w+): (\w+)`", report["meaning"]["celery"])
     expected = {"workers": "auto", "concurrency": "1", "shutdown_timeout": "1d", "max_payload": "32MiB"}
     assert dict(changed) == expected
+    assert "requeued" not in report["meaning"]["stopping"]
     assert one.ledger.entries() == []
 
 
@@ -83,7 +84,7 @@ def test_what_the_application_does_not_get_is_a_warning(project):
         "worker_max_tasks_per_child is ignored; set `recycle`",
         "worker_shutting_down is never sent",
         "each new worker sends the signal worker_ready",
-        "bootsteps are not run",
+        "bootsteps are not run: Step;",
         "shop.batched has its own Strategy",
     ]
     assert len(report["warnings"]) == len(expected)

@@ -4,10 +4,12 @@ import json
 import os
 import random
 import signal
+import time
 from contextlib import suppress
 
 import pytest
 
+from chronosd.client.draft import DEFAULT_TIMEOUT_S
 from tests.support.apps.django_project import manage, write_project
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
@@ -109,6 +111,16 @@ def test_a_stop_that_interrupts_tasks_repeats_only_those_with_acks_late(project)
     assert [one.ledger.starts()[task_id] for task_id in ids] == [1, 2]
 
 
+def test_terminate_ends_a_task_that_holds_up_a_stop(project):
+    one = project(workers=1, shutdown_timeout="1d").start()
+    task_id = one.script("found = started(hold.delay('never')).id")
+    one.send(signal.SIGTERM)
+    wait_until(lambda: one.log_records("waiting for tasks"))
+    one.script(f"app.control.revoke({task_id!r}, terminate=True)")
+    assert one.wait() == 0
+    assert one.notes("task_revoked", task_id) == ["terminated"]
+
+
 def test_a_shutdown_receiver_that_hangs_does_not_hold_up_a_stop(project):
     more = "signals.worker_process_shutdown.connect(lambda **_: time.sleep(3600), weak=False)"
     assert project(more=more, workers=1).start().stop() == 0
@@ -135,6 +147,30 @@ def test_a_task_whose_start_meets_an_outage_runs_once_afterwards(project, proxy,
     proxy.mode = "pass"
     assert one.script(f"found = outcome(app.AsyncResult({task_id!r}))") == ["SUCCESS", None]
     assert one.ledger.starts()[task_id] == 1
+
+
+@pytest.mark.parametrize("mode", ["mute", "refuse"])
+def test_a_chain_continues_after_an_outage_at_the_end_of_a_task(project, proxy, redis_url, mode):
+    one = project(redis_url=proxy.url, backend_url=redis_url, workers=1).start()
+    task_id = one.script("found = (hold.s('is down') | record.s()).delay().id")
+    wait_until(one.ledger.starts)
+    proxy.mode = mode
+    (one.directory / "is down").touch()
+    time.sleep(DEFAULT_TIMEOUT_S + 1)  # the outage
+    proxy.mode = "pass"
+    assert one.script(f"found = outcome(app.AsyncResult({task_id!r}))") == ["SUCCESS", None]
+    assert one.ledger.starts()[task_id] == 1
+    assert not one.ledger.entries("task_failure")
+
+
+def test_a_task_that_a_signal_registers_is_named_in_the_log(project):
+    more = """
+        @signals.worker_init.connect
+        def register(**_):
+            app.task(name="latecomer")(look_up)
+    """
+    (warning,) = project(more=more, workers=1).start().log_records("adapter warning")
+    assert "latecomer" in warning["warning"]
 
 
 def test_celery_beat_stays_as_a_producer(project):

@@ -301,3 +301,42 @@ def test_revoke_finds_the_application_in_another_thread(running):
         found = result.state
     """)
     assert found == "REVOKED"
+
+
+def test_terminate_ends_the_result_of_a_task_that_has_to_be_killed(running, tasks):
+    task_id, state = running.script("""
+        result = unstoppable.apply_async(time_limit=3600)
+        until(lambda: any(entry.id == result.id for entry in ledger.entries("unstoppable")))
+        result.revoke(terminate=True)
+        found = [result.id, result.state]
+    """)
+    assert state == "REVOKED"
+    assert archived(tasks, task_id).message.last_err == "cancelled"
+
+
+# -- hidden arguments -----------------------------------------------------------------------------------
+
+
+def test_hidden_arguments_stay_hidden_in_retries_and_in_the_log(project, inspector):
+    more = """
+        @app.task(autoretry_for=(KeyError,), max_retries=1, default_retry_delay=0)
+        def logs_in(password, token):
+            look_up("session")
+
+        @app.task(bind=True)
+        def pages(self, number):
+            raise self.retry((2,), countdown=0) if number == 1 else KeyError
+    """
+    one = project(more=more).start()
+    one.script("""
+        logs_in.apply_async(("s3cret",), {"token": "s3cret"}, argsrepr="(***)", kwargsrepr="{***}")
+        pages.delay(1)
+    """)
+    wait_until(lambda: inspector.queue_stats("celery").archived == 2)
+    assert {task.kind: task.args for task in inspector.list_tasks("celery", "archived").tasks} == {
+        "shop.logs_in": {"args": "(***)", "kwargs": "{***}"},
+        "shop.pages": {"args": "(2,)", "kwargs": "{}"},
+    }
+    assert one.stop() == 0
+    assert "raised unexpected" in one.log_text()
+    assert "s3cret" not in one.log_text()

@@ -74,6 +74,22 @@ def test_a_server_that_is_down_is_an_operational_error_also_for_health_checks(pr
     assert [error.partition(":")[0] for error in found] == ["OperationalError"] * 2
 
 
+def test_the_memory_broker_of_a_test_suite_sends_nothing_to_the_real_server(project, inspector):
+    error, recorded = project(settings={"broker_url": "memory://"}).script("""
+        from chronosd import connect
+        from chronosd.testing import RecordingClient
+        error = error_of(add.delay, 1, 1)
+        with connect(RecordingClient()) as client:
+            add.delay(1, 1)
+        found = [error, len(client.enqueued)]
+    """)
+    assert inspector.queue_stats("celery").pending == 0
+    assert ("broker_transport = None" in error, recorded) == (True, 1)
+    settings = {"broker_url": "memory://", "broker_transport": None}
+    assert project(settings=settings).script("found = error_of(add.delay, 1, 1)") is None
+    assert inspector.queue_stats("celery").pending == 0
+
+
 @pytest.mark.parametrize(("broker_url", "priority"), [("redis://old/0", -3), ("amqp://old//", 3)])
 def test_options_become_those_of_the_task(project, inspector, broker_url, priority):
     one = project(settings={"broker_url": broker_url, "task_send_sent_event": True})

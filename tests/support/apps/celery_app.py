@@ -135,10 +135,11 @@ def hold_late(self, file):
     return "released"
 
 
-@app.task(time_limit=0.3)
-def unstoppable():
+@app.task(bind=True, time_limit=0.3)
+def unstoppable(self):
     while True:
         try:
+            note("unstoppable", self.request.id)
             time.sleep(60)
         except BaseException:
             continue
