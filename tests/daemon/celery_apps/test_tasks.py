@@ -32,7 +32,6 @@ calls = {
     "broken chord": lambda: chord([add.s(1, 1), fail_unless.s("absent")])(total.s()),
     "map": lambda: total.map([[1, 2], [3]]).delay(),
     "killed": lambda: crash.delay(1),
-    "sys.exit": lambda: exits.delay(),
 }
 found = {name: outcome(call()) for name, call in calls.items()}
 """
@@ -62,7 +61,6 @@ OUTCOMES = {
     "broken chord": ["FAILURE", "ChordError"],
     "map": ["SUCCESS", [3, 3]],
     "killed": ["FAILURE", "WorkerLostError"],
-    "sys.exit": ["FAILURE", "WorkerLostError"],
 }
 
 
@@ -87,6 +85,11 @@ def test_celery_s_own_worker_ends_the_scenarios_in_the_same_way(project, proxy):
     one = project(settings={"broker_url": proxy.url, "broker_transport": None})
     with one.celery_worker():
         assert one.script(SCENARIOS) == OUTCOMES
+
+
+def test_sys_exit_counts_as_a_lost_worker(running):
+    """Not among the scenarios: with billiard 4.3, the worker of Celery 5.3 leaves this result pending."""
+    assert running.script("found = outcome(exits.delay())") == ["FAILURE", "WorkerLostError"]
 
 
 def test_a_dead_letter_has_the_task_s_stack_and_a_rerun_continues_its_chain(running, tasks, tmp_path):
