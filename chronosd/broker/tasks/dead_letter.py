@@ -39,7 +39,6 @@ from chronosd.broker.tasks.finish import (
 from chronosd.broker.tasks.options import NO_OPTIONS, Declared, TaskOptions
 from chronosd.errors import MessageError
 from chronosd.task import State
-from chronosd.values.opaque import without_opaque
 from chronosd.values.payload import decode_args, go_escapes
 from chronosd.wording import printable
 
@@ -196,7 +195,9 @@ class DeadLetters:
 
 def _embedded(payload: bytes) -> orjson.Fragment | None:
     """The arguments of a dead letter, unless they would keep its description from being read."""
-    from pydantic_core import from_json  # clients import this module, and few need pydantic
+    from pydantic_core import from_json  # clients import this module, and few need these two
+
+    from chronosd.values.opaque import without_opaque
 
     if len(payload) > MAX_ARGS_BYTES:
         return None

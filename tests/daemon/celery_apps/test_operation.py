@@ -126,6 +126,26 @@ def test_a_shutdown_receiver_that_hangs_does_not_hold_up_a_stop(project):
     assert project(more=more, workers=1).start().stop() == 0
 
 
+@pytest.mark.slow  # it waits for the usual shutdown_timeout
+def test_the_long_stop_applies_neither_to_a_stuck_thread_nor_to_a_lifespan_that_hangs(project, namespace):
+    more = """
+        import asyncio, contextlib
+
+        @contextlib.asynccontextmanager
+        async def lifespan():
+            yield
+            await asyncio.sleep(3600)
+    """
+    reloaded = project(more=more, lifespan="shop:lifespan", workers=1, namespace=f"{namespace}-other").start()
+    (old_worker,) = reloaded.worker_pids()
+    assert reloaded.run_command("reload", "--wait").returncode == 0
+
+    threaded = project(workers=1, concurrency=4, kill_grace="300ms").start()
+    found = threaded.script("started(hold.delay('never')); found = outcome(unstoppable.delay())")
+    assert found == ["FAILURE", "WorkerLostError"]
+    wait_until(lambda: old_worker not in reloaded.worker_pids())
+
+
 def test_a_task_whose_start_meets_an_outage_runs_once_afterwards(project, proxy, redis_url):
     more = """
         from celery.worker.request import Request
