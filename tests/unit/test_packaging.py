@@ -1,5 +1,7 @@
-"""The wheel that pip builds from a checkout."""
+"""The sdist and the wheel that are built from a checkout."""
 
+import email
+import re
 import shutil
 import subprocess
 import sys
@@ -9,6 +11,7 @@ import zipfile
 import pytest
 from packaging.version import Version
 
+from chronosd.cli.files import FILES
 from tests.releases import RELEASES
 from tests.releases.surface import recorded
 from tests.support.daemons.daemon import ROOT
@@ -23,21 +26,85 @@ def test_pip_sees_a_newer_version_than_the_release(release):
     assert Version(PYPROJECT["project"]["version"]) > Version(version)
 
 
-@pytest.mark.integration
-def test_the_wheel_has_every_file_of_the_packages_and_none_of_an_earlier_build(tmp_path):
-    for package in ("chronosd", "handlers_example"):
-        shutil.copytree(
-            ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__", ".*")
-        )
-    sources = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
+@pytest.fixture
+def checkout(tmp_path):
+    """A copy of what a build reads."""
+    copy = tmp_path / "checkout"
+    for folder in ("chronosd", "handlers_example", "config", "systemd", ".ci"):
+        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("__pycache__", ".*"))
     for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
-        shutil.copy(ROOT / name, tmp_path)
-    stale = tmp_path / "build/lib/chronosd/client.py"
-    stale.parent.mkdir(parents=True)
-    stale.touch()
+        shutil.copy(ROOT / name, copy)
+    return copy
 
-    build = f"from {PYPROJECT['build-system']['build-backend']} import build_wheel; build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True, timeout=LONG_S)
 
-    with zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))) as wheel:
-        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == sources
+def build(source, hook):
+    """Calls a hook of the build backend, as pip does, and returns the path of what it has made."""
+    (source / "dist").mkdir(exist_ok=True)
+    program = f"import {PYPROJECT['build-system']['build-backend']} as backend; print(backend.{hook}('dist'))"
+    name = subprocess.check_output([sys.executable, "-c", program], cwd=source, text=True, timeout=LONG_S)
+    return source / "dist" / name.strip()
+
+
+def metadata_of(checkout, address):
+    project = checkout / "pyproject.toml"
+    line = f'Documentation = "{address}"' if address else ""
+    text, count = re.subn(r"(?m)^(# )?Documentation = .*", line, project.read_text())
+    assert count == 1
+    project.write_text(text)
+    folder = build(checkout, "prepare_metadata_for_build_wheel")
+    return email.message_from_string((folder / "METADATA").read_text())
+
+
+@pytest.mark.integration
+def test_the_wheel_has_every_file_of_the_packages_and_none_of_an_earlier_build(checkout):
+    sources = {
+        str(path.relative_to(checkout))
+        for package in ("chronosd", "handlers_example")
+        for path in (checkout / package).rglob("*")
+        if path.is_file()
+    }
+    supplied = {f"chronosd/supplied/{file.path}" for file in FILES.values()}
+    for unwanted in ("build/lib/chronosd/client.py", "config/.chronosd/appendonly.aof"):
+        (checkout / unwanted).parent.mkdir(parents=True)
+        (checkout / unwanted).touch()
+
+    with zipfile.ZipFile(build(checkout, "build_wheel")) as wheel:
+        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == sources | supplied
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+def test_a_wheel_from_the_sdist_prints_the_supplied_files_without_a_checkout(checkout, tmp_path):
+    subprocess.run(["tar", "-xzf", build(checkout, "build_sdist")], cwd=tmp_path, check=True)
+    (unpacked,) = tmp_path.glob("chronosd-*")
+    installed = tmp_path / "site-packages"
+    shutil.unpack_archive(build(unpacked, "build_wheel"), installed, "zip")
+    shutil.rmtree(unpacked)
+    shutil.rmtree(checkout)
+
+    for name, file in FILES.items():
+        command = [sys.executable, "-m", "chronosd", "files", name]  # -m prefers the current directory
+        assert (
+            subprocess.check_output(command, cwd=installed, timeout=LONG_S) == (ROOT / file.path).read_bytes()
+        )
+
+
+@pytest.mark.integration
+def test_the_metadata_and_the_links_on_pypi_follow_the_address(checkout):
+    metadata = metadata_of(checkout, "https://docs.example/chronosd")
+    assert metadata.get_all("Project-URL") == ["Documentation, https://docs.example/chronosd"]
+    links = set(re.findall(r"\]\((.*?)\)", metadata.get_payload()))
+    assert all(link.startswith("https://docs.example/chronosd/") for link in links)
+    assert links >= {
+        "https://docs.example/chronosd/tutorial/",
+        "https://docs.example/chronosd/celery/#run-a-celery-application-unchanged",
+        "https://docs.example/chronosd/console.png",
+    }
+
+
+@pytest.mark.integration
+def test_without_an_address_pypi_gets_no_links(checkout):
+    metadata = metadata_of(checkout, None)
+    assert "Project-URL" not in metadata
+    assert "](" not in metadata.get_payload()
+    assert "| tutorial |" in metadata.get_payload()

@@ -1,0 +1,63 @@
+"""``chronosd files``: prints the files that are supplied for operators, such as the systemd unit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from chronosd.wording import did_you_mean
+
+_PACKAGE = Path(__file__).parent.parent
+
+
+class SuppliedFile(NamedTuple):
+    path: str
+    """In a checkout. pyproject.toml copies it into the wheel, to the same path below ``supplied/``."""
+    purpose: str
+
+    def read(self) -> bytes:
+        copies = _PACKAGE / "supplied"
+        root = copies if copies.is_dir() else _PACKAGE.parent  # an editable install runs in the checkout
+        return (root / self.path).read_bytes()
+
+
+FILES = {
+    "chronos.yaml": SuppliedFile("config/chronos.yaml", "every setting, with its default and a comment"),
+    "chronos.schema.json": SuppliedFile("config/chronos.schema.json", "its JSON Schema, for editors"),
+    "chronosd.service": SuppliedFile("systemd/chronosd.service", "the systemd unit"),
+    "chronosd@.service": SuppliedFile("systemd/chronosd@.service", "the unit for several daemons on a host"),
+    "chronosd.sysusers.conf": SuppliedFile("systemd/chronosd.sysusers.conf", "the service's user"),
+    "handlers.conf": SuppliedFile("systemd/chronosd.service.d/handlers.conf", "an example drop-in"),
+    "systemd-settings.md": SuppliedFile("systemd/README.md", "what each setting of the unit is for"),
+    "prometheus-rules.yaml": SuppliedFile("config/prometheus-rules.yaml", "alert rules for Prometheus"),
+    "grafana-dashboard.json": SuppliedFile("config/grafana-dashboard.json", "a dashboard for Grafana"),
+}
+
+
+def _complete(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    return [name for name in FILES if name.startswith(incomplete)]
+
+
+@click.command(short_help="Print a supplied file, such as the systemd unit.")
+@click.argument("name", required=False, shell_complete=_complete)
+def files(name: str | None) -> None:
+    """Prints the supplied file NAME. Without NAME, lists the files.
+
+    \b
+    Examples:
+      chronosd files
+      chronosd files prometheus-rules.yaml > chronosd-rules.yaml
+
+    Exit codes: 0 success; 1 no such file.
+    """
+    if name is None:
+        width = max(map(len, FILES))
+        for listed, file in FILES.items():
+            click.echo(f"{click.style(listed.ljust(width), bold=True)}  {file.purpose}")
+    elif name in FILES:
+        click.echo(FILES[name].read(), nl=False)
+    else:
+        hint = did_you_mean(name, FILES) or "; `chronosd files` lists them"
+        raise click.ClickException(f"no supplied file {name!r}{hint}")
