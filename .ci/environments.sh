@@ -56,7 +56,7 @@ import re, tomllib
 with open("pyproject.toml", "rb") as file:
     project = tomllib.load(file)["project"]
 extras = project["optional-dependencies"]
-allowed = sum((extras[name] for name in ("embedded", "web", "test", "frameworks")), project["dependencies"])
+allowed = sum((extras[name] for name in ("embedded", "web", "test", "databases", "frameworks")), project["dependencies"])
 for line in allowed:
     print(re.sub(r"\[.*?\]", "", line).replace(">=", "=="))  # pip rejects extras in a constraint
 LOWEST
@@ -67,7 +67,7 @@ install_one() { # NAME
     newest) make_venv "$work/newest" "$newest_version" "${pins[@]}" '.[embedded,web,test]' ;;
     extras)
         is_installed newest
-        step "$work/newest/bin/pip" install -q "${pins[@]}" '.[browser,databases,frameworks,pyright]'
+        step "$work/newest/bin/pip" install -q "${pins[@]}" '.[browser,databases,frameworks,pyright,site]'
         ;;
     oldest)
         lowest_versions >"$work/lowest.txt"

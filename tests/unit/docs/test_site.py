@@ -1,0 +1,133 @@
+"""The manual as a static site, built by .site/build.py."""
+
+import functools
+import html
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from markdown_it import MarkdownIt
+
+from tests.support.daemons.daemon import ROOT
+from tests.support.interfaces.browser import expect
+from tests.support.manual.documents import DOCUMENTS
+from tests.support.waiting import LONG_S
+
+pytestmark = [pytest.mark.site, pytest.mark.integration]
+
+ORDER = re.findall(r"^\| \[([\w-]+)\]", DOCUMENTS["README"], re.MULTILINE)
+
+
+def build(checkout, directory):
+    command = [sys.executable, checkout / ".site/build.py", directory]
+    return subprocess.run(command, capture_output=True, text=True, timeout=LONG_S, check=False)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("site")
+    done = build(ROOT, directory)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return directory
+
+
+@pytest.fixture
+def url(site):
+    with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(QuietHandler, directory=site)) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+        thread.join()
+
+
+class QuietHandler(SimpleHTTPRequestHandler):
+    def log_message(self, *arguments):
+        pass
+
+
+def page_of(site, name):
+    return (site / ("" if name == "README" else name) / "index.html").read_text()
+
+
+def outline(markup):
+    """The words of a page, and the elements that give them a structure."""
+    markup = re.sub(r'<a class="headerlink".*?</a>', "", markup)
+    structure = r"</?(?:h\d|[ou]l|li|table|tr|t[dh]|pre|code|em|strong|img|blockquote)"
+    markup = re.sub(rf"({structure})\b[^>]*>", lambda tag: f" {html.escape(tag[1])} ", markup)
+    return html.unescape(re.sub(r"<[^>]*>", "", markup)).split()
+
+
+def test_the_site_reads_each_page_as_github_and_the_terminal_do(site):
+    """Zensical's Markdown is not CommonMark: it needs an empty line before a list, for example."""
+    commonmark = MarkdownIt("commonmark").enable("table")
+    for name, text in DOCUMENTS.items():
+        (article,) = re.findall(r"<article.*?</article>", page_of(site, name), re.DOTALL)
+        assert outline(article) == outline(commonmark.render(text)), name
+
+
+def test_next_leads_from_the_front_page_through_all_pages_in_the_order_of_the_readme(site):
+    for name, following in zip(["README", *ORDER[:-1]], ORDER, strict=True):
+        assert re.search(rf'<link rel="next" href="(\.\./|\./)?{following}/"', page_of(site, name)), name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("file", "target", "missing"),
+    [("chronosd/docs/flow.md", "absent.md", "page"), ("README.md", "chronosd/docs/flow.md#absent", "anchor")],
+)
+def test_a_broken_link_or_anchor_fails_the_build(tmp_path, file, target, missing):
+    for folder in (".site", "chronosd/docs"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    for name in ("README.md", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    with (tmp_path / file).open("a") as text:
+        text.write(f"\nSee [this]({target}).\n")
+
+    done = build(tmp_path, tmp_path / "site")
+    assert done.returncode != 0
+    assert f"{missing} does not exist" in done.stdout + done.stderr
+    assert not (tmp_path / "site").exists()
+
+
+@pytest.fixture
+def page(chromium, url):
+    """A tab that blocks requests to other hosts. The test fails if there was one."""
+    foreign = []
+
+    def block(route):
+        foreign.append(route.request.url)
+        route.abort()
+
+    with chromium.new_context() as context:
+        context.set_default_timeout(LONG_S * 1000)
+        context.route(lambda address: not address.startswith(url), block)
+        yield context.new_page()
+    assert foreign == []
+
+
+@pytest.mark.browser
+@pytest.mark.slow
+def test_a_reader_sees_the_picture_searches_and_follows_a_result(page, url):
+    page.goto(url)
+    assert page.locator("article img").evaluate("picture => picture.naturalWidth") > 0
+
+    page.locator(".md-search__button").click()
+    page.get_by_role("combobox").fill("dead letter")
+    page.locator("a[href*='retries/'][href$='#dead-letters']").click()
+    page.wait_for_url("**#dead-letters")
+    expect(page.locator("h2#dead-letters")).to_be_in_viewport()
+    expect(page.locator("article pre .k").first).to_be_attached()  # a highlighted keyword
+
+
+@pytest.mark.browser
+@pytest.mark.slow
+def test_pages_with_a_picture_code_and_wide_tables_fit_a_phone(page, url):
+    page.set_viewport_size({"width": 390, "height": 800})
+    for path in ("", "configuration/"):
+        page.goto(url + path)
+        assert page.evaluate("document.documentElement.scrollWidth") <= 390, path
