@@ -6,6 +6,7 @@ on:
   pull_request:
   schedule:
     - cron: "23 3 * * *"
+  workflow_call: # by release.yml
 
 permissions:
   contents: read
@@ -18,7 +19,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: ${{ fromJSON(github.event_name == 'schedule' && '["full", "long"]' || '[""]') }}
+        stages: >-
+          ${{ fromJSON(github.event_name == 'schedule' && '["full", "long"]'
+          || github.ref_type == 'tag' && '["full"]' || '[""]') }}
     env:
       # The nightly run tries the newest linters and test tools.
       CI_UNPINNED: ${{ github.event_name == 'schedule' && '1' || '' }}
