@@ -126,7 +126,7 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
     env = daemon(env=NOT_LINUX | {"RUNTIME_DIRECTORY": None, "XDG_RUNTIME_DIR": None}).environment
     prelude = f'chronosd() {{ {shlex.quote(sys.executable)} -m chronosd "$@"; }}\n'
     start, enqueue = [block.partition("activate\n")[2] for block in blocks("README", "sh")[2:4]]
-    _, program = blocks("README", "python")
+    _, program = blocks("README", "python", "Your first task")
     hello, log = tmp_path / "hello", tmp_path / "terminal"
 
     def second_terminal(*words):

@@ -153,8 +153,8 @@ def test_the_configurations_in_a_document_are_valid(
 def test_the_project_in_readme_greets(daemon: Callable[..., Daemon]) -> None:
     """README's own files, its command and its program, in an empty directory."""
     one = daemon(env={"CHRONOSD_SERVER": None})  # the extra's server, also with --server
-    (configuration,) = blocks("README", "yaml")
-    tasks, program = blocks("README", "python")
+    (configuration,) = blocks("README", "yaml", "Your first task")
+    tasks, program = blocks("README", "python", "Your first task")
     one.config_path.write_text(configuration)
     (one.directory / "tasks.py").write_text(tasks)
     one.start()
@@ -177,8 +177,10 @@ def test_the_routine_in_readme_reloads_and_reruns_the_task_of_a_killed_worker(
         return re.findall(r"napping in worker (\d+)", one.log_text())
 
     one = daemon()
-    one.config_path.write_text(blocks("README", "yaml")[0] + "shutdown_timeout: 0\nkill_grace: 100ms\n")
-    (one.directory / "tasks.py").write_text(blocks("README", "python")[0])
+    one.config_path.write_text(
+        blocks("README", "yaml", "Your first task")[0] + "shutdown_timeout: 0\nkill_grace: 100ms\n"
+    )
+    (one.directory / "tasks.py").write_text(blocks("README", "python", "Your first task")[0])
     one.start()
     (routine,) = (block for block in blocks("README", "sh") if "kill -HUP" in block)
     edit, status, hang_up, enqueue, kill = routine.rstrip().rsplit("\n", 4)

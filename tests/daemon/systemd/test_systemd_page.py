@@ -52,7 +52,7 @@ def replace_line(host: Machine, lines: str) -> None:
 
 
 def test_the_page_installs_the_extras_that_the_starter_project_needs():
-    assert "/pip install '.[embedded,web]'" in section("Install")[0]
+    assert ".whl)[embedded,web]" in section("Install")[0]
 
 
 def test_an_upgrade_installs_the_units_before_its_restart():
@@ -76,6 +76,8 @@ def test_from_init_to_a_task_that_another_user_enqueues(host):
     shell(host, "echo secret > /etc/credstore/redis-password")
     started = shell(host, start)
     assert "warning" not in started.stderr
+    (list_tasks,) = re.findall(r"`(sudo chronosd task ls.*?)`", DOCUMENTS["systemd"])
+    wait_until(lambda: re.search(r"completed.*greet|greet.*completed", shell(host, list_tasks).stdout))
 
     (as_another_user,) = section("Enqueue as another user")
     outside_the_group = shell(host, as_another_user.partition("\n")[2], check=False)

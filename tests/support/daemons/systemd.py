@@ -139,7 +139,7 @@ class Machine:
         (self.root / "usr/local/bin/sudo").chmod(0o755)
         lines = blocks("systemd", "sh")[0].splitlines()
         commands = [line for line in lines if not re.search(r" -m venv |/pip install ", line)]
-        self.run("sh", "-ec", "\n".join(["cd /opt/chronosd-source", *commands]))
+        self.run("sh", "-ec", "\n".join(commands))
 
     def run(
         self, *words: str, check: bool = True, timeout_s: float = LONG_S

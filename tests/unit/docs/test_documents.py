@@ -10,6 +10,7 @@ import click
 import pytest
 
 from chronosd.cli.commands import chronosd
+from chronosd.cli.files import FILES
 from chronosd.config.durations import parse_duration
 from chronosd.config.schema import Config
 from tests.support.daemons.daemon import ROOT
@@ -29,7 +30,7 @@ def command_lines(document: str) -> list[str]:
     lines = [line for block in fenced(text, "sh") for line in block.splitlines()]
     lines += re.findall(r"`([^`\n]+)`", text) + re.findall(r"^    (chronosd .*)$", text, re.MULTILINE)
     calls = [re.search(r"(?:^|/|&& )(chronosd [a-z].*)", line) for line in lines]
-    return [call[1].split("&&")[0] for call in calls if call is not None]
+    return [re.split(r"&&| \|", call[1])[0] for call in calls if call is not None]
 
 
 @pytest.mark.parametrize(
@@ -67,6 +68,13 @@ def test_the_table_in_the_readme_lists_every_page_and_the_readme_stays_short() -
     linked = re.findall(r"^\| \[[\w-]+\]\((chronosd/docs/[^)#]*\.md)", text, re.MULTILINE)
     assert sorted(linked) == PAGES
     assert len(text.encode()) < 14_000
+
+
+def test_the_supplied_files_that_documents_and_units_name_exist() -> None:
+    texts = [path.read_text() for path in [*(ROOT / document for document in DOCUMENTS), UNIT]]
+    named = {name for text in texts for name in re.findall(r"chronosd files ([a-z][\w.@-]+)", text)}
+    assert named
+    assert named <= FILES.keys()
 
 
 def test_the_files_that_documents_name_exist() -> None:
