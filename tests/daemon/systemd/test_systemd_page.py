@@ -56,7 +56,7 @@ def test_the_page_installs_the_extras_that_the_starter_project_needs():
 
 
 def test_an_upgrade_installs_the_units_before_its_restart():
-    assert re.search(r"/\*\.service\n.*daemon-reload\n.*restart", blocks("upgrading", "sh")[0])
+    assert re.search(r"(?s)chronosd files.*daemon-reload\n.*restart", blocks("upgrading", "sh")[0])
 
 
 @pytest.mark.slow(in_gate=True)

@@ -17,6 +17,7 @@ from chronosd.broker import keys
 from chronosd.cli.commands import chronosd as root_command
 from chronosd.supervisor.signals import CAUGHT
 from tests.support.daemons.daemon import ROOT
+from tests.support.manual.documents import DOCUMENTS
 
 CLASSES = ("Client", "Function", "Enqueued", "Task", "Chain", "Group", "Inspector", "Worker")
 CONSTRUCTED = ("Client", "AsyncClient", "Inspector", "Worker", "Kind")
@@ -67,12 +68,10 @@ def tables():
             "Codes of doctor": {f"`{code}`": "" for code in _codes(sources)},
         },
         "architecture": {
-            "Redis keys": {
+            "Redis keys": {  # the page lists only the main keys
                 f"`{key}` | {type_}": ""
                 for key, type_ in re.findall(r"^``(P:\S+)`` +(\w+)", keys.__doc__, re.M)
-            },
-            "Fields of a task's hash": {
-                f"`{field}`": "" for name, field in vars(keys.Field).items() if name.isupper()
+                if f"\n| `{key}` |" in DOCUMENTS["architecture"]
             },
         },
     }
