@@ -318,4 +318,4 @@ def test_the_workflows_in_the_manual_come_to_their_ends() -> None:
     assert client.result(client.enqueue(names["build"].bind(3))) == names["text"] == "30 lines"
     assert names["found"].state == "finished"
     assert client.result(names["chat"]) == ["hello"]
-    assert client.result(names["order"]) == "70 lines"
+    assert client.result(client.enqueue(names["review"].bind(7))) == "70 lines"
