@@ -222,6 +222,8 @@ def test_through_a_failover_of_sentinels(project, tmp_path, redis_url):
 @pytest.mark.slow
 def test_600_tasks_end_in_the_backend_through_kills_reloads_and_stops(project):
     one = project(workers=4, max_crashes=20, retry={"base": "10ms"}).start()
+    # the first kill of the daemon hits these two, whatever the random kills hit
+    held_early, held_late = one.script("found = [started(task.delay('go')).id for task in (hold, hold_late)]")
     early_ids, late_ids, chord_ids = one.script("""
         early_ids, late_ids, chord_ids = [], [], []
         for _ in range(30):
@@ -241,6 +243,7 @@ def test_600_tasks_end_in_the_backend_through_kills_reloads_and_stops(project):
 
     def kill_daemon():
         one.kill()
+        (one.directory / "go").touch()
         one.start()
 
     def stop():
@@ -260,11 +263,14 @@ def test_600_tasks_end_in_the_backend_through_kills_reloads_and_stops(project):
         }
 
     assert outcomes(late_ids) == {("SUCCESS", 1)}
-    assert outcomes(early_ids) == {("SUCCESS", 1), ("FAILURE", "WorkerLostError")}
+    assert outcomes([held_late]) == {("SUCCESS", "released")}
+    assert outcomes([held_early]) == {("FAILURE", "WorkerLostError")}
+    assert outcomes(early_ids) - {("FAILURE", "WorkerLostError")} == {("SUCCESS", 1)}
     assert outcomes(chord_ids) <= {("SUCCESS", 1), ("FAILURE", "ChordError"), ("FAILURE", "WorkerLostError")}
     starts = one.ledger.starts()
     assert max(starts[task_id] for task_id in early_ids + chord_ids) == 1
-    assert max(starts[task_id] for task_id in late_ids) > 1
+    assert starts[held_early] == 1
+    assert starts[held_late] > 1
 
 
 @pytest.mark.slow

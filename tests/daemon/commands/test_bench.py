@@ -17,12 +17,12 @@ from chronosd.cli.bench.lab import QUICK
 from tests.support.waiting import LONG_S, wait_until
 
 
-def bench(*words: str, folder: Path, timeout_s: float = 90.0) -> subprocess.CompletedProcess[str]:
+def bench(*words: str, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "chronosd", "bench", *words],
         capture_output=True,
         text=True,
-        timeout=timeout_s,
+        timeout=2 * LONG_S,  # it runs a dozen daemons in turn
         check=False,
         env={"PATH": "/usr/bin:/bin", "TMPDIR": str(folder), "PYTHONPATH": ":".join(sys.path)},
     )
