@@ -63,7 +63,7 @@ def run(
     \b
     Examples:
       chronosd run                      use ./chronos.yaml
-      chronosd run -c config/dev.yaml
+      chronosd run -c /srv/app/chronos.yaml
       chronosd run --reload             for development
       chronosd run --pool heavy         only one of the `pools`
       chronosd run --burst              for cron jobs and tests

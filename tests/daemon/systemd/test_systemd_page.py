@@ -59,6 +59,24 @@ def test_an_upgrade_installs_the_units_before_its_restart():
     assert re.search(r"(?s)chronosd files.*daemon-reload\n.*restart", blocks("upgrading", "sh")[0])
 
 
+@pytest.mark.slow
+def test_an_upgrade_picks_the_newest_wheel_and_never_empties_a_unit(host):
+    choose, install, rest = blocks("upgrading", "sh")[0].split("\n", 2)
+    wheels = "cd $(mktemp -d); touch chronosd-0.9.0-py3-none-any.whl chronosd-0.10.0-py3-none-any.whl"
+    chosen = shell(host, f"{wheels}; {choose}; echo {install.partition(' -U ')[2]}")
+    assert chosen.stdout == "chronosd-0.10.0-py3-none-any.whl[web]\n"
+
+    unit = host.root / "etc/systemd/system/chronosd.service"
+    supplied = unit.read_text()
+    unit.write_text("# an earlier unit\n")
+    copy_units = rest.partition("sudo systemctl")[0]
+    # If pip has failed, the installed version may lack the command. An empty unit would count as masked.
+    shell(host, f"chronosd() {{ return 2; }}; {copy_units}", check=False)
+    assert unit.read_text() == "# an earlier unit\n"
+    shell(host, copy_units)
+    assert unit.read_text() == supplied
+
+
 @pytest.mark.slow(in_gate=True)
 @pytest.mark.jq
 def test_from_init_to_a_task_that_another_user_enqueues(host):
