@@ -51,10 +51,10 @@ class Order:
         self.daemon = daemon(handlers=source, config=config).start()
         self._client, self._inspector = client, inspector
 
-    def place(self, **faults):
+    def place(self, options=None, **faults):
         for name, fault in {"effects": "", **faults}.items():
             (self.daemon.directory / name).write_text(fault)
-        self.task = self._client.enqueue("order:place", {"order": 7}, retention="1h")
+        self.task = self._client.enqueue("order:place", {"order": 7}, retention="1h", **options or {})
 
     def effects(self):
         return (self.daemon.directory / "effects").read_text().split()
@@ -121,3 +121,17 @@ def test_an_order_that_is_not_shipped_is_refunded_even_if_cancelled_meanwhile(or
     client.signal(order.task.id, "shipped", False)
     wait_until(lambda: "refund" in order.effects())
     assert order.cancel() == ["reserve", "charge", "refund", "refund", "release"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["async"], indirect=True)  # a timeout does not interrupt a thread
+def test_the_last_timeout_refunds_and_a_bulk_rerun_continues_the_order(order, client, inspector):
+    """workflows.md warns of this."""
+    order.place({"timeout": "2s", "max_retry": 0}, charge="hang")
+    wait_until(lambda: client.status(order.task).done)
+    assert client.status(order.task).error.startswith("TimeoutError")
+    assert order.effects() == ["reserve", "charge", "refund", "release"]
+
+    assert inspector.run_all("default").moved == 1
+    order.wait_for_shipment()
+    assert order.cancel() == ["reserve", "charge", "refund", "release", "charge"]
