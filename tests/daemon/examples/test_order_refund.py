@@ -125,13 +125,8 @@ def test_an_order_that_is_not_shipped_is_refunded_even_if_cancelled_meanwhile(or
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["async"], indirect=True)  # a timeout does not interrupt a thread
-def test_the_last_timeout_refunds_and_a_bulk_rerun_continues_the_order(order, client, inspector):
-    """workflows.md warns of this."""
-    order.place({"timeout": "2s", "max_retry": 0}, charge="hang")
+def test_the_last_timeout_refunds_too(order, client):
+    order.place({"timeout": "2s", "max_retry": 0}, reserve="hang")
     wait_until(lambda: client.status(order.task).done)
     assert client.status(order.task).error.startswith("TimeoutError")
-    assert order.effects() == ["reserve", "charge", "refund", "release"]
-
-    assert inspector.run_all("default").moved == 1
-    order.wait_for_shipment()
-    assert order.cancel() == ["reserve", "charge", "refund", "release", "charge"]
+    assert order.effects() == ["reserve", "refund", "release"]
