@@ -257,6 +257,7 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     assert [task.id for task in inspector.list_tasks("retry", "retry").tasks] == [later.id]
 
 
+@pytest.mark.slow
 def test_selected_tasks_that_were_completed_or_replaced_after_the_question_are_skipped(
     tab, shop, client, inspector
 ):

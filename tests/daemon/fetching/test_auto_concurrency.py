@@ -217,6 +217,7 @@ def test_tasks_that_one_daemon_has_no_cpu_time_for_go_to_another(make, client):
     assert len(second.ledger.starts()) >= 6
 
 
+@pytest.mark.slow
 def test_top_and_the_reasons_of_a_task_say_that_it_is_held_back(make, client, inspector):
     def reasons():
         return [why.code for why in inspector.why_waiting(inspector.show_task("default", "spins-default-99"))]

@@ -161,6 +161,7 @@ def test_queues_sleep_and_wake_after_a_failover_by_sentinels(daemon, tmp_path, n
         run_delayed(running, client, "after")
 
 
+@pytest.mark.slow
 def test_many_queues_of_a_cluster_sleep_and_wake_across_a_failover(daemon, fresh_cluster, namespace):
     """With more than 32 queues a worker reads only the queues that are awake."""
     first, second = (fresh_cluster.queue_on(node) for node in fresh_cluster.primaries[:2])

@@ -90,6 +90,7 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     wait_until(lambda: "chronosd console" in get(where, "/")[1], what="the login page")
 
 
+@pytest.mark.slow
 def test_a_daemon_says_when_its_files_have_changed_and_the_version_has_not(
     daemon: MakeDaemon, tmp_path: Path
 ) -> None:

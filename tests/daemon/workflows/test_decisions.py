@@ -179,6 +179,7 @@ def test_a_bulk_rerun_repeats_failures_and_undoes_no_decision(running, client, i
     wait_until(lambda: "charge group" in effects(running))
 
 
+@pytest.mark.slow
 def test_the_metrics_count_dead_letters_by_decision(running, client, inspector):
     cancel_a_sleeper(client, inspector)
     client.result(client.enqueue("order", {"how": "done"}, retention="1h"), timeout=LONG_S)

@@ -28,6 +28,7 @@ def run_without_programs(directory: Path, *words: str) -> subprocess.CompletedPr
 
 
 @pytest.mark.parametrize("processes", ["0", "2"])
+@pytest.mark.slow
 def test_what_needs_a_missing_program_is_left_out_and_the_last_line_says_so(
     tmp_path: Path, processes: str
 ) -> None:

@@ -153,6 +153,7 @@ def run_suite(tmp_path, redis_url, namespace):
     return run
 
 
+@pytest.mark.slow
 def test_a_client_that_is_given_its_url_reaches_a_daemon_and_the_summary_says_so(run_suite):
     output = run_suite("test_daemon")
     assert "1 passed" in output, output
