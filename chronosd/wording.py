@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from typing import Any
 
@@ -23,6 +23,12 @@ def counted(number: int, what: str, verb: str = "") -> str:
         verb = {"is": "are", "has": "have", "was": "were"}[verb]
     plural = f"{what[:-1]}ies" if what.endswith("ry") else f"{what}s"
     return f"{number} {what if number == 1 else plural}{' ' + verb if verb else ''}"
+
+
+def first_names(names: Sequence[str], most: int) -> str:
+    """``a, b, c and 2 more``, with at most so many names."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + more
 
 
 def did_you_mean(name: str, known: Iterable[str], hint: str = " (did you mean {!r}?)") -> str:

@@ -98,7 +98,7 @@ class Count:
     states: dict[str, int]
     """By state: how many there are."""
     sleeping: int = 0
-    """How many of them are in `Task.sleep`."""
+    """How many of them are waiting tasks."""
     is_exact: bool = True
     """False if a limit was reached: the action may change more tasks, but none that is enqueued later."""
     in_workflows: int = 0
@@ -253,7 +253,7 @@ def run_all(
     state: State = State.ARCHIVED,
     include_decisions: bool = False,
 ) -> Iterator[Page]:
-    """Runs the dead letters of a queue again, or its retries now. Tasks in `Task.sleep` are never woken.
+    """Runs the dead letters of a queue again, or its retries now. Waiting tasks are never woken.
 
     Args:
         rate: tasks per second.

@@ -101,6 +101,11 @@ def state_name(state: str) -> str:
     return "dead letter" if state == "archived" else state
 
 
+def count_name(state: str) -> str:
+    """The console's name for all tasks in a state. Redis keeps waiting tasks in the state retry."""
+    return {"archived": "dead letters", "retry": "retry or waiting"}.get(state, state)
+
+
 templates = jinja2.Environment(
     loader=jinja2.DictLoader(TEMPLATES),
     autoescape=True,
@@ -108,6 +113,7 @@ templates = jinja2.Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-for _filter in (clock, code_parts, command_parts, counted, cut, duration, number, since, size, state_name):
+_FORMATS = (clock, code_parts, command_parts, counted, cut, duration, number, since, size)
+for _filter in (*_FORMATS, count_name, state_name):
     templates.filters[_filter.__name__] = _filter
 templates.globals["command"] = command

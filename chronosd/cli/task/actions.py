@@ -87,7 +87,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
     if as_json:
         print_json({"id": found.id, "queue": found.queue, "moved": is_moved, "was": _state(found)})
     else:
-        result = f"now pending (was {_state(found)})" if is_moved else "already pending"
+        result = f"now pending (was {_shown_state(found)})" if is_moved else "already pending"
         click.echo(f"{name}: {result}")
     return OK
 
@@ -134,8 +134,8 @@ def run_all(
 ) -> int:
     """Runs the archived tasks of QUEUE again, oldest first, with their retry counts reset.
 
-    With --state retry, tasks that are waiting for a retry run now and keep their retry counts. Tasks in
-    task.sleep are never woken. On a terminal, --all-queues requires confirmation.
+    With --state retry, tasks that await a retry run now and keep their retry counts. Waiting tasks are
+    never woken. On a terminal, --all-queues requires confirmation.
 
     Skips tasks that fail while this command runs, and tasks whose unique lock is held by another task.
 
@@ -308,9 +308,9 @@ def signal(
 def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     """Cancels a task. Without QUEUE, all queues are searched for ID.
 
-    A task that is active, sleeps or has stored steps is archived with the error "cancelled", and `task run`
-    resumes it. Any other waiting task is deleted. The children that a task waits for are cancelled too. A
-    task first runs the steps of its `finally` blocks, and can then only run from its start; cancel it again
+    A task that is active, waiting or has stored steps is archived with the error "cancelled", and `task run`
+    resumes it. Any other unfinished task is deleted. The children that a task waits for are cancelled too.
+    A task first runs the steps of its `finally` blocks, and can then only run from its start; cancel it again
     with --force to stop those steps.
 
     An async handler is interrupted at its next `await`. A sync handler is interrupted at its next step, wait
@@ -368,7 +368,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
         found = find_task(inspector, server.config, *named)
         _warn(workflow_warning(inspector.count_in_workflows(found.queue, [found.id])))
         kind = found.message.kind if found.message is not None else "unreadable"
-        name = f"task {shown(found.id)} in queue {found.queue} ({shown(kind)}, {_state(found)})"
+        name = f"task {shown(found.id)} in queue {found.queue} ({shown(kind)}, {_shown_state(found)})"
         if not confirmed("delete", name, yes):
             return RUNTIME
         inspector.delete_task(found.id, found.queue, force=force)
@@ -379,7 +379,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     return OK
 
 
-@click.command("purge", short_help="Delete the waiting tasks of a queue.")
+@click.command("purge", short_help="Delete the pending, scheduled and retry tasks of a queue.")
 @_queue_argument
 @_all_queues_option
 @click.option(
@@ -392,7 +392,13 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
 @click.option("--reason", metavar="NAME", help="Delete archived tasks with this reason: see `task errors`.")
 @click.option("--key", metavar="KEY", help="Delete only tasks with this fairness key.")
 @kind_option
-@click.option("--keep-sleeping", is_flag=True, help="Keep retry tasks that are in task.sleep.")
+@click.option(
+    "--keep-waiting",
+    "--keep-sleeping",
+    "keep_sleeping",
+    is_flag=True,
+    help="Keep the tasks that wait in a sleep, for a subtask or for a signal.",
+)
 @yes_option
 @server_options
 @json_option
@@ -410,9 +416,9 @@ def purge(
 ) -> int:
     """Deletes the pending, scheduled and retry tasks of QUEUE, and their unique locks.
 
-    Archived and completed tasks are deleted only with --state or --reason, and active tasks never. Deletion
-    breaks a workflow: the rest of a task's chain never runs, and the callback of its group is archived unless
-    the group has allow_failures.
+    The state retry includes waiting tasks. Archived and completed tasks are deleted only with --state or
+    --reason, and active tasks never. Deletion breaks a workflow: the rest of a task's chain never runs, and
+    the callback of its group is archived unless the group has allow_failures.
 
     The tasks are counted first, and only those are deleted: tasks that arrive in the meantime are kept.
 
@@ -421,7 +427,7 @@ def purge(
       chronosd queue purge low
       chronosd queue purge mail --key acme
       chronosd queue purge mail --kind email:send
-      chronosd queue purge low --state retry --keep-sleeping
+      chronosd queue purge low --state retry --keep-waiting
       chronosd queue purge low --state archived --yes
       chronosd queue purge --all-queues --reason 3bf4609b
     """
@@ -460,7 +466,7 @@ def purge(
         result = {"queue": queue, "deleted": done.moved, "states": done.states, "sleeping": sleeping}
         print_json({**result, "queues": by_queue} if all_queues else result)
     else:
-        details = _by_state(done.states, sleeping)
+        details = _by_state(done.states, sleeping, for_scripts=not sys.stdout.isatty())
         deleted = counted(done.moved, "task") + which
         click.echo(f"{_place(queue, len(by_queue))}: deleted {deleted} ({details})")
     return OK
@@ -497,15 +503,20 @@ def _warn(warning: str) -> None:
         click.echo(f"warning: {warning}", err=True)
 
 
-def _by_state(counts: Mapping[str, int], sleeping: int) -> str:
+def _by_state(counts: Mapping[str, int], sleeping: int, *, for_scripts: bool = False) -> str:
     parts = {state: f"{count} {state}" for state, count in counts.items()}
     if sleeping:
-        parts["retry"] += f" including {sleeping} sleeping"
+        parts["retry"] += f" including {sleeping} {'sleeping' if for_scripts else 'waiting'}"
     return ", ".join(parts.values())
 
 
 def _state(found: TaskDetails) -> str:
     return found.state.label if found.state is not None else "in an unknown state"
+
+
+def _shown_state(found: TaskDetails) -> str:
+    """Scripts expect the stored state."""
+    return "waiting" if found.is_sleeping and sys.stdout.isatty() else _state(found)
 
 
 def _brief(task: ListedTask) -> dict[str, Any]:

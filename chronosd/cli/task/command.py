@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from chronosd.inspector.describe import Fact
     from chronosd.inspector.inspector import GroupStatus, ListedTask, TaskAttempt, TaskDetails, WaitReason
     from chronosd.inspector.sleepers import Sleeper
+    from chronosd.inspector.workflows import ParentTask
 
 
 _LABELS = tuple(state.label for state in State)
@@ -71,7 +72,7 @@ for _command in (errors, run, run_all, signal, cancel, rm):
 @click.option(
     "--waiting/--no-waiting",
     default=None,
-    help="List only, or leave out, the tasks that sleep or wait for a subtask or a signal.",
+    help="List only, or leave out, the tasks that wait in a sleep, for a subtask or a signal.",
 )
 @click.option("--brief", is_flag=True, help="With --json: truncate long arguments.")
 @server_options
@@ -150,7 +151,7 @@ def ls(
 @server_options
 @json_option
 def show(named: Named, server: Server, as_json: bool) -> None:
-    """Shows everything stored about a task, and why it is waiting.
+    """Shows everything stored about a task, and why it waits.
 
     Without QUEUE, all queues are searched for ID. The command fails if no task has this ID. If ID belongs to
     a chain or group, the error shows that workflow. On a terminal, calls in libraries are folded; a pipe and
@@ -161,7 +162,7 @@ def show(named: Named, server: Server, as_json: bool) -> None:
       chronosd task show 5b1c3c9e-...
       chronosd task show default report-2026-02 --json
     """
-    from chronosd.inspector.operations import find_task
+    from chronosd.inspector.operations import find_task, parent_of
 
     with server.inspector() as inspector:
         try:
@@ -176,14 +177,16 @@ def show(named: Named, server: Server, as_json: bool) -> None:
                     print_workflow(workflow, named[0], as_json=False)
             raise click.exceptions.Exit(code) from None
         reasons: list[WaitReason] = []
-        group = None
+        group = parent = None
         with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
             reasons += inspector.why_waiting(found, server.config)
             group = inspector.group_status(found)
+            if sys.stdout.isatty() and not as_json:  # scripts expect the lines of its workflow instead
+                parent = parent_of(inspector, found)
     if as_json:
         print_json(_details_as_json(found, group, reasons))
     else:
-        print_task(found, group, reasons)
+        print_task(found, group, reasons, parent)
 
 
 _WHEN = {
@@ -294,14 +297,18 @@ def _details_as_json(
 
 
 def print_task(
-    found: TaskDetails, group: GroupStatus | None = None, reasons: Sequence[WaitReason] = ()
+    found: TaskDetails,
+    group: GroupStatus | None = None,
+    reasons: Sequence[WaitReason] = (),
+    parent: ParentTask | None = None,
 ) -> None:
     """Prints the fields, then the attempts that did not succeed and the log, and last the newest stack: the
     place of the error is where one looks first."""
     from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
     from chronosd.inspector.sleepers import own_sleeps
 
-    print_fields([(fact.label, _fact(fact)) for fact in facts_of(found, group)])
+    facts = facts_of(found, group, parent, for_scripts=not sys.stdout.isatty())
+    print_fields([(fact.label, _fact(fact)) for fact in facts])
     print_reasons(reasons)
     if steps := [name for name in found.steps if name not in found.sleeps]:
         click.echo("\nCompleted steps")

@@ -56,7 +56,7 @@ def top(once: bool, interval: float, server: Server, pool: str | None, as_json: 
     \b
     Columns:
       OK/S, FAIL/S   successful and failed attempts per second
-      PEND to ARCH   tasks by state, see `chronosd queue ls --help`
+      PEND to ARCH   tasks by state, see `chronosd queue ls --help`; RETRY includes waiting tasks
       OLDEST         age of the oldest pending task
       WAIT99         99th percentile of the time from pending to started
       LAG            how long the worker's event loop has been blocked

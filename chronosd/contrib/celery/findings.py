@@ -16,7 +16,7 @@ from chronosd.config.durations import span
 from chronosd.config.pools import pools_of
 from chronosd.contrib.celery.transport import Transport
 from chronosd.handlers.kind import Declaration
-from chronosd.wording import counted
+from chronosd.wording import counted, first_names
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
@@ -126,7 +126,7 @@ def _of_threads(app: Celery, config: Config, routes: dict[str, str | None]) -> I
     if limited:
         yield (
             "time limits cannot interrupt threads: a soft limit is ignored, and a hard limit kills the"
-            f" worker; route {_some(limited)} to a pool with `concurrency: 1`"
+            f" worker; route {first_names(limited, 3)} to a pool with `concurrency: 1`"
         )
 
 
@@ -146,8 +146,8 @@ def _of_worker(app: Celery, config: Config) -> Iterator[str]:
     if signals.worker_ready.receivers and not config.preload:
         yield "without `preload`, each new worker sends the signal worker_ready"
     if steps := {*app.steps["worker"], *app.steps["consumer"]}:
-        names = sorted(getattr(step, "__name__", str(step)) for step in steps)
-        yield f"bootsteps are not run: {_some(names)}; do their work in worker_process_init or `lifespan`"
+        names = first_names(sorted(getattr(step, "__name__", str(step)) for step in steps), 3)
+        yield f"bootsteps are not run: {names}; do their work in worker_process_init or `lifespan`"
     for task in filter(has_own_strategy, app.tasks.values()):
         yield f"{task.name} has its own Strategy, and is not run; keep `celery worker` and its broker for it"
 
@@ -168,15 +168,11 @@ def _of_native_handlers(app: Celery, config: Config, native: Sequence[Declaratio
             remedy = 'declare `queue="native"` for them, and add that queue and ' + _pool_for("native")
         else:
             remedy = f"add `concurrency: auto` to the pool {pool}" if pool else f"add {_pool_for(queue)}"
-        yield f"each worker runs one task of {_some(names)} at a time; {remedy}"
+        yield f"each worker runs one task of {first_names(names, 3)} at a time; {remedy}"
 
 
 def _pool_for(queue: str) -> str:
     return f"`pools: {{native: {{queues: [{queue}], concurrency: auto}}}}`"
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def meaning(app: Celery, config: Config) -> str:

@@ -14,7 +14,7 @@ from chronosd.broker.commands import Confirm
 from chronosd.config.command_line import command, shell_line
 from chronosd.config.shell_text import as_command, parts_of
 from chronosd.inspector.reasons import ErrorPattern, by_cause
-from chronosd.wording import counted, shortened
+from chronosd.wording import counted, first_names, shortened
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
@@ -251,8 +251,7 @@ def problems(findings: Iterable[Finding]) -> list[Problem]:
 
 def listed(names: list[str]) -> str:
     """The first few names, and the number of the others."""
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return ", ".join(name or "unknown" for name in names[:_NAMED]) + more
+    return first_names([name or "unknown" for name in names], _NAMED)
 
 
 def _repeated(findings: Iterable[Finding]) -> Iterator[Problem]:

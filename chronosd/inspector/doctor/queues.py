@@ -239,7 +239,7 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Fin
 def check_service(
     queue: QueueKeys, expected: Expected, pauses: PauseLog | None = None
 ) -> Operation[list[Finding]]:
-    """Compares the waiting tasks of a queue with the workers that it has. Raises BrokerError."""
+    """Compares the pending tasks of a queue with the workers that it has. Raises BrokerError."""
     details = yield from queue_details(queue, expected.recover_min_idle_s or SILENT_S)
     stats, consumers = details.stats, details.consumers
     findings = [
@@ -324,9 +324,10 @@ def _paused(stats: QueueStats, by: str) -> Finding:
     waiting = " and ".join(counted(number, f"{state} task") for state, number in counts.items() if number)
     verb = "is" if sum(counts.values()) == 1 else "are"
     since = "" if stats.oldest_pending_s is None else f", the oldest for {span(stats.oldest_pending_s)}"
+    hint = "; the state retry includes waiting tasks" if stats.retry else ""
     return Finding(
         "paused",
-        f"the queue {f'was paused {by}' if by else 'is paused'}: {waiting} {verb} waiting{since}",
+        f"the queue {f'was paused {by}' if by else 'is paused'}: {waiting} {verb} waiting{since}{hint}",
         "to resume it: " + command("queue resume", stats.queue),
         is_error=False,
         count=stats.pending,

@@ -11,9 +11,9 @@ from starlette.requests import Request
 
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerError
-from chronosd.inspector.describe import errors_in_words, facts_of, log_rows
+from chronosd.inspector.describe import errors_in_words, facts_of, is_single_subtask, log_rows
 from chronosd.inspector.inspector import TaskDetails, WaitReason
-from chronosd.inspector.operations import timeline_of
+from chronosd.inspector.operations import parent_of, timeline_of
 from chronosd.inspector.sleepers import ends_at
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
@@ -42,10 +42,11 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     task = await sources.ask(lambda inspector: inspector.show_task(queue, task_id, brief=True))
     timeline = await sources.ask(lambda inspector: timeline_of(inspector, task))
     reasons: Sequence[WaitReason] = ()
-    group = None
+    group = parent = None
     with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
         reasons = await sources.ask(lambda inspector: inspector.why_waiting(task, sources.config))
         group = await sources.ask(lambda inspector: inspector.group_status(task))
+        parent = await sources.ask(lambda inspector: parent_of(inspector, task))
     state = State.ACTIVE if task.entry else task.state
     message = task.message
     error = task.error or (message.last_err if message else "") or task.problem
@@ -76,8 +77,9 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "step_errors": errors_in_words(task),
         "group": group and replace(group, failed=tuple(map(for_page, group.failed))),
         "cursor": "" if task.cursor is None else pretty(task.cursor),
-        "workflow_id": workflow_of(task.id),
-        "place": [fact for fact in facts_of(task) if fact.label in ("chain", "group")],
+        "parent": parent,
+        "workflow_id": "" if is_single_subtask(task, parent) else workflow_of(task.id),
+        "place": [fact for fact in facts_of(task, parent=parent) if fact.label in ("chain", "group")],
         "times": [(_TIMES[place], at) for place, at in task.places.items() if place in _TIMES],
         "can_restart": task.has_steps or task.cursor is not None,
         "details": list(_details(task)),

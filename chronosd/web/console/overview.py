@@ -24,7 +24,7 @@ _COLUMNS: Columns[QueueStats] = {
     "pending": ("Pending", lambda queue: queue.pending),
     "active": ("Active", lambda queue: queue.active),
     "scheduled": ("Scheduled", lambda queue: queue.scheduled),
-    "retry": ("Retry", lambda queue: queue.retry),
+    "retry": ("Retry or waiting", lambda queue: queue.retry),
     "archived": ("Dead letters", lambda queue: queue.archived),
     "completed": ("Completed", lambda queue: queue.completed),
     "wait": ("Longest wait", lambda queue: queue.oldest_pending_s or 0),

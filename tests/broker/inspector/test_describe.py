@@ -91,7 +91,7 @@ def test_a_sleep_is_shown_as_a_sleep(
         r"Sleeps\n  earlier  ended \S+Z \(.+ ago\)\n  cool off  until \S+Z \(in .+\)\n", sleeps
     )
     text = page(bench_url, namespace, "/tasks/q/a")
-    assert "Sleeping</span> until " in text
+    assert "Waiting</span> until " in text
     assert re.search(r">cool off</span> <small>sleep</small>.*\n.*waiting</span> <small>until ", text)
     assert str(int(task.sleeps["cool off"])) not in text
     inspector.run_task("a", "q")

@@ -203,7 +203,7 @@ def test_the_task_that_blocks_an_ordered_key_is_named_everywhere(
             r"failed \(ValueError: bad\), and is due for a retry in [1-3]m[ \ds]*",
         ),
         ("ValueError: bad", -1, r"failed \(ValueError: bad\), and is due for a retry now"),
-        ("", 210, r"is sleeping, and is due to wake in [1-3]m[ \ds]*"),
+        ("", 210, r"is waiting in a sleep, and is due to wake in [1-3]m[ \ds]*"),
         (None, 210, "is waiting for its next attempt"),
     ],
     ids=["failed", "overdue", "sleeping", "damaged"],

@@ -95,7 +95,7 @@ def test_overlapping_sleeps_are_all_open(flow, parent, inspector):
     task = inspector.find_task(parent.id)
     assert (task.open_sleeps, task.current_sleep) == ({"short": now + 3600, "long": now + 7200}, "short")
     assert inspector.why_waiting(task)[0].code == "not-due"
-    assert timeout_of(parent).endswith("; it is sleeping")
+    assert timeout_of(parent).endswith("; it is waiting for the end of a sleep")
 
 
 def test_only_the_first_of_many_waits_are_explained(parent, inspector):

@@ -138,7 +138,7 @@ def test_a_plain_task_is_no_workflow(flow: Flow, call) -> None:
 
 def test_cancelling_needs_confirmation_and_is_logged_once(flow: Flow, inspector: Inspector, call) -> None:
     id_ = flow.chain(chain_of(3))
-    assert "(1 pending, 2 waiting) without confirmation" in call("workflow", "cancel", id_, code=2)
+    assert "(1 pending, 2 not enqueued) without confirmation" in call("workflow", "cancel", id_, code=2)
     done = json.loads(call("workflow", "cancel", f"{id_}:2", "--yes", "--json"))
     assert done == {"id": id_, "cancelled": True, "tasks": 1, "was": "running"}
     assert "cancelled, with 0 unfinished tasks" in call("workflow", "cancel", id_, "--yes")

@@ -245,14 +245,14 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     log_in(page, shop, "queues/retry?state=retry")
     assert page.get_by_role("cell", name="Waits for sleep 'trial'").count() == 2
     press(page, "Delete all…")
-    page.get_by_text("Sleeping tasks are kept.").wait_for()
+    page.get_by_text("Waiting tasks are kept.").wait_for()
     inspector.run_task(later.id, "retry")
     has(inspector, "retry", retry=6)
     press(page, "Delete 3 tasks")
     says(page, "(?<!of )3 tasks of retry deleted")
     page.locator(".choice").get_by_role("link", name="Waiting").click()
-    press(page, "Delete sleeping…")
-    press(page, "Delete 2 sleeping tasks")
+    press(page, "Delete waiting…")
+    press(page, "Delete 2 waiting tasks")
     says(page, "(?<!of )2 tasks of retry deleted")
     assert [task.id for task in inspector.list_tasks("retry", "retry").tasks] == [later.id]
 
@@ -408,7 +408,7 @@ def test_a_schedule_whose_last_task_sleeps_shows_no_failure(
     page = tab()
     log_in(page, shop, "schedules")
     try:
-        wait_until(lambda: page.reload() and "Sleeping" in page.locator("td[data-l=last]").inner_text())
+        wait_until(lambda: page.reload() and "Waiting" in page.locator("td[data-l=last]").inner_text())
     finally:
         inspector.delete_task(task_id, nightly.queue)
 

@@ -63,6 +63,7 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
     expect(page.locator("#steps li", has_text="ask")).to_contain_text("review · waiting")
     page.get_by_role("link", name="review").click()
     expect(page.locator("#steps li li .name")).to_have_count(2)
+    expect(page.locator("#parent")).to_have_text("A subtask of refund")
     looks_right(page)
 
     viewer = tab()

@@ -89,8 +89,7 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
     expect(page.locator("#steps li")).to_contain_text("first signal")
     client.cancel(first)
     wait_until(lambda: client.status(parent).done)
-    page.get_by_role("link", name="Open the workflow").click()
-    page.get_by_role("link", name="its parent").click()
+    page.locator("#parent").get_by_role("link").click()
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     page.get_by_role("button", name="Run from the start").click()
     page.get_by_role("button", name="Run this task").click()

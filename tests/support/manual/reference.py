@@ -143,11 +143,16 @@ def _commands(command, path):
     is_group = isinstance(command, click.Group)
     if path and (not is_group or command.invoke_without_command):
         arguments = [piece for one in command.params for piece in one.get_usage_pieces(context)]
-        options = [max(one.opts, key=len) for one in command.params if isinstance(one, click.Option)]
+        options = [_long_name(one) for one in command.params if isinstance(one, click.Option)]
         words = [*path, *arguments, *(f"[{one}]" for one in options if one not in COMMON_OPTIONS)]
         yield f"`{' '.join(words).replace('|', ', ')}`", command.get_short_help_str(100)
     for name in command.list_commands(context) if is_group else ():
         yield from _commands(command.get_command(context, name), [*path, name])
+
+
+def _long_name(option):
+    """The first; any other is a former name."""
+    return next(name for name in option.opts if name.startswith("--"))
 
 
 def _variables(sources):

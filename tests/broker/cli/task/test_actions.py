@@ -295,7 +295,8 @@ def test_sleeping_tasks_are_told_from_those_that_have_failed(bench, call):
     put(bench, "retry", "a", "b")
     put(bench, "retry", "trial", error="")
     assert call("task", "ls", "q", "retry").out.count("(sleeping)") == 1
-    assert "3 retry including 1 sleeping" in call("queue", "purge", "q").err
+    assert "3 retry including 1 waiting" in call("queue", "purge", "q").err
+    assert "2 retry)" in call("queue", "purge", "q", "--keep-waiting").err
     assert call("queue", "purge", "q", "--keep-sleeping", "--yes", "--json").json["deleted"] == 2
     assert set(bench.look().hashes) == {"trial"}
     assert call("queue", "purge", "q", "--yes", "--json").json["sleeping"] == 1

@@ -11,6 +11,8 @@ from threading import Barrier
 import pytest
 
 from chronosd import Signal, State
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.steps import Wait, error_field
 from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
@@ -105,6 +107,25 @@ def test_a_second_form_for_a_stage_does_not_approve_the_next(rollout, parent, op
     assert operator.post("/do", open_form(operator, parent)).status == 303
     assert inspector.find_task(parent.id).signals == {"approve": True, "approve #2": True}
     assert [(action.action, action.user) for action in inspector.actions()] == [("task signal", "anna")] * 2
+
+
+def test_the_form_says_which_task_it_is_for_and_why_a_value_was_rejected(flow, operator):
+    task = flow.client.enqueue("<i>refund", {"order": "<i>7"})
+    run = flow.take(task.id)
+    wait = Wait(error="<i>expected Approval")
+    fields = {"step:approve": wait.encode(), Field.AWAITS: wait.event("approve").encode()}
+    flow.run(
+        finish.retry(
+            flow.queue("default"), [finish.Retried(run.entry, task.id, flow.message(task.id), 60, fields)]
+        )
+    )
+    button = form_with(operator.get(f"/tasks/default/{task.id}"), 'value="approve"')
+    question = operator.post("/do", [*button, ("do", "signal")])
+    again = operator.post("/do", [*form_with(question, "<textarea"), ("value", "no JSON")])
+    for text in (question.text, again.text):
+        assert "<i>" not in text
+        for fact in ("<i>refund", '"order": "<i>7"', "<i>expected Approval"):
+            assert fact in html.unescape(text)
 
 
 def test_a_form_without_a_wait_goes_to_the_present_one(parent, operator, inspector):

@@ -312,15 +312,58 @@ def test_with_a_slow_redis_further_children_have_only_a_link(parent, inspector, 
     assert [entry.child.state for entry in entries] == ["pending"] * 5 + [""] * 2
 
 
-def test_a_workflow_tells_its_sleeping_task_from_a_failed_one(flow, parent, say):
+def test_only_a_waiting_task_is_called_waiting_except_in_a_pipe(flow, parent, say, read):
     root = flow.chain(Chain().then("first").then("second"))
     run = flow.take(f"{root}:0")
     retried = finish.Retried(
         run.entry, f"{root}:0", flow.message(f"{root}:0"), 3600, {"step:nap": sleep_until(4e9)}
     )
     assert flow.run(finish.retry(parent.queue, [retried])) == []
-    assert "retry (sleeping)" in say("show", root, group="workflow", on_terminal=True)
-    assert "(sleeping)" not in say("show", root, group="workflow")
+
+    def states(**options):
+        return re.findall(
+            r"(?:first|second) +default +(.*\w)", say("show", root, group="workflow", **options)
+        )
+
+    assert states(on_terminal=True) == ["waiting", "not enqueued"]
+    assert states() == ["retry", "waiting"]
+    assert "1 waiting, 1 not enqueued" in read(f"/workflows/{root}")
+    assert re.search(r"state +\S* +waiting\n", say("show", f"{root}:0", on_terminal=True))
+    assert re.search(r"state +retry \(sleeping\)\n", say("show", f"{root}:0"))
+    hint = "retry includes waiting tasks"
+    for words in (["ls"], ["show", "default"]):
+        assert hint in say(*words, group="queue", on_terminal=True)
+        assert hint not in say(*words, group="queue")
+    assert "1 retry including 1 sleeping" in say("purge", "default", "--yes", group="queue")
+
+
+@pytest.mark.parametrize(
+    "child", [Group().add("a").add("b"), Chain().then("a").then("b")], ids=["group", "chain"]
+)
+def test_a_task_of_a_larger_subtask_has_both_its_parent_and_its_workflow(child, flow, parent, read):
+    parent.sleep(parent.attempt(lambda task: task.run("both", child)))
+    text = read(f"/tasks/default/{flow.fetch('default')[0].task_id}")
+    assert f"A subtask of {parent.message.kind}" in text
+    assert "Open the workflow" in text
+
+
+def test_a_subtask_names_its_parent_while_that_is_stored(flow, parent, say, read, bench_url, namespace):
+    waits = parent.children(1)
+    parent.sleep_in(waits)
+    child = f"{waits['child 0'].child}:0"
+    path = f"/tasks/children/{child}"
+    assert re.search(
+        rf'id="parent">.*href="[./]*tasks/default/{parent.id}"', page(bench_url, namespace, path)
+    )
+    on_terminal = say("show", child, on_terminal=True)
+    assert f"chronosd task show default {parent.id}" in on_terminal
+    assert "task 1 of" not in on_terminal + read(path)
+    assert "task 1 of" in say("show", child), "for scripts"
+
+    flow.redis.delete(parent.queue.task(parent.id))
+    flow.redis.zrem(parent.queue.retry, parent.id)
+    for text in (read(path), say("show", child, on_terminal=True)):
+        assert f"task {parent.id} in default, which is no longer stored" in text
 
 
 def test_a_form_sends_one_value_to_the_task_that_it_was_made_for(parent, inspector):
