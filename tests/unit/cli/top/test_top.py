@@ -238,3 +238,11 @@ def test_running_tasks_are_listed_with_their_whole_ids() -> None:
     document["workers"][0]["beat_age_s"] = 12.5
     rows = text(Sample(1.0, document), Rates({}, {}, {}))[-2:]
     assert rows[0].split() == ["7s", "0", "-", "a/2-0"], "first the one that blocks, also without a name"
+
+
+@pytest.mark.parametrize("retry", [0, 1])
+def test_the_live_view_says_that_retries_include_waiting_tasks(retry: int) -> None:
+    sample = Sample(1.0, measures({}), queues=[queue(f"q{i}", retry=retry) for i in range(40)])
+    lines = text(sample, Rates({}, {}, {}), viewport=Viewport())
+    assert (len(lines), "waiting tasks" in lines[-2]) == (24, bool(retry))
+    assert not any("waiting" in line for line in text(sample, Rates({}, {}, {})))
