@@ -27,7 +27,7 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
 
     Raises InvalidTask if the wait is over, and the errors of `Inspector.signal`.
     """
-    wait = _open_wait(task, signal, wait_name)
+    wait = open_wait(task, signal, wait_name)
     sending = inspector.core.waits.signal_wait(task.id, task.queue, wait, value)
     if not inspector.core.sender.runner.drive(sending):
         raise InvalidTask(
@@ -37,7 +37,8 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
     inspector._log(Action("task signal", task.queue, task=task.id, detail=signal))
 
 
-def _open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
+def open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
+    """The wait of that name for a signal, or without a name the first. Raises InvalidTask."""
     for wait in task.waits:
         if wait.kind == "signal" and wait.signal == signal and name in ("", wait.name):
             return wait

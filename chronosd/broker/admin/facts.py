@@ -136,6 +136,8 @@ class OpenWait:
     """It takes the next value of that signal, which may have to be sent with ``append``."""
     race: str = ""
     """The `Task.first` of which it is an option; its own name is then ``RACE[OPTION]``."""
+    expects: str = ""
+    """The signal's declared type; empty if there is none, or if a version before 0.7 began the wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -421,6 +423,7 @@ def _open_waits(
                     signal,
                     bool(wait.signal) or wait.position > 1,
                     wait.race,
+                    wait.expects,
                 )
             )
     found += [OpenWait(name, "sleep", timers[name]) for name in sorted(timers, key=timers.__getitem__)]

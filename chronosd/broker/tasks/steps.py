@@ -149,6 +149,8 @@ class Wait(NamedTuple):
     """The handler has cancelled this wait, and therefore its child. A retry starts that child anew."""
     has_stopped: bool = False
     """The child of a cancelled wait is known to run no more."""
+    expects: str = ""
+    """For operators, the type that the signal's value must have; empty for any. No replay reads it."""
 
     @property
     def has_event(self) -> bool:

@@ -26,7 +26,7 @@ from chronosd.broker.tasks.steps import RACE_MARK, Wait
 from chronosd.client.core import Core
 from chronosd.client.waits.children import Children, as_workflow, declared_result
 from chronosd.client.waits.requests import is_late, request
-from chronosd.client.waits.signals import Read, Signals, time_left
+from chronosd.client.waits.signals import Read, Signals, expected_type, time_left
 from chronosd.client.workflows import Chain, Group
 from chronosd.errors import InvalidTask, SkipRetry, Sleep
 from chronosd.handlers.durable.calls import Calls
@@ -47,6 +47,7 @@ class _Option(NamedTuple):
     read: Read
     signal: str = ""
     child: Chain | Group | None = None
+    expects: str = ""
 
 
 class _Event(NamedTuple):
@@ -165,7 +166,9 @@ class Race:
             wait = self._ledger.waits.get(_field(option), Wait())
             if wait.child and option.signal:
                 refuse_change(option.step, "first", "a child")
-            wait = wait._replace(race=self._name, until=race.until, signal=option.signal)
+            wait = wait._replace(
+                race=self._name, until=race.until, signal=option.signal, expects=option.expects
+            )
             try:
                 if option.child is None:
                     value = yield from self._signals.peek(option.step, wait, option.read)
@@ -229,7 +232,8 @@ def _option(race: str, name: str, source: Any) -> _Option:
     if isinstance(source, Signal):
         check_step_name(f"step {step!r}: signal", source.name)
         wanted = Any if source.type is None else source.type
-        return _Option(name, step, result_reader(wanted, f"the value of signal {source.name!r}"), source.name)
+        read = result_reader(wanted, f"the value of signal {source.name!r}")
+        return _Option(name, step, read, source.name, expects=expected_type(source.type))
     if not isinstance(source, Call | Chain | Group):
         raise InvalidTask(
             f"step {step!r}: expected Signal(name), function.bind(...), a Chain or a Group,"

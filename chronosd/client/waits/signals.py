@@ -19,10 +19,13 @@ from chronosd.handlers.durable.step_sorts import refuse_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
 from chronosd.task import Task
+from chronosd.values.readers import type_name
+from chronosd.wording import shortened
 
 _log = logging.getLogger("chronosd.worker")
 
 _MAX_REJECTION: Final = 500
+_MAX_TYPE_NAME: Final = 200
 
 Read = Callable[[bytes], Any]
 """Validates the JSON of a value. Raises InvalidPayload."""
@@ -31,6 +34,11 @@ Read = Callable[[bytes], Any]
 def time_left(wait: Wait) -> float:
     """The seconds until a wait times out, but no more than a task can sleep."""
     return min(wait.until - time.time(), MAX_DELAY_S) if wait.until else MAX_DELAY_S
+
+
+def expected_type(wanted: Any) -> str:
+    """`Wait.expects` for a wait's ``type=``."""
+    return "" if wanted is None else shortened(type_name(wanted).replace("typing.", ""), _MAX_TYPE_NAME)
 
 
 class Signals:
@@ -46,7 +54,10 @@ class Signals:
         Without ``signal=``, the signal has the step's name, and the timeout rejects a first value as late.
         Other values stay for the next wait.
         """
-        is_new, wait = wait is None, (wait or unbegun)._replace(signal=unbegun.signal)
+        is_new, wait = (
+            wait is None,
+            (wait or unbegun)._replace(signal=unbegun.signal, expects=unbegun.expects),
+        )
         signal = wait.signal or name
         while True:
             is_over = time_left(wait) <= 0

@@ -17,7 +17,7 @@ from chronosd.broker.tasks.steps import CHILD_MARK, Wait
 from chronosd.client.core import Core
 from chronosd.client.waits.children import Children, as_workflow, declared_result
 from chronosd.client.waits.races import Race
-from chronosd.client.waits.signals import Signals
+from chronosd.client.waits.signals import Signals, expected_type
 from chronosd.config.durations import is_like_unix_time
 from chronosd.errors import Sleep
 from chronosd.handlers.durable.calls import Calls
@@ -64,7 +64,7 @@ class Waiter:
         if signal is not None:
             check_step_name("signal", signal)
             signals.watch(signal)
-        unbegun = Wait(until=until, signal=signal or "")
+        unbegun = Wait(until=until, signal=signal or "", expects=expected_type(type_))
         verify = None if signal else partial(signals.verify, name)
         waiting = Waiting(partial(signals.take, name, unbegun, read), read, verify, unbegun=unbegun)
         return self._steps.waits.wait(name, "wait_for", waiting)

@@ -6,7 +6,9 @@ import html
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from threading import Barrier
+from typing import Literal
 
 import pytest
 
@@ -126,6 +128,31 @@ def test_the_form_says_which_task_it_is_for_and_why_a_value_was_rejected(flow, o
         assert "<i>" not in text
         for fact in ("<i>refund", '"order": "<i>7"', "<i>expected Approval"):
             assert fact in html.unescape(text)
+
+
+@pytest.mark.parametrize("is_race", [False, True])
+@pytest.mark.parametrize(
+    ("wanted", "shown"),
+    [
+        (bool, "bool"),
+        (Decimal, "Decimal"),
+        (list[int] | None, "list[int] | None"),
+        (Literal["<i>yes", "no"], "Literal['<i>yes', 'no']"),
+        (None, None),
+    ],
+)
+def test_the_form_names_the_type_that_its_wait_expects(parent, operator, is_race, wanted, shown):
+    def approval(task):
+        if is_race:
+            task.first("stage", {"no": Signal("abort", str), "yes": Signal("approve", wanted)})
+        else:
+            task.wait_for("approve", timeout=None, type=wanted)
+
+    parent.sleep(parent.attempt(approval))
+    button = form_with(operator.get(f"/tasks/default/{parent.id}"), 'value="approve"')
+    question = operator.post("/do", [*button, ("do", "signal")])
+    facts = dict(re.findall(r"<dt>([^<]*)<dd>([^<]*)", question.text))
+    assert html.unescape(facts.get("Expected type", "")) == (shown or "")
 
 
 def test_a_form_without_a_wait_goes_to_the_present_one(parent, operator, inspector):
