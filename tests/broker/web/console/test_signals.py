@@ -7,10 +7,12 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
+from functools import partial
 from threading import Barrier
-from typing import Literal
+from typing import Annotated, Literal
 
 import pytest
+from pydantic import AfterValidator, PositiveInt
 
 from chronosd import Signal, State
 from chronosd.broker.keys import Field
@@ -138,6 +140,9 @@ def test_the_form_says_which_task_it_is_for_and_why_a_value_was_rejected(flow, o
         (Decimal, "Decimal"),
         (list[int] | None, "list[int] | None"),
         (Literal["<i>yes", "no"], "Literal['<i>yes', 'no']"),
+        (dict[str, tuple[Decimal, ...]], "dict[str, tuple[Decimal, ...]]"),
+        (list[PositiveInt] | None, "list[int] | None"),
+        (Annotated[str, AfterValidator(partial(max, "a secret"))], "str"),
         (None, None),
     ],
 )
