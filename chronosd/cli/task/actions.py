@@ -308,10 +308,10 @@ def signal(
 def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     """Cancels a task. Without QUEUE, all queues are searched for ID.
 
-    A task that is active, waiting or has stored steps is archived with the error "cancelled", and `task run`
-    resumes it. Any other unfinished task is deleted. The children that a task waits for are cancelled too.
-    A task first runs the steps of its `finally` blocks, and can then only run from its start; cancel it again
-    with --force to stop those steps.
+    An active or waiting task, or one with stored steps, is archived with the error "cancelled", and
+    `task run` resumes it. Any other unfinished task is deleted. The children that a task waits for are
+    cancelled too. A task first runs the steps of its `finally` blocks, and can then only run from its start;
+    cancel it again with --force to stop those steps.
 
     An async handler is interrupted at its next `await`. A sync handler is interrupted at its next step, wait
     or cursor, or at once in a named pool with `concurrency: 1`. If the handler succeeds, so does the task.

@@ -321,13 +321,12 @@ class PauseLog:
 
 def _paused(stats: QueueStats, by: str) -> Finding:
     counts = {"pending": stats.pending, "scheduled": stats.scheduled, "retry": stats.retry}
-    waiting = " and ".join(counted(number, f"{state} task") for state, number in counts.items() if number)
-    verb = "is" if sum(counts.values()) == 1 else "are"
+    held = " and ".join(counted(number, f"{state} task") for state, number in counts.items() if number)
     since = "" if stats.oldest_pending_s is None else f", the oldest for {span(stats.oldest_pending_s)}"
     hint = "; the state retry includes waiting tasks" if stats.retry else ""
     return Finding(
         "paused",
-        f"the queue {f'was paused {by}' if by else 'is paused'}: {waiting} {verb} waiting{since}{hint}",
+        f"the queue {f'was paused {by}' if by else 'is paused'}: it holds {held}{since}{hint}",
         "to resume it: " + command("queue resume", stats.queue),
         is_error=False,
         count=stats.pending,

@@ -182,7 +182,7 @@ def test_doctor_wraps_only_on_a_terminal_and_never_a_command(bench, bench_url, n
     findings = json.loads(capfd.readouterr().out)["findings"]
     paused = next(finding for finding in findings if finding["code"] == "paused")
     commands = [line for finding in findings for line in finding["commands"]]
-    sentence = "1 scheduled task is waiting"
+    sentence = "it holds 1 scheduled task"
     main(words)
     assert f"{sentence}; {paused['remedy']}\n" in capfd.readouterr().out
 

@@ -168,7 +168,7 @@ def test_the_five_troubles_of_the_night_are_named_with_what_to_do(
     text = "\n".join(lines)
     assert code == 1, text
     for problem, remedy in [
-        ("queue reports: the queue is paused: 1 pending task is waiting", "chronosd queue resume reports"),
+        ("queue reports: the queue is paused: it holds 1 pending task", "chronosd queue resume reports"),
         (
             f"task {poison}: kind 'die' was running when its worker died: killed by signal 9",
             f"chronosd task show default {poison}",

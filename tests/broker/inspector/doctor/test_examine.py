@@ -88,7 +88,7 @@ def test_a_paused_queue_is_told_of_only_if_it_has_work(bench: Bench) -> None:
     bench.add("c", delay_ms=60_000)
     (finding,) = attended(bench)
     assert (finding.code, finding.is_error) == ("paused", False)
-    assert "2 pending tasks and 1 scheduled task are waiting" in finding.problem
+    assert "it holds 2 pending tasks and 1 scheduled task" in finding.problem
     assert "chronosd queue resume q" in finding.remedy
 
 
@@ -100,7 +100,7 @@ def test_a_paused_queue_is_told_of_with_who_paused_it_and_when(bench: Bench) -> 
     for queue, user in (("q", "anna@web1"), ("other", "bob@web1")):
         bench.run(write_action(bench.namespace, Action("queue pause", queue, user=user)))
     (finding,) = attended(bench)
-    assert re.match(r"the queue was paused \S+ ago by anna@web1: 1 pending task is waiting", finding.problem)
+    assert re.match(r"the queue was paused \S+ ago by anna@web1: it holds 1 pending task", finding.problem)
 
 
 def test_work_that_no_worker_asks_for_is_an_error(bench: Bench) -> None:

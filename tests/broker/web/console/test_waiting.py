@@ -347,6 +347,16 @@ def test_a_task_of_a_larger_subtask_has_both_its_parent_and_its_workflow(child, 
     assert "Open the workflow" in text
 
 
+def test_a_waiting_member_of_a_group_is_not_counted_as_a_retry_except_in_a_pipe(flow, parent, say, read):
+    parent.sleep(parent.attempt(lambda task: task.run("both", Group().add("a").add("b").on_complete("c"))))
+    run = flow.fetch("default")[0]
+    retried = finish.Retried(run.entry, run.task_id, flow.message(run.task_id), 60, {})
+    assert flow.run(finish.retry(parent.queue, [retried])) == []
+    for text in (read(f"/tasks/default/{run.task_id}"), say("show", run.task_id, on_terminal=True)):
+        assert "0 of 2 succeeded, 1 retry or waiting" in text
+    assert "0 of 2 succeeded, 1 waiting for another attempt" in say("show", run.task_id)
+
+
 def test_a_subtask_names_its_parent_while_that_is_stored(flow, parent, say, read, bench_url, namespace):
     waits = parent.children(1)
     parent.sleep_in(waits)
