@@ -64,6 +64,7 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
         "signal": "approve",
         "takes_appended": False,
         "race": "",
+        "expects": "",
     }
     assert [(reason["code"], reason["workflow_id"]) for reason in as_json["waiting"][:5]] == [
         *[("subtask", first), ("subtask", second), ("signal", ""), ("signal", ""), ("sleep", "")]
