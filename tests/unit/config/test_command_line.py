@@ -21,7 +21,7 @@ from chronosd.ipc.control_client import DaemonStatus
 from chronosd.web.filters import code_parts, command_parts
 
 SOURCE = Path(package.__file__).parent
-WITHOUT_TARGET = {"help", "init", "demo", "bench", "completion", "outbox"}
+WITHOUT_TARGET = {"help", "files", "init", "demo", "bench", "completion", "outbox"}
 BY_HAND = re.compile(rf"chronosd ({'|'.join(set(COMMANDS) - WITHOUT_TARGET)})(?![\w-])|redis-cli +\S")
 EXEMPT = {
     "cli/init.py": "its commands are for the new project",
