@@ -89,7 +89,7 @@ restart --wait
 stop --wait
 """
 
-WITHOUT_REDIS = {"init", "completion", "help", "demo", "bench"}
+WITHOUT_REDIS = {"init", "completion", "help", "files", "demo", "bench"}
 """The last two have a server of their own."""
 WITHOUT_REDIS |= {"console add-user", "console remove-user", "console users", "outbox ddl"}
 
