@@ -1,9 +1,9 @@
 """Records what a release offers and what it stores, for the tests that guard upgrades.
 
 ``record`` is the command. The public surface is a set of lines, one fact each: ``declared`` reads them from
-the code, ``observed`` from a running daemon, and ``surface`` compares two such sets. ``stored``, ``durable``
-and ``replays`` leave work half done in a ``project`` with the handlers of ``app``; ``archive`` packs that
-directory, and unpacks it.
+the code, ``observed`` from a running daemon, and ``surface`` compares two such sets. ``stored``, ``durable``,
+``replays`` and ``failures`` leave work half done in a ``project`` with the handlers of ``app``, and
+``celery_work`` with the tasks of ``celery_app``; ``archive`` packs such a directory, and unpacks it.
 
 These modules run with the Python environment of each release, so they use only what all releases have, or
 check first.

@@ -437,3 +437,44 @@ async def thread_sleeper(task):
     await task.step("before", note, f"{task.id}: before")
     await asyncio.to_thread(task.sleep, "wait", "1h")
     await task.step("after", note, f"{task.id}: after")
+
+
+def compensator(task):
+    try:
+        task.step("charge", _charge, task)
+    except Declined as error:
+        task.step("release", note, f"{task.id}: release")
+        raise SkipRetry("declined") from error
+
+
+async def failing_holder(task):
+    await task.step("reserve", note, f"{task.id}: reserve")
+    try:
+        await task.wait_for("payment", timeout=None)
+    except asyncio.CancelledError:
+        await task.step("release", note, f"{task.id}: release")
+        await task.step("mail", _mail, task)
+        raise
+
+
+def _call_sdk(task):
+    import httpx
+
+    note(f"{task.id}: call")
+    error = Declined("too many requests", 429)
+    error.headers = httpx.Headers({"X-Request-Id": "req-7"})
+    error.response = httpx.Response(429, headers={"Retry-After": "3600"}, text="x" * 10_000)
+    raise error
+
+
+def body_reader(task):
+    try:
+        task.step("call", _call_sdk, task)
+    except Declined as error:
+        task.step("throttled", note, f"{task.id}: throttled")
+        task.sleep("wait", "1h")
+        return [
+            error.headers["X-Request-Id"],
+            error.response.headers["Retry-After"],
+            len(error.response.text),
+        ]

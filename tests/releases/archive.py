@@ -1,8 +1,8 @@
 """Packs a project directory, and unpacks it as if its daemon had been killed two hours ago.
 
 The files stay as the release wrote them, with two exceptions. Packing removes the directories of the
-recording machine from the server's data. Unpacking moves instants, so that no TTL or retention runs out as
-the recording ages.
+recording machine from the server's data and Celery's results. Unpacking moves instants, so that no TTL or
+retention runs out as the recording ages.
 """
 
 import io
@@ -42,6 +42,8 @@ def pack(directory, archive):
             content = path.read_bytes()
             if path.suffix == ".aof":
                 content = _with_words(content, lambda word: paths.sub(b"", word))
+            elif path.parent.name == "results":  # Celery's, with tracebacks
+                content = paths.sub(b"", content)
             assert not paths.search(content), path
             member = tarfile.TarInfo(str(path.relative_to(directory)))
             member.size, member.mode, member.mtime = len(content), path.stat().st_mode & 0o777, now

@@ -17,6 +17,7 @@ from chronosd.config.json_schema import json_schema
 
 MODULES = (
     "chronosd",
+    "chronosd.contrib.celery",
     "chronosd.contrib.django",
     "chronosd.contrib.outbox",
     "chronosd.hooks",

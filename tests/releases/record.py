@@ -14,11 +14,11 @@ def main():
     name = parser.parse_args().name
 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
-    from tests.releases import RECORDINGS
+    from tests.releases import RECORDINGS, celery_work
     from tests.releases.archive import pack
     from tests.releases.declared import declared
     from tests.releases.observed import observed
-    from tests.releases.project import Project
+    from tests.releases.project import HAS_CELERY, Project
     from tests.releases.stored import store
 
     target = RECORDINGS / name
@@ -31,6 +31,10 @@ def main():
     with TemporaryDirectory() as directory:
         store(Project.create(Path(directory)))
         pack(Path(directory), target / "project.tar.xz")
+    if HAS_CELERY:
+        with TemporaryDirectory() as directory:
+            celery_work.store(Path(directory))
+            pack(Path(directory), target / "celery.tar.xz")
 
 
 def _write(file, facts):

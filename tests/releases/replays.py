@@ -28,9 +28,9 @@ def leave_unprocessed(project, client, inspector, expected):
     """Needs a quiet daemon."""
     for style in STYLES:
         client.cancel(f"{style} is marked")
-        _assert_stored(client, f"{style} is marked", "!cancelled")
+        assert_stored(client, f"{style} is marked", "!cancelled")
     inspector.run_task("resumed parent")
-    _assert_stored(client, "resumed parent", "!orphan ")
+    assert_stored(client, "resumed parent", "!orphan ")
     _forbid_reuse_of_ids(project, client, expected)
 
 
@@ -49,9 +49,9 @@ def show_clean_ups(client, inspector):
     wait_for_state(inspector, "cleaned", State.ARCHIVED)
 
 
-def _assert_stored(client, task_id, *parts):
+def assert_stored(client, task_id, *parts, queue="default"):
     """Each part is in the name or value of a field of the task's hash."""
-    key = client.core.namespace.queue("default").task(task_id)
+    key = client.core.namespace.queue(queue).task(task_id)
     stored = b"\n".join(client.core.drive(send(redis_command("HGETALL", key))))
     assert [part for part in parts if part.encode() not in stored] == [], task_id
 
@@ -60,7 +60,7 @@ def _end_branches_out_of_order(client, inspector, expected):
     """A sleeper whose result and journal are in neither the order of its branches nor that of the names."""
     ends = ["c", "declined", "a", "b"]
     put_task(client, inspector, "turns", "turns", ends)
-    _assert_stored(client, "turns", "/1 c", '"turn":2', "!journal")
+    assert_stored(client, "turns", "/1 c", '"turn":2', "!journal")
     expected["results"]["turns"] = ends
     expected["effects"] += [f"turns: {name}" for name in ends]
     expected["journal"] = ["c", "b", "a", "go"]
@@ -79,7 +79,7 @@ def _catch_http_errors(client, inspector, expected):
     for style in STYLES:
         task_id = f"{style} is throttled"
         put_task(client, inspector, task_id, f"{style}_caller")
-        _assert_stored(client, task_id, "slow down", "retry-after", '"stack":')
+        assert_stored(client, task_id, "slow down", "retry-after", '"stack":')
         expected["results"][task_id] = [429, "3600", {"error": "slow down, zoë"}, 20_000, "_call_api"]
         expected["effects"] += [f"{task_id}: call", f"{task_id}: throttled"]
 
@@ -91,7 +91,7 @@ def _begin_clean_ups(project, client, inspector, expected):
         for stage in ("holds", "is marked", "cleans up", "has cleaned up"):
             task_id = f"{style} {stage}"
             put_task(client, inspector, task_id, f"{style}_holder", {"sleeps": stage == "cleans up"})
-            _assert_stored(client, task_id, '{"cleans_up":true')
+            assert_stored(client, task_id, '{"cleans_up":true')
             expected["cleaned_up"].append(task_id)
             expected["effects"] += [f"{task_id}: {step}" for step in ("reserve", "release", "notify")]
 
@@ -109,7 +109,7 @@ def _begin_clean_ups(project, client, inspector, expected):
 def _sleep_in_a_thread(client, inspector, expected):
     """A provisional sleep of an hour."""
     put_task(client, inspector, "provisional", "thread_sleeper")
-    _assert_stored(client, "provisional", "!sleep")
+    assert_stored(client, "provisional", "!sleep")
     expected["results"]["provisional"] = None
     expected["effects"] += ["provisional: before", "provisional: after"]
 

@@ -1,0 +1,65 @@
+"""The recorded Celery application. Nothing fails or hangs once the file ``upgraded`` exists."""
+
+import time
+from pathlib import Path
+
+from celery import Celery
+
+HERE = Path(__file__).parent
+
+app = Celery("shop", backend=f"file://{HERE}/results")
+app.conf.broker_transport = "chronosd.contrib.celery:Transport"
+app.conf.accept_content = ["json", "pickle"]
+
+
+def is_upgraded():
+    return (HERE / "upgraded").exists()
+
+
+def note(effect):
+    with (HERE / "effects").open("a") as file:
+        file.write(f"{effect}\n")
+
+
+@app.task(bind=True)
+def echo(self, value):
+    note(self.request.id)
+    return value
+
+
+@app.task(bind=True)
+def describe(self, value):
+    note(self.request.id)
+    return [repr(value), self.request.get("tenant")]
+
+
+@app.task(bind=True)
+def fail(self, value):
+    note(self.request.id)
+    if not is_upgraded():
+        raise ValueError("not before the upgrade")
+    return value
+
+
+@app.task(bind=True)
+def postpone(self, value):
+    note(self.request.id)
+    if not is_upgraded():
+        raise self.retry(countdown=3600)
+    return [value, self.request.retries]
+
+
+def _hang(self, value):
+    note(self.request.id)
+    while not is_upgraded():
+        time.sleep(1)
+    return value
+
+
+hang = app.task(_hang, name="hang", bind=True)
+hang_with_acks_late = app.task(_hang, name="hang_with_acks_late", bind=True, acks_late=True)
+
+
+@app.task
+def errback(request, error, traceback):
+    note(f"{request.id}: {type(error).__name__}")
