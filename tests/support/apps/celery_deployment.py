@@ -1,0 +1,162 @@
+"""Runs one program, unchanged, on a daemon or on ``celery worker``, behind one interface.
+
+A test asserts the same effects on both sides. Where they differ it calls `differs`, which fails unless the
+manual's table has that difference.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import textwrap
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+import psutil
+
+from tests.support.apps.celery_project import CeleryProject
+from tests.support.paths import CHECKOUT
+from tests.support.processes import children_of, wait_gone
+from tests.support.waiting import wait_until
+
+_PRELUDE = """\
+import json, os, signal, sys, time
+from pathlib import Path
+
+from celery import Celery, signals
+
+from tests.support.apps.ledger import Ledger
+
+app = Celery("shop")
+app.conf.update(json.loads(Path("celery.json").read_text()))
+ledger = Ledger.of_environment()
+
+def note(what, task_id="-", text=""):
+    ledger.write(what, task_id, note=text)
+
+def notes(what, task_id="-"):
+    return [entry.note for entry in ledger.entries(what) if entry.id == task_id]
+
+def wait_for_file(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+"""
+
+# Not a receiver of worker_ready: the program's receivers must have returned, and it may log nothing.
+_CELERY_COMMAND = """\
+import pathlib, sys
+from celery.__main__ import main
+from celery.apps.worker import Worker
+
+def on_consumer_ready(self, consumer, original=Worker.on_consumer_ready):
+    original(self, consumer)
+    pathlib.Path("celery.ready").touch()
+
+Worker.on_consumer_ready = on_consumer_ready
+sys.argv[0] = "celery"
+main()
+"""
+
+
+def known_differences() -> set[str]:
+    """The first column of the manual's table."""
+    table = (
+        (CHECKOUT / "chronosd/docs/celery.md").read_text().split("| known difference |")[1].split("\n\n")[0]
+    )
+    return {row.split("|")[1].strip() for row in table.splitlines()[2:]}
+
+
+class Deployment(CeleryProject):
+    """The module ``shop`` is ``program``, after a prelude with ``app``, ``note`` and ``wait_for_file``.
+
+    Args:
+        workers: the number of processes.
+        threads: if not 0, one process runs that many tasks at once.
+        flags: further options of ``celery worker``.
+        options: those of `CeleryProject`. Only the daemon reads the keys of chronos.yaml.
+    """
+
+    is_celery: bool
+
+    def __init__(
+        self,
+        directory: Path,
+        program: str,
+        *,
+        workers: int = 1,
+        threads: int = 0,
+        flags: Sequence[str] = (),
+        **options: Any,
+    ) -> None:
+        keys = {"queues": ["celery"], "workers": workers, "concurrency": threads or None}
+        super().__init__(directory, **keys | options)
+        self._flags = ["-P", "threads" if threads else "prefork", "-c", str(threads or workers), *flags]
+        self.write_program(program)
+
+    def write_program(self, program: str) -> None:
+        (self.directory / "shop.py").write_text(_PRELUDE + textwrap.dedent(program))
+
+    def differs(self, difference: str, *, celery: Any, chronosd: Any) -> Any:
+        """The value to expect on this side."""
+        assert difference in known_differences(), f"celery.md has no row {difference!r}"
+        return celery if self.is_celery else chronosd
+
+
+class OnChronosd(Deployment):
+    is_celery = False
+
+    def redeploy(self) -> None:
+        """Runs the program's present code, in the usual way of this side."""
+        ended = self.run_command("reload", "--wait")
+        assert ended.returncode == 0, ended.stderr + self.log_tail()
+
+
+class OnCelery(Deployment):
+    is_celery = True
+
+    def write_settings(self, **settings: Any) -> None:
+        own = {
+            "broker_url": self.redis_url.replace("unix://", "redis+socket://"),
+            "broker_transport": None,
+            "broker_transport_options": {"global_keyprefix": f"{self.namespace}:broker:"},
+        }
+        super().write_settings(**own | settings)
+
+    def start(self, *, wait: bool = True, **_: Any) -> Self:
+        ready = self.directory / "celery.ready"
+        ready.unlink(missing_ok=True)
+        words = ["-A", "shop", "worker", "-l", "info", "--without-mingle", "--without-gossip", *self._flags]
+        with self.log_path.open("ab") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-B", "-c", _CELERY_COMMAND, *words],
+                cwd=self.directory,
+                env=self.environment | {"C_FORCE_ROOT": "1"},
+                stdout=log,
+                stderr=log,
+            )
+        if wait:
+            wait_until(lambda: ready.exists() or self.returncode is not None, what="Celery's worker")
+            assert self.returncode is None, self.log_tail()
+        return self
+
+    def redeploy(self) -> None:
+        self.stop()
+        self.start()
+
+    def worker_pids(self) -> list[int]:
+        return list(children_of(self.pid))
+
+    def close(self) -> None:
+        """Celery's children do not always die with their parent."""
+        if self._process is not None and self.returncode is None:
+            self.send(signal.SIGSTOP)  # or it would replace them
+            processes = psutil.Process(self.pid).children(recursive=True)
+            for process in (*processes, self._process):
+                with suppress(psutil.Error):
+                    process.kill()
+            self.wait()
+            wait_gone([process.pid for process in processes])
+        super().close()
