@@ -103,6 +103,7 @@ KEYS: dict[str, Key] = {
     "setup": text("django:setup", *PATHS),
     "django": text("mysite.settings", "''", "'a b'", "mysite/settings.py", "mysite:settings", "a..b"),
     "celery": text("myproj.celery:app", *PATHS),
+    "beat": Key("false", flag("null").wrong),
     "redis.url": text("redis://localhost:6379/0", "null", *URLS),
     "redis.password_file": text("secret", "''", r'"a\nb"'),
     "redis.sentinel_password_file": text("secret", "''", r'"a\nb"'),

@@ -6,6 +6,7 @@ import pytest
 
 from chronosd.config.load import parse
 from chronosd.config.pools import pools_of
+from chronosd.errors import ConfigError
 
 
 def config_of(text):
@@ -33,3 +34,10 @@ def test_the_long_default_is_only_for_running_tasks_outside_systemd(text, second
 def test_only_with_the_key_does_the_default_pool_use_the_main_thread():
     texts = ("celery: shop:app", "celery: shop:app\nconcurrency: 2", "handlers: [shop]\nconcurrency: 1")
     assert [pools_of(config_of(text))["default"].uses_main_thread for text in texts] == [True, False, False]
+
+
+def test_beat_needs_a_celery_application():
+    assert config_of("celery: shop:app\nbeat: true").beat
+    assert not config_of("handlers: [shop]\nbeat: false").beat
+    with pytest.raises(ConfigError, match="beat: needs the key `celery`"):
+        config_of("handlers: [shop]\nbeat: true")
