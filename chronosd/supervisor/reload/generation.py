@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from chronosd.config.durations import span
 from chronosd.config.schema import Config
 from chronosd.supervisor.processes.blame import Reason
 from chronosd.supervisor.processes.fleet import Fleet
@@ -17,6 +18,11 @@ from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, EXIT_RUNTI
 
 STACKS_BEFORE_S = 0.2
 """How long before the time limit the processes that are still loading are asked for their stacks."""
+
+
+def timeout_advice(config: Config) -> str:
+    """The end of the error for a stage that has run out of time."""
+    return f"; if it needs more than {span(config.reload_timeout)}, raise `reload_timeout` and reload again"
 
 
 class ReloadFailed(Exception):
@@ -35,12 +41,13 @@ class ReloadFailed(Exception):
 class Generation:
     """Workers that load a new configuration. Instants are monotonic."""
 
-    def __init__(self, fleet: Fleet, config: Config, release: Release, limit_at: float) -> None:
+    def __init__(self, fleet: Fleet, config: Config, release: Release) -> None:
         self.config = config
         self.layout = Layout(config, fleet.layout)
         self._fleet = fleet
         self._release = release
-        self._limit_at = limit_at
+        self._limit_at: float | None = None
+        """Set at the first tick."""
         self._has_asked_stacks = False
         self._late: SupervisedWorker | None = None
         """A worker that was still loading at the time limit."""
@@ -72,6 +79,8 @@ class Generation:
             if worker.exit is not None:
                 code, why = worker.why_not_ready()
                 raise ReloadFailed(why.splitlines(), code)
+        if self._limit_at is None:
+            self._limit_at = now + self.config.reload_timeout
         if now >= self._limit_at:
             self._ask_stacks()
             self._time_out()
@@ -98,15 +107,16 @@ class Generation:
                 worker.stacks.ask(worker.child)
 
     def _time_out(self) -> None:
+        advice = timeout_advice(self.config)
         self._late = self._late or next(iter(self._loading()), None)
         if late := self._late:
             if late.phase is Phase.STARTING and late.child.exists and late.stacks.awaits_dump():
                 return
             where = innermost(late.stacks.read())
-            raise ReloadFailed([f"{late.name} was not ready in time{where}"], EXIT_COULD_NOT_LOAD)
+            raise ReloadFailed([f"{late.name} was not ready in time{where}{advice}"], EXIT_COULD_NOT_LOAD)
         if len(self.workers) < self.count:
-            raise ReloadFailed(["the new workers could not be forked in time"])
-        raise ReloadFailed(["the new queues were not created in Redis in time"])
+            raise ReloadFailed([f"the new workers could not be forked in time{advice}"])
+        raise ReloadFailed([f"the new queues were not created in Redis in time{advice}"])
 
     def discard(self) -> None:
         """Ends all new workers. None has fetched, so no task is lost."""

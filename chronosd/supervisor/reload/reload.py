@@ -9,8 +9,9 @@
     SWITCHING   the new workers fetch, and the old ones have been told to stop fetching
 
 Until the switch a failure only kills new workers, which have never fetched; the old ones are not affected.
-A reload takes at most `reload_timeout`. A request during a reload starts another one afterwards, because the
-file may have been edited after it was read. A reload that hangs in the imports is cancelled for that.
+The check and the new workers both import the application, so each gets the new file's `reload_timeout`.
+A request during a reload starts another one afterwards, because the file may have been edited after it was
+read. A reload that hangs in the imports is cancelled for that.
 """
 
 from __future__ import annotations
@@ -191,19 +192,18 @@ class Reload:
 
     def _reload(self) -> _Stages:
         self.stage = Stage.CHECKING
-        limit_at = self._began_at + self._fleet.config.reload_timeout
         if problem := launch.replaced_archive():  # first: the new file may not fit the previous code
             raise ReloadFailed([problem], EXIT_COULD_NOT_LOAD, needs_restart=True)
         libraries = Libraries.current()
         if python := libraries.new_interpreter:
             log.info("libraries have changed since the start; using a new interpreter", python=python)
-        config = yield from self._check(limit_at, python)
+        config = yield from self._check(python)
         release = Release.current(config, libraries)
         if problem := release.why_not_deployable(config):
             raise ReloadFailed([problem], EXIT_COULD_NOT_LOAD, needs_restart=True)
         if warning := launch.missing_environment():
             self._warnings += (warning,)
-        self._next = Generation(self._fleet, config, release, limit_at)
+        self._next = Generation(self._fleet, config, release)
         count = self._next.count
         log.info("configuration checked", changes=list(self._changes), workers=count)
         for warning in self._warnings:
@@ -231,13 +231,11 @@ class Reload:
         while time.monotonic() < until and any(w.exit is None and w.board.state not in states for w in old):
             yield
 
-    def _check(self, limit_at: float, python: str | None) -> Generator[None, None, Config]:
+    def _check(self, python: str | None) -> Generator[None, None, Config]:
         """Checks the configuration in a child process, and returns it."""
         running, kinds = self._fleet.config, self._fleet.kinds
         try:
-            preflight = Preflight(
-                running, kinds, self._redis_url, limit_at, selector=self._selector, python=python
-            )
+            preflight = Preflight(running, kinds, self._redis_url, selector=self._selector, python=python)
         except OSError as error:
             raise ReloadFailed([f"cannot fork: {error}"]) from None
         self._preflight = preflight

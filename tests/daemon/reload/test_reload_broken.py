@@ -92,7 +92,28 @@ def test_an_import_that_hangs_ends_the_reload_when_its_time_is_over(daemon: Make
     done = one.run_command("reload", "--wait", "-c", str(one.config_path))
     assert done.returncode == 4
     assert "did not finish in time" in done.stderr
+    assert "more than 1s, raise `reload_timeout`" in done.stderr
     assert one.wait_workers(1) == pids
+
+
+def test_a_reload_obeys_the_timeout_of_the_new_file(daemon: MakeDaemon) -> None:
+    one = daemon(workers=1, reload_timeout="100ms", config={"handlers": KIND})
+    write_version(one, 0)
+    one.start()
+    with (one.directory / "handlers.py").open("a") as module:
+        module.write("\nimport time\ntime.sleep(0.5)\n")
+    one.write_config({"workers": 1, "handlers": KIND, "reload_timeout": "10m"})
+    assert one.ask("reload", wait=True)["ok"]
+
+
+@pytest.mark.slow
+def test_each_import_of_a_reload_has_the_full_timeout(daemon: MakeDaemon) -> None:
+    one = daemon(workers=1, reload_timeout="20s", config={"handlers": KIND})
+    write_version(one, 0)
+    one.start()
+    with (one.directory / "handlers.py").open("a") as module:
+        module.write("\nimport time\ntime.sleep(10.5)\n")
+    assert one.ask("reload", wait=True)["ok"]
 
 
 STAGE = """
@@ -219,10 +240,10 @@ def test_whatever_keeps_the_new_workers_from_being_ready_the_old_ones_stay(
         pids = one.wait_workers(2)
         for words in ("exit=0", "exit=1", "fail=4", "fail=78", "ok", "hang", "slow=600"):
             plan(one, words)
-            if words == "ok":  # the others end when their time is over
-                one.write_config({"workers": 2, "reload_timeout": "1s"})
+            if words == "ok":
                 assert one.ask("reload", wait=True)["ok"]
                 pids = one.wait_workers(2, without=pids)
+                one.write_config({"workers": 2, "reload_timeout": "1s"})  # the others run out of time
                 continue
             refused = one.ask("reload", wait=True)
             assert not refused["ok"], words
