@@ -91,6 +91,7 @@ def status(config_file: str | None, pool: str | None, as_json: bool) -> None:
             ("last reload", None if last is None else reload_line(last)),
             ("outbox", outbox_line(answer["outbox"])),
             *(("template", _template_line(template)) for template in answer["templates"]),
+            ("main process", _main_process_line(answer.get("main_process"))),
         ]
     )
     for problem in (last or {}).get("problems", [])[:20]:
@@ -148,6 +149,17 @@ def _print_workers(workers: list[dict[str, Any]], has_pools: bool) -> None:
 def _template_line(template: dict[str, Any]) -> str:
     memory = f"{template['rss_bytes'] / 2**20:.0f} MiB"
     return f"pid {template['pid']}, revision {template['revision']}, {template['state']}, {memory}"
+
+
+def _main_process_line(process: dict[str, Any] | None) -> str | None:
+    if process is None:
+        return None
+    parts = [_template_line(process) if process["pid"] else process["state"]]
+    if process["state"] in ("outdated", "waiting"):
+        parts.append("a new one starts when no task runs")
+    if process["error"]:
+        parts.append(f"FAILED: {process['error']}")
+    return "; ".join(parts)
 
 
 def _connected(redis: dict[str, Any]) -> str:

@@ -11,6 +11,7 @@
     row_locks       how a worker owns its row of the loads and the reservations
     link            the connection between the supervisor and a worker
     messages        the orders and reports that it carries
+    companion       its other end in a process that runs no tasks
     main_thread     how the supervisor signals a worker whose sync handlers have the main thread
     page            the state of the daemon: the supervisor writes it, the web process serves it
     metrics         names, types and labels of all metrics

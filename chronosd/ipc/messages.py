@@ -96,6 +96,12 @@ class WriteStacks(TypedDict):
     entries: NamedEntries
 
 
+class Exit(TypedDict):
+    """Ends a companion. To a companion, `Drain` says only that the daemon stops."""
+
+    t: Literal["exit"]
+
+
 WorkerOrder: TypeAlias = (
     Go
     | Quiet
@@ -108,20 +114,26 @@ WorkerOrder: TypeAlias = (
     | LeasesLost
     | Cancel
     | WriteStacks
+    | Exit
 )
 
 
 # -- worker or preload template to supervisor ---------------------------------------------------------------
 
 
+MainStart: TypeAlias = Literal["never", "at_once", "when_idle"]
+"""When an adapter's main process should start: see :mod:`chronosd.supervisor.processes.main_process`."""
+
+
 class Ready(TypedDict):
-    """The application is loaded. A template sends only the type."""
+    """The application is loaded. A template or a companion sends only the type."""
 
     t: Literal["ready"]
     kinds: NotRequired[Sequence[str]]
     """The kinds that the listed modules declare."""
     declared: NotRequired[Mapping[str, Any]]
     """See `chronosd.broker.tasks.options.Declared`."""
+    main_start: NotRequired[MainStart]
 
 
 class LoadFailed(TypedDict):

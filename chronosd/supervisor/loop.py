@@ -16,9 +16,10 @@ from chronosd.supervisor.control.status import Status
 from chronosd.supervisor.core import Core
 from chronosd.supervisor.processes import fork
 from chronosd.supervisor.processes.blame import Reason
+from chronosd.supervisor.processes.main_process import MainProcess
 from chronosd.supervisor.processes.templates import Templates
 from chronosd.supervisor.processes.web import Web
-from chronosd.supervisor.processes.worker import EXIT_RUNTIME
+from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD, EXIT_RUNTIME
 from chronosd.supervisor.recycle import Recycler
 from chronosd.supervisor.reload.reload import Reload
 from chronosd.supervisor.systemd import Notifier
@@ -36,6 +37,7 @@ class Supervisor(Core):
 
     notifier: Notifier
     templates: Templates
+    main_process: MainProcess
     timeouts: Timeouts
     recycler: Recycler
     reload: Reload
@@ -108,7 +110,7 @@ class Supervisor(Core):
         """Handles Ctrl-C: the first drains, the second kills the workers."""
         if not self.fleet.stopping:
             self.drain("SIGINT")
-        elif not self.fleet.is_empty:
+        elif not self.fleet.is_empty or self.fleet.companions:
             log.warning("stopping at once, tasks are interrupted", signal="SIGINT")
             self._exit_code = self._exit_code or EXIT_RUNTIME
             self.fleet.kill_all(Reason.QUIT)
@@ -127,6 +129,14 @@ class Supervisor(Core):
         self.recycler.end_pause()
         if self.web is not None:
             self.web.apply(config)
+
+    def _start_application(self) -> bool:
+        if self.main_process.failure:
+            self._give_up(EXIT_COULD_NOT_LOAD, self.main_process.failure)
+            return False
+        if self.config.adapted:
+            self.maintenance.count_again()
+        return self.main_process.start()
 
     def _report_ready(self) -> None:
         self.notifier.status(self.status.line())

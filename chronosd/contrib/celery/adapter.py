@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import multiprocessing.util
 import os
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -18,12 +19,17 @@ from kombu.serialization import prepare_accept_content
 from chronosd import log
 from chronosd.config.pools import pool_of, pools_of
 from chronosd.contrib.celery import attempt, findings, outages, reprs
+from chronosd.contrib.celery.main_process import MainProcess
+from chronosd.contrib.celery.ready import own_pools
 from chronosd.errors import HandlerError
 from chronosd.handlers.kind import Declaration, Kind
 
 if TYPE_CHECKING:
     from chronosd.client.client import Client
     from chronosd.config.schema import Config
+    from chronosd.ipc.companion import CompanionLink
+    from chronosd.ipc.link import Role
+    from chronosd.ipc.messages import MainStart
 
 _NO_LIMIT = "365d"
 
@@ -34,7 +40,7 @@ class CeleryAdapter:
     """A `chronosd.handlers.loading.adapter.Adapter`.
 
     It is also the sender of the worker's signals, with the attributes that receivers read: ``app``,
-    ``hostname``, ``concurrency`` and ``pool_cls``.
+    ``hostname``, ``concurrency``, ``pool_cls``, and those that `MainProcess` adds.
     """
 
     def __init__(self, app: Any, config: Config) -> None:
@@ -49,6 +55,7 @@ class CeleryAdapter:
         self._worker = attempt.WorkerContext(self.hostname, (), config.max_crashes)
         self._has_own_logging = False
         self._imported: set[str] = set()
+        self._main = MainProcess(self, config)
 
     def declarations(self) -> list[Declaration]:
         self.app.loader.init_worker()
@@ -76,8 +83,8 @@ class CeleryAdapter:
     def meaning(self) -> str:
         return findings.meaning(self.app, self._config)
 
-    def start(self) -> None:
-        """Sends the signals of Celery's main process."""
+    def start(self, *, has_tasks: bool) -> None:
+        """Does what Celery's main process does before it forks."""
         conf, root = self.app.conf, logging.getLogger()
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=conf, options={})
         # The daemon's log replaces the handlers that Celery would add.
@@ -92,8 +99,23 @@ class CeleryAdapter:
             signals.after_setup_logger.send(sender=None, logger=root, **options)
             signals.after_setup_task_logger.send(sender=None, logger=task_logger, **options)
         signals.worker_init.send(sender=self)
+        self._main.construct_steps()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)
-        signals.worker_ready.send(sender=self)
+        self._main.prepare_tasks(has_tasks=has_tasks)
+
+    @property
+    def main_start(self) -> MainStart:
+        return self._main.start
+
+    def after_fork(self, index: int) -> None:
+        """Runs the hooks with which Celery, kombu and applications drop the connections of their parent."""
+        is_only_worker = index == 0 and sum(pool.workers for pool in own_pools(self._config)) == 1
+        if not is_only_worker:
+            self._main.connections.disconnect()
+        multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
+
+    def run_companion(self, role: Role, link: CompanionLink) -> None:
+        self._main.run(link)
 
     def start_worker(
         self, config: Config, is_draining: Callable[[], bool], new_client: Callable[[float], Client]

@@ -14,6 +14,7 @@ from chronosd.client.options import DEFAULT_QUEUE
 from chronosd.config.celery import DEFAULTS, SYSTEMD_STOP_S
 from chronosd.config.durations import span
 from chronosd.config.pools import pools_of
+from chronosd.contrib.celery import ready
 from chronosd.contrib.celery.transport import Transport
 from chronosd.handlers.kind import Declaration
 from chronosd.wording import counted, first_names
@@ -22,11 +23,8 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
 _NEVER_SENT = {
-    "heartbeat_sent": "use /livez as the health check",
     "task_rejected": "use `on_dead_letter`",
     "task_unknown": "use `on_dead_letter`",
-    "worker_shutdown": "use worker_process_shutdown",
-    "worker_shutting_down": "use worker_process_shutdown",
 }
 """Signals, each with its replacement."""
 
@@ -143,11 +141,9 @@ def _of_worker(app: Celery, config: Config) -> Iterator[str]:
     for name, advice in _NEVER_SENT.items():
         if getattr(signals, name).receivers:
             yield f"the signal {name} is never sent; {advice}"
-    if signals.worker_ready.receivers and not config.preload:
-        yield "without `preload`, each new worker sends the signal worker_ready"
-    if steps := {*app.steps["worker"], *app.steps["consumer"]}:
-        names = first_names(sorted(getattr(step, "__name__", str(step)) for step in steps), 3)
-        yield f"bootsteps are not run: {names}; do their work in worker_process_init or `lifespan`"
+    yield from ready.warnings(app, config)
+    for step in sorted(str(step) for step in app.steps["consumer"] if hasattr(step, "get_consumers")):
+        yield f"the bootstep {step} is not run, because it reads from Celery's broker; run it separately"
     for task in filter(has_own_strategy, app.tasks.values()):
         yield f"{task.name} has its own Strategy, and is not run; keep `celery worker` and its broker for it"
 

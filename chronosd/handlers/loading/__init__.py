@@ -5,6 +5,7 @@
     load            imports everything that chronos.yaml names, and builds a handler for each kind
     imports         resolves one import path
     credentials     imports ``redis.credential_provider``
+    assignments     tells an adapter whether a function assigns a global variable
     report          the facts about the application that the supervisor needs
 
 ``check`` reports problems and likely mistakes. These modules supply its warnings::

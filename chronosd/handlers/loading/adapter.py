@@ -14,6 +14,9 @@ from chronosd.handlers.kind import Declaration
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
+    from chronosd.ipc.companion import CompanionLink
+    from chronosd.ipc.link import Role
+    from chronosd.ipc.messages import MainStart
 
 
 class Adapter(Protocol):
@@ -31,8 +34,18 @@ class Adapter(Protocol):
     def meaning(self) -> str:
         """A sentence for ``chronosd check``."""
 
-    def start(self) -> None:
-        """Called after the imports, in a template or a worker, but not in a check."""
+    def start(self, *, has_tasks: bool) -> None:
+        """Called after the imports, except in a check. ``has_tasks`` is False in a companion."""
+
+    @property
+    def main_start(self) -> MainStart:
+        """When the stand-in for the library's main process should start; known after `start`."""
+
+    def after_fork(self, index: int) -> None:
+        """Called in each process that inherits the application from a template, with its index."""
+
+    def run_companion(self, role: Role, link: CompanionLink) -> None:
+        """Runs in a process of its own, until the link says that it must exit."""
 
     def start_worker(
         self, config: Config, is_draining: Callable[[], bool], new_client: Callable[[float], Any]

@@ -21,7 +21,7 @@ from chronosd.broker.connection.addresses import Address, remember
 from chronosd.config.pools import Pool, worker_config
 from chronosd.config.schema import Config
 from chronosd.ipc.board import Board
-from chronosd.ipc.link import Link, WorkerEnd, WorkerSpec
+from chronosd.ipc.link import Link, WorkerEnd, WorkerSpec, process_title
 from chronosd.log import get_logger
 from chronosd.supervisor import signals
 from chronosd.supervisor.processes import fork
@@ -101,7 +101,7 @@ class TemplateProcess:
             try:
                 fork.fork_sibling(
                     partial(self._run_worker, request, config_for(request.pool), fds),
-                    title=f"chronosd: worker {request.place}",
+                    title=process_title(request.place),
                     parent=self.supervisor_pid,
                 )
             except OSError as error:

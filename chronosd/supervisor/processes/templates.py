@@ -109,7 +109,7 @@ class Templates:
         is_current = template.release is fleet.release and not template.is_superseded
         if template.is_ending or (is_current and not fleet.stopping):
             return False
-        return not any(worker.template is template for worker in fleet)
+        return not any(worker.template is template for worker in (*fleet, *fleet.companions))
 
     def _replace(self, now: float) -> None:
         fleet, self._replace_at = self._fleet, float("inf")

@@ -64,8 +64,8 @@ def test_what_the_application_does_not_get_is_a_warning(project):
     more = """
         from celery import bootsteps
 
-        app.steps["worker"].add(bootsteps.Step)
-        noting("worker_shutting_down")
+        app.steps["consumer"].add(bootsteps.ConsumerStep)
+        noting("task_rejected")
 
         @app.task(Strategy="celery_batches:Strategy")
         def batched(requests): ...
@@ -82,9 +82,9 @@ def test_what_the_application_does_not_get_is_a_warning(project):
         "the queue sums is not in this file",
         "time limits cannot interrupt threads",
         "worker_max_tasks_per_child is ignored; set `recycle`",
-        "worker_shutting_down is never sent",
-        "each new worker sends the signal worker_ready",
-        "bootsteps are not run: Step;",
+        "task_rejected is never sent",
+        "in each new worker, even while tasks run",
+        "ConsumerStep is not run",
         "shop.batched has its own Strategy",
     ]
     assert len(report["warnings"]) == len(expected)

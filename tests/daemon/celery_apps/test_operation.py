@@ -28,8 +28,8 @@ def test_signals_are_sent_once_and_in_the_thread_of_the_tasks(project):
     one = project().start()
     assert one.stop() == 0
     sent = one.ledger.entries("signal")
-    of_workers = ["worker_process_init"] * 2 + ["worker_process_shutdown"] * 2
-    assert [entry.id for entry in sent] == ["celeryd_init", "worker_init", "worker_ready", *of_workers]
+    of_workers = ["worker_process_init"] * 2 + ["worker_ready"] + ["worker_process_shutdown"] * 2
+    assert [entry.id for entry in sent] == ["celeryd_init", "worker_init", *of_workers]
     assert {entry.note for entry in sent} == {"MainThread"}
 
 

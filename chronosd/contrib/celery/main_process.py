@@ -1,0 +1,144 @@
+"""Stands in for the main process of ``celery worker``: its signals, bootsteps and timer.
+
+As in Celery, bootsteps are constructed before the workers are forked, and started afterwards. Workers inherit
+the receivers that a constructor connects, but no connection that ``start`` or ``worker_ready`` opens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from celery import bootsteps, signals
+from kombu.asynchronous.timer import Timer
+
+from chronosd import log
+from chronosd.contrib.celery import ready
+from chronosd.contrib.celery.connections import EarlyConnections
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+    from chronosd.ipc.companion import CompanionLink
+    from chronosd.ipc.messages import MainStart
+
+_LATER_SIGNALS = (signals.heartbeat_sent, signals.worker_shutting_down, signals.worker_shutdown)
+_HEARTBEAT_S = 2.0
+"""Celery's default."""
+_TIMER_S = 1.0
+"""The longest wait: another thread may add an entry to the timer."""
+
+_log = log.get_logger("chronosd.main")
+
+
+class MainProcess:
+    """The application's code that Celery runs outside its pool.
+
+    Args:
+        worker: the sender of signals and the parent of bootsteps. It gets the attributes that they read, and
+            stands for Celery's worker, consumer and heart alike.
+    """
+
+    def __init__(self, worker: Any, config: Config) -> None:
+        self.connections = EarlyConnections()
+        self._worker = worker
+        self._config = config
+        self._early: Sequence[ready.Receiver] = ()
+        self._constructed: list[bootsteps.Step] = []
+        """Keeps all steps alive, because signals hold their receivers only weakly."""
+        worker.controller = worker.consumer = worker.eventer = worker
+        worker.steps = []
+        worker.timer = Timer(max_interval=_TIMER_S)
+
+    # -- before the fork --------------------------------------------------------------------------------
+
+    def construct_steps(self) -> None:
+        """Constructs the application's bootsteps. Those that can be started join ``worker.steps``."""
+        for name in ("worker", "consumer"):
+            with _logging_errors(name):
+                self._construct(bootsteps.Blueprint(self._worker.app.steps[name]))
+
+    def _construct(self, blueprint: bootsteps.Blueprint) -> None:
+        added = self._worker.app.user_options["worker"] if blueprint.types else ()
+        options = {option.name: option.to_info_dict()["default"] for option in added}
+        blueprint.steps = blueprint.claim_steps()
+        steps = []
+        for cls in blueprint._finalize_steps(blueprint.steps):  # in order, with the steps that they require
+            if not cls.__module__.startswith("celery.") and not issubclass(cls, bootsteps.ConsumerStep):
+                with _logging_errors(cls):
+                    steps.append(cls(self._worker, **options))
+        for step in steps:
+            with _logging_errors(step):
+                step.include(self._worker)
+        self._constructed += steps
+
+    def prepare_tasks(self, *, has_tasks: bool) -> None:
+        """Calls the receivers of ``worker_ready`` whose effects tasks must see, if any will run here."""
+        known = self._worker.app.amqp.queues
+        served = [name for pool in ready.own_pools(self._config) for name in pool.queues]
+        queues = [known.get(name) or known.new_missing(name) for name in served]
+        self._worker.task_consumer = SimpleNamespace(queues=queues)
+        self._early = ready.early_receivers(self._worker.app, self._config, self._worker)
+        if self._early and has_tasks:
+            with self.connections.noting(will_fork=self._config.preload):
+                ready.call(self._early, self._worker)
+
+    @property
+    def start(self) -> MainStart:
+        """When the process should start."""
+        if self._worker.steps or self._late_receivers():
+            return "when_idle"
+        has_work = len(self._worker.timer) or any(signal.receivers for signal in _LATER_SIGNALS)
+        return "at_once" if has_work else "never"
+
+    def _late_receivers(self) -> list[ready.Receiver]:
+        return [receiver for receiver in ready.receivers(self._worker) if receiver not in self._early]
+
+    # -- in the process ---------------------------------------------------------------------------------
+
+    def run(self, link: CompanionLink) -> None:
+        """Returns when it is told to. To the application a reload is no stop, so its probe files stay."""
+        worker = self._worker
+        started = self._call_steps("start", worker.steps)
+        signals.heartbeat_sent.send(sender=worker)
+        worker.timer.call_repeatedly(_HEARTBEAT_S, signals.heartbeat_sent.send, (worker,))
+        ready.call(self._late_receivers(), worker)
+        link.send({"t": "ready"})
+        while not link.is_daemon_stopping:
+            if link.must_exit:
+                return
+            self._run_timer(link)
+        signals.worker_shutting_down.send(sender=worker.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        while not link.must_exit:
+            self._run_timer(link)
+        self._call_steps("close", started)
+        self._call_steps("stop", reversed(started))
+        self._call_steps("shutdown", (step for step in reversed(started) if hasattr(step, "shutdown")))
+        signals.worker_shutdown.send(sender=worker)
+
+    def _run_timer(self, link: CompanionLink) -> None:
+        """Calls the next entry, or waits for it."""
+        timer = self._worker.timer
+        delay_s, entry = next(iter(timer))
+        if entry is not None:
+            timer.apply_entry(entry)
+        link.wait(0.0 if entry is not None else delay_s or _TIMER_S)
+
+    def _call_steps(self, method: str, steps: Iterable[bootsteps.Step]) -> list[bootsteps.Step]:
+        """Returns the steps that have not failed."""
+        succeeded = []
+        for step in steps:
+            with _logging_errors(step):
+                getattr(step, method)(self._worker)
+                succeeded.append(step)
+        return succeeded
+
+
+@contextmanager
+def _logging_errors(step: object) -> Iterator[None]:
+    """A step may need a part of Celery's worker that does not exist here. Tasks can run without the step."""
+    try:
+        yield
+    except (Exception, SystemExit):
+        _log.exception("bootstep failed", step=str(step))

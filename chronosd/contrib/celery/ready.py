@@ -1,0 +1,72 @@
+"""Decides where each receiver of ``worker_ready`` runs.
+
+Under prefork, Celery sends the signal after the fork, and tasks see nothing that it loads. Such receivers run
+in ``main_process``. Under its other pools, tasks share the receiver's process. An *early* receiver therefore
+runs before the fork: every receiver if the application has such a pool, and otherwise one that assigns a
+global variable, since the pool may have been chosen on Celery's command line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, signals
+from celery.utils.dispatch.signal import logger
+
+from chronosd.client.options import DEFAULT_QUEUE
+from chronosd.config.pools import Pool, pools_of
+from chronosd.handlers.kind import declarations
+from chronosd.handlers.loading.assignments import assigns_global
+from chronosd.wording import first_names
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+Receiver = Callable[..., Any]
+
+
+def receivers(sender: object) -> list[Receiver]:
+    """All receivers of the signal."""
+    return list(signals.worker_ready._live_receivers(sender))
+
+
+def early_receivers(app: Celery, config: Config, sender: object = None) -> list[Receiver]:
+    """The receivers whose effects tasks must see."""
+    found = receivers(sender)
+    return found if _shares_process(app, config) else list(filter(assigns_global, found))
+
+
+def call(chosen: Iterable[Receiver], sender: object) -> None:
+    """Sends the signal to some receivers. As in Celery, an error is only logged."""
+    for receiver in chosen:
+        try:
+            receiver(signal=signals.worker_ready, sender=sender)
+        except Exception as error:
+            logger.exception("Signal handler %r raised: %r", receiver, error)
+
+
+def own_pools(config: Config) -> list[Pool]:
+    """The pools that this daemon runs."""
+    pools = pools_of(config)
+    return [pools[name] for name in config.selected_pools or pools]
+
+
+def _shares_process(app: Celery, config: Config) -> bool:
+    pool_name = str(app.conf.worker_pool)
+    if "prefork" not in pool_name and pool_name != "processes":
+        return True
+    native = {declared.kind.queue or DEFAULT_QUEUE for declared in declarations if not declared.is_adapted}
+    only_native = native - app.amqp.queues.keys()
+    return any(not pool.uses_main_thread and set(pool.queues) - only_native for pool in own_pools(config))
+
+
+def warnings(app: Celery, config: Config) -> Iterator[str]:
+    """Names the early receivers, which can run beside tasks."""
+    if early := early_receivers(app, config):
+        names = first_names([getattr(receiver, "__name__", repr(receiver)) for receiver in early], 3)
+        when = "at each reload" if config.preload else "in each new worker"
+        yield (
+            f"so that tasks see what it loads, worker_ready calls {names} {when}, even while tasks run;"
+            " load in worker_init instead, and clear locks or open ports in the `start` of a bootstep"
+        )

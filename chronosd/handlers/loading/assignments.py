@@ -1,0 +1,81 @@
+"""Reads from a function's bytecode whether it assigns a global variable."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterator
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
+
+_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
+_KEY = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_GLOBAL")
+
+
+def assigns_global(receiver: object) -> bool:
+    """Whether it assigns a global variable, or an attribute or item of one.
+
+    The application's functions that it names count too. Their lazy initializations do not, because those are
+    repeated wherever the value is needed.
+    """
+    first = _function_of(receiver)
+    if first is None:
+        return False
+    functions = [first]
+    for function in functions:  # which grows
+        code = [step for step in dis.get_instructions(function) if step.opname != "EXTENDED_ARG"]
+        if _assigns(code, counts_lazy=function is first):
+            return True
+        for named in _named_functions(function, code):
+            if named not in functions and _is_beside(named, first):
+                functions.append(named)
+    return False
+
+
+def _function_of(value: object) -> FunctionType | None:
+    # not isinstance, which would evaluate a lazy object
+    if type(value) is partial:
+        value = value.func
+    if type(value) is MethodType:
+        value = value.__func__
+    if type(value) is FunctionType:
+        value = inspect.unwrap(value)
+    return value if type(value) is FunctionType else None
+
+
+def _assigns(code: list[dis.Instruction], *, counts_lazy: bool) -> bool:
+    read: set[str] = set()
+    for index, step in enumerate(code):
+        is_store = step.opname == "STORE_GLOBAL"
+        if step.opname == "LOAD_GLOBAL":
+            uses = (later.opname for later in code[index + 1 :] if later.opname not in _ATTRIBUTE)
+            use = next(uses, "")
+            is_store = use == "STORE_ATTR" or (use in _KEY and next(uses, "") == "STORE_SUBSCR")
+        if is_store and (counts_lazy or step.argval not in read):
+            return True
+        if step.opname == "LOAD_GLOBAL":
+            read.add(step.argval)
+    return False
+
+
+def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Iterator[FunctionType]:
+    """The functions that it names as ``load`` or ``module.load``."""
+    value: object = None
+    for step in code:
+        if step.opname == "LOAD_GLOBAL":
+            value = function.__globals__.get(step.argval)
+        elif step.opname in _ATTRIBUTE and type(value) is ModuleType:
+            value = vars(value).get(step.argval)
+        else:
+            value = None
+        if named := _function_of(value):
+            yield named
+
+
+def _is_beside(function: FunctionType, receiver: FunctionType) -> bool:
+    """Whether it is in the receiver's package, or else in no library."""
+    package = str(function.__module__).partition(".")[0]
+    if package == str(receiver.__module__).partition(".")[0]:
+        return True
+    return package not in sys.stdlib_module_names and "-packages/" not in function.__code__.co_filename

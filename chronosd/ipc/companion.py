@@ -1,0 +1,30 @@
+"""A companion's end of its link. Unlike a worker, a companion has no event loop, and waits here."""
+
+from __future__ import annotations
+
+import time
+from select import POLLIN, poll  # now: eventlet removes poll from the module
+
+from chronosd.ipc.board import Cell
+from chronosd.ipc.link import WorkerSpec
+
+
+class CompanionLink:
+    """Receives the supervisor's orders, and shows it that the process responds."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self.send = spec.link.send
+        self.is_daemon_stopping = False
+        self.must_exit = False
+        self._spec = spec
+        self._poller = poll()
+        self._poller.register(spec.link.fileno(), POLLIN)
+
+    def wait(self, timeout_s: float) -> None:
+        """Returns when an order has come, or the time is up."""
+        self._spec.board.cells[Cell.LOOP_BEAT] = time.monotonic_ns()
+        if self._poller.poll(1000 * max(timeout_s, 0.0)):
+            orders = self._spec.link.receive()
+            types = {order["t"] for order in orders or ()}
+            self.is_daemon_stopping |= "drain" in types
+            self.must_exit |= "exit" in types or orders is None

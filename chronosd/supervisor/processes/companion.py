@@ -1,0 +1,146 @@
+"""A companion: a process that is forked like a worker, with the application's code, but runs no tasks.
+
+``main_process`` and ``beat`` decide when theirs starts and ends. Its own side is in
+:mod:`chronosd.worker.process.companion`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any
+
+from chronosd.config.pools import worker_config
+from chronosd.ipc.link import Role
+from chronosd.ipc.messages import WorkerReport
+from chronosd.log import get_logger
+from chronosd.supervisor.backoff import Backoff
+from chronosd.supervisor.processes.blame import Reason
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.release import Release
+from chronosd.supervisor.processes.stat import rss_bytes
+from chronosd.supervisor.processes.worker import Phase, Spawner, SupervisedWorker
+from chronosd.supervisor.selector import Selector
+
+log = get_logger("chronosd.supervisor")
+
+
+class Companion:
+    """Forks, ends and reaps the processes of one role, one at a time. Instants are monotonic.
+
+    As a timer, it kills a process that does not end in time.
+    """
+
+    def __init__(self, role: Role, fleet: Fleet, spawner: Spawner, selector: Selector) -> None:
+        self.process: SupervisedWorker | None = None
+        self.failure = ""
+        """Why the last process has failed. The owner clears it."""
+        self.on_report: Callable[[WorkerReport], None] = lambda _: None
+        self._role = role
+        self._fleet = fleet
+        self._spawner = spawner
+        self._selector = selector
+        self._backoff = Backoff(first_s=1.0)
+        self._fork_at = 0.0
+        self._release: Release | None = None
+        """The release of the last fork."""
+
+    @property
+    def fork_at(self) -> float:
+        """When the next process may be forked. New code does not wait for the failures of the old code."""
+        return 0.0 if self.is_outdated else self._fork_at
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the workers have newer code than the last process."""
+        return self._release is not self._fleet.release
+
+    @property
+    def is_ending(self) -> bool:
+        return self.process is not None and (self.process.phase is Phase.STOPPING or self.process.killed)
+
+    @property
+    def due_at(self) -> float:
+        return inf if self.process is None else self.process.kill_at or inf
+
+    def tick(self, now: float) -> None:
+        assert self.process is not None
+        log.warning("process did not stop in time, killed", **self._facts(self.process))
+        self.process.kill(Reason.STOP)
+
+    def fork(self, now: float) -> None:
+        """Starts a process with the workers' code, or sets `failure`."""
+        fleet = self._fleet
+        assert fleet.release is not None
+        self._release = fleet.release
+        config = worker_config(fleet.config, fleet.places[0].pool)
+        try:
+            template = fleet.template_for(fleet.config, fleet.release, fleet.revision)
+            process = self._spawner.spawn(
+                int(self._role), config, fleet.release, fleet.revision, now, template
+            )
+        except OSError as error:
+            log.error("cannot fork a process", process=self._role.label, error=str(error))
+            self.failure = f"cannot fork: {error}"
+            self._fork_at = now + self._backoff.after_failure()
+            return
+        process.kill_at = None
+        self.process = process
+        fleet.companions.append(process)
+        process.child.watch(self._selector, partial(self._handle_end, process))
+        self._selector.watch(process.link, partial(self._handle_messages, process))
+
+    def end(self, kill_at: float) -> None:
+        """Tells the process to exit."""
+        assert self.process is not None
+        self.process.phase, self.process.kill_at = Phase.STOPPING, kill_at
+        self.process.child.resume()
+        self.process.send({"t": "exit"})
+
+    def document(self, now: float) -> dict[str, Any]:
+        """The process, for the daemon's status. The values are None while there is none."""
+        process = self.process
+        if process is None or not process.child.exists:
+            return dict.fromkeys(("pid", "revision", "uptime_s", "rss_bytes"))
+        return {
+            "pid": process.child.pid,
+            "revision": process.revision,
+            "uptime_s": round(now - process.started_at, 1),
+            "rss_bytes": rss_bytes(process.child.pid),
+        }
+
+    def _handle_messages(self, process: SupervisedWorker) -> None:
+        messages = process.link.receive()
+        if messages is None:
+            self._selector.unwatch(process.link)
+        for message in messages or ():
+            if message["t"] == "failed":
+                process.failure = (message.get("code", 1), message["error"])
+            elif message["t"] == "exiting":
+                process.has_drained = True
+            else:
+                self.on_report(message)
+
+    def _handle_end(self, process: SupervisedWorker) -> None:
+        self._handle_messages(process)
+        self._selector.unwatch(process.link)
+        process.child.unwatch(self._selector)
+        if process.child.exists:  # otherwise the pid is the template's
+            process.child.kill_session()  # a child may hold a port that the successor needs
+        cause, now = process.child.reap(), time.monotonic()
+        if now - process.started_at > self._backoff.longest_s:
+            self._backoff.failures = 0
+        if process.failure or not self.is_ending:
+            self._fork_at = now + self._backoff.after_failure()
+        if process.failure or not (self.is_ending or process.has_drained):
+            self.failure = process.failure[1] if process.failure else f"the process {cause}"
+            log.error("process failed", **self._facts(process), error=self.failure)
+        self.process = None
+        self._fleet.companions.remove(process)
+        process.board.unlink()
+        process.close_in_child()
+
+    def _facts(self, process: SupervisedWorker) -> dict[str, Any]:
+        return {"process": self._role.label, "pid": process.child.pid}

@@ -1,0 +1,55 @@
+"""Finds a moment in which the daemon runs no task, and pauses fetching briefly to get one."""
+
+from __future__ import annotations
+
+from chronosd.ipc.board import SlotState, WorkerStatus
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.worker import SupervisedWorker
+
+_PAUSE_S = 5.0
+"""How long workers fetch nothing, so that the running tasks can end."""
+_PAUSE_EVERY_S = 60.0
+
+
+class IdleMoment:
+    """Holds the fleet for at most `_PAUSE_S` in `_PAUSE_EVERY_S`, and never for a long task."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._held_at = 0.0
+        self._next_pause_at = 0.0
+        self._was_busy = False
+        """Whether a task outlasted the last pause. Otherwise a worker did not respond."""
+
+    def is_reached(self, now: float) -> bool:
+        """To be called repeatedly. Once it is True, no task starts until the caller releases the fleet."""
+        if not self._fleet.is_held:
+            if not self._is_worth_a_pause(now):
+                return False
+            self._fleet.hold(True)
+            self._held_at = now
+        if all(map(_is_idle, self._fleet)):
+            return True
+        if now - self._held_at > _PAUSE_S:
+            self._fleet.hold(False)
+            self._next_pause_at = now + _PAUSE_EVERY_S
+            self._was_busy = bool(self._ages_s(now))
+        return False
+
+    def _is_worth_a_pause(self, now: float) -> bool:
+        ages_s = self._ages_s(now)
+        if now < self._next_pause_at:
+            return self._was_busy and not ages_s
+        return max(ages_s, default=0.0) < _PAUSE_S
+
+    def _ages_s(self, now: float) -> list[float]:
+        slots = (slot for worker in self._fleet for slot in worker.board.read())
+        return [now - slot.started_ns / 1e9 for slot in slots if slot.state is SlotState.RUNNING]
+
+
+def _is_idle(worker: SupervisedWorker) -> bool:
+    if worker.has_begun and worker.board.state in (WorkerStatus.READY, WorkerStatus.FETCHING):
+        return False  # it has not obeyed yet
+    return not any(
+        slot.state is SlotState.RUNNING or slot.state is SlotState.CLAIMED for slot in worker.board.read()
+    )

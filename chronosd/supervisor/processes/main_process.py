@@ -1,0 +1,144 @@
+"""Keeps the companion that stands in for the main process of an adapter's library.
+
+Applications clear stale locks when that process starts, so it starts only while this daemon runs no task.
+After a reload the old process serves until then, and exits before its successor opens the same ports.
+"""
+
+from __future__ import annotations
+
+import time
+from math import inf
+from typing import Any
+
+from chronosd.config.command_line import command
+from chronosd.ipc.messages import MainStart, WorkerReport
+from chronosd.log import get_logger
+from chronosd.supervisor.processes.companion import Companion
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.idle_moment import IdleMoment
+from chronosd.supervisor.processes.worker import SupervisedWorker, exit_hooks_s
+
+log = get_logger("chronosd.supervisor")
+
+_CHECK_S = 0.25
+_URGENT_CHECK_S = 0.02
+"""The interval while workers wait."""
+_WARN_AFTER_S = 60.0
+_WARN_EVERY_S = 600.0
+
+
+class MainProcess:
+    """A timer, which is never due while the process is up to date or not needed. Instants are monotonic."""
+
+    def __init__(self, fleet: Fleet, companion: Companion) -> None:
+        self._fleet = fleet
+        self._companion = companion
+        self._idle_moment = IdleMoment(fleet)
+        self._may_start = False
+        self._has_announced_stop = False
+        self._check_at = 0.0
+        self._warn_at: float | None = None
+        companion.on_report = self._handle_report
+
+    @property
+    def failure(self) -> str:
+        """Why the last process has failed; empty once another is ready."""
+        return self._companion.failure
+
+    def start(self) -> bool:
+        """Called repeatedly once the daemon is otherwise ready. Returns whether the first task may start."""
+        self._may_start = True
+        return self._is_up_to_date
+
+    @property
+    def _start(self) -> MainStart:
+        """What the workers of the current release have reported."""
+        fleet = self._fleet
+        if fleet.gate_open:
+            return fleet.main_start
+        first = fleet.places[0].worker
+        return "never" if first is None else first.main_start
+
+    @property
+    def _is_up_to_date(self) -> bool:
+        process = self._companion.process
+        if process is None:
+            return self._start == "never"
+        return process.ready_at is not None and not self._companion.is_outdated
+
+    @property
+    def due_at(self) -> float:
+        fleet = self._fleet
+        if self._companion.is_ending or not self._may_start:
+            return inf
+        if fleet.stopping:
+            has_news = not self._has_announced_stop or fleet.is_empty
+            return 0.0 if self._companion.process is not None and has_news else inf
+        if self._is_up_to_date:
+            return 0.0 if fleet.is_held else inf
+        return self._check_at
+
+    def tick(self, now: float) -> None:
+        """Takes the next step towards a process with the workers' code, or towards the daemon's stop."""
+        fleet, companion, process = self._fleet, self._companion, self._companion.process
+        if fleet.stopping:
+            assert process is not None
+            self._stop(process, now)
+        elif self._is_up_to_date or (process is None and now < companion.fork_at):
+            fleet.hold(False)
+        elif process is not None and not companion.is_outdated:
+            self._limit_start(process, now)
+        elif self._start == "when_idle" and not self._idle_moment.is_reached(now):
+            self._warn_of_delay(now)
+        elif process is not None:
+            companion.end(now + exit_hooks_s(fleet.config))
+        else:
+            self._warn_at = None
+            companion.fork(now)
+        self._check_at = now + (_URGENT_CHECK_S if fleet.is_held else _CHECK_S)
+
+    def _limit_start(self, process: SupervisedWorker, now: float) -> None:
+        """Lets tasks run beside a start that takes too long: it may be waiting for one of them."""
+        if now - process.started_at > self._fleet.config.startup_timeout:
+            log.error(
+                "main process not ready within startup_timeout, tasks start anyway", pid=process.child.pid
+            )
+            process.ready_at = now
+
+    def _warn_of_delay(self, now: float) -> None:
+        self._warn_at = self._warn_at or now + _WARN_AFTER_S
+        if now >= self._warn_at:
+            self._warn_at = now + _WARN_EVERY_S
+            advice = f"run `{command('quiet')}`, and `{command('resume')}` when the tasks have ended"
+            log.warning("new main process waits until no task runs", advice=advice)
+
+    def _stop(self, process: SupervisedWorker, now: float) -> None:
+        if not self._has_announced_stop:
+            self._has_announced_stop = True
+            process.send({"t": "drain", "timeout": None})
+        if self._fleet.is_empty:
+            config = self._fleet.config
+            limit_s = config.cleanup_timeout if process.has_begun else 0.0
+            self._companion.end(now + max(limit_s, exit_hooks_s(config)))
+
+    def _handle_report(self, report: WorkerReport) -> None:
+        process = self._companion.process
+        if report["t"] == "ready" and process is not None:
+            process.ready_at, process.has_begun = time.monotonic(), True
+            self._companion.failure = ""
+            log.info("main process ready", revision=process.revision)
+
+    def document(self, now: float) -> dict[str, Any] | None:
+        """For the daemon's status; None if the application needs no such process."""
+        companion, process = self._companion, self._companion.process
+        if process is None:
+            if self._start == "never" or self._fleet.stopping:
+                return None
+            state = "waiting"
+        elif companion.is_ending:
+            state = "stopping"
+        elif companion.is_outdated:
+            state = "outdated"
+        else:
+            state = "ready" if process.has_begun and process.child.exists else "starting"
+        return {**companion.document(now), "state": state, "error": companion.failure}

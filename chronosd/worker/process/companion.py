@@ -1,0 +1,33 @@
+"""A companion process, from the fork to the exit: see :mod:`chronosd.supervisor.processes.companion`."""
+
+from __future__ import annotations
+
+import signal
+
+from chronosd import log
+from chronosd.handlers.loading.adapter import Adapter
+from chronosd.handlers.outcome import describe
+from chronosd.ipc.companion import CompanionLink
+from chronosd.ipc.link import Role, WorkerSpec
+from chronosd.wording import printable
+from chronosd.worker.execution import forks
+from chronosd.worker.process import exit_hooks
+
+_MAX_ERROR = 1000
+
+_log = log.get_logger("chronosd.worker")
+
+
+def run(spec: WorkerSpec, role: Role, adapter: Adapter) -> int:
+    """Runs the adapter's code for a role until the supervisor ends it; returns the exit code."""
+    spec.board.unlink()  # after a kill, the next daemon must not take it for a worker's
+    signal.signal(signal.SIGTERM, lambda *_: None)  # some platforms send it to every process
+    forks.reset_in_children(signal.SIGTERM)
+    try:
+        adapter.run_companion(role, CompanionLink(spec))
+    except BaseException as error:
+        _log.exception("unhandled exception")
+        spec.link.send({"t": "failed", "error": printable(describe(error))[:_MAX_ERROR]})
+        return 1
+    exit_hooks.run()
+    return 0
