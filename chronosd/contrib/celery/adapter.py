@@ -21,6 +21,7 @@ from chronosd.config.pools import pool_of, pools_of
 from chronosd.contrib.celery import attempt, findings, outages, reprs
 from chronosd.contrib.celery.main_process import MainProcess
 from chronosd.contrib.celery.ready import own_pools
+from chronosd.contrib.celery.routes import is_built_in
 from chronosd.errors import HandlerError
 from chronosd.handlers.kind import Declaration, Kind
 
@@ -61,7 +62,7 @@ class CeleryAdapter:
         self.app.loader.init_worker()
         trace.setup_worker_optimizations(self.app, self.hostname)  # also makes it the app of all threads
         self._imported = set(self.app.tasks)
-        tasks = sorted(self.app.tasks.values(), key=lambda task: (findings.is_built_in(task), task.name))
+        tasks = sorted(self.app.tasks.values(), key=lambda task: (is_built_in(task), task.name))
         return [self._declare(task) for task in tasks if not findings.has_own_strategy(task)]
 
     def _declare(self, task: Any) -> Declaration:
@@ -71,7 +72,9 @@ class CeleryAdapter:
         )
         handler: Any = partial(attempt.run, self._worker, task)
         handler.__module__, handler.__qualname__ = task.__module__, type(task).__name__
-        declaration = handler.declaration = Declaration(kind, handler, task.__module__, is_adapted=True)
+        declaration = handler.declaration = Declaration(
+            kind, handler, task.__module__, is_adapted=True, is_built_in=is_built_in(task)
+        )
         return declaration
 
     def problems(self) -> Iterable[str]:

@@ -11,10 +11,10 @@ from celery import Celery, signals
 from kombu.common import Broadcast
 
 from chronosd.client.options import DEFAULT_QUEUE
-from chronosd.config.celery import DEFAULTS, SYSTEMD_STOP_S
-from chronosd.config.durations import span
+from chronosd.config.celery import DEFAULTS
 from chronosd.config.pools import pools_of
-from chronosd.contrib.celery import ready
+from chronosd.contrib.celery import ignored, ready
+from chronosd.contrib.celery.routes import is_built_in, queue_of, rate_limits
 from chronosd.contrib.celery.transport import Transport
 from chronosd.handlers.kind import Declaration
 from chronosd.wording import counted, first_names
@@ -28,18 +28,6 @@ _NEVER_SENT = {
 }
 """Signals, each with its replacement."""
 
-_REPLACED = {
-    "worker_concurrency": "workers",
-    "worker_max_memory_per_child": "recycle",
-    "worker_max_tasks_per_child": "recycle",
-}
-"""Celery's settings, each with the key of chronos.yaml that replaces it."""
-
-
-def is_built_in(task: celery.Task) -> bool:
-    """Whether it is one of Celery's own, such as ``celery.chord_unlock``."""
-    return bool(task.__module__.startswith("celery."))
-
 
 def has_own_strategy(task: celery.Task) -> bool:
     """Whether it takes over the consumer's handling of messages, as those of celery-batches do."""
@@ -52,22 +40,12 @@ def problems(app: Celery, config: Config) -> Iterator[str]:
         yield "result_backend rpc:// needs Celery's broker; use Redis or a database"
     if app.conf.task_protocol != 2:
         yield f"task_protocol must be 2 (got {app.conf.task_protocol!r})"
-    if not app.conf.worker_disable_rate_limits:
-        yield from _missing_rate_limits(app, config)
-
-
-def _missing_rate_limits(app: Celery, config: Config) -> Iterator[str]:
-    for task in app.tasks.values():
-        if not task.rate_limit or is_built_in(task):
-            continue
-        routed = _queue_of(app, task)
-        names = [name for name in config.all_queues if routed in (None, name)]
-        limits = (config.all_queues[name].per_kind.get(task.name) for name in names)
-        if names and not any(limit and limit.rate_limit for limit in limits):
-            rate = task.rate_limit if "/" in str(task.rate_limit) else f"{task.rate_limit}/s"
-            entry = f"per_kind: {{{json.dumps(task.name)}: {{rate_limit: {rate}}}}}"
-            place = f"the queue {routed}" if routed else "its queue"
-            yield f"{task.name} has a rate_limit; add the limit for all hosts together to {place}: {entry}"
+    for kind, rate, queues in rate_limits(app, config.all_queues):
+        limits = (config.all_queues[name].per_kind.get(kind) for name in queues)
+        if not any(limit and limit.rate_limit for limit in limits):
+            entry = f"per_kind: {{{json.dumps(kind)}: {{rate_limit: {rate}}}}}"
+            place = f"the queue {queues[0]}" if len(queues) == 1 else "its queue"
+            yield f"{kind} has a rate_limit; add the limit for all hosts together to {place}: {entry}"
 
 
 def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
@@ -78,9 +56,10 @@ def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iter
                 "new tasks and retries go to Celery's broker; set broker_transport ="
                 ' "chronosd.contrib.celery:Transport", and use no "+" in the scheme of broker_url'
             )
-    routes = {task.name: _queue_of(app, task) for task in app.tasks.values()}
+    routes = {task.name: queue_of(app, task) for task in app.tasks.values()}
     yield from _of_queues(app, config)
     yield from _of_threads(app, config, routes)
+    yield from ignored.warnings(app, config, native)
     yield from _of_worker(app, config)
     yield from _of_native_handlers(app, config, native)
 
@@ -90,15 +69,6 @@ def _is_ours(transport: object) -> bool:
     if isinstance(transport, type):
         return issubclass(transport, Transport)
     return str(transport).startswith(__package__)
-
-
-def _queue_of(app: Celery, task: celery.Task) -> str | None:
-    """The queue of a plain call, which this adds to ``app.amqp.queues``; None if that cannot be told."""
-    options = {"queue": task.queue} if getattr(task, "queue", None) else {}
-    try:
-        return str(app.amqp.router.route(options, task.name, (), {}, task)["queue"].name)
-    except Exception:  # a router may need the arguments
-        return None
 
 
 def _of_queues(app: Celery, config: Config) -> Iterator[str]:
@@ -129,15 +99,6 @@ def _of_threads(app: Celery, config: Config, routes: dict[str, str | None]) -> I
 
 
 def _of_worker(app: Celery, config: Config) -> Iterator[str]:
-    for setting, key in _REPLACED.items():
-        if app.conf[setting] and not (config.has_key(key) or config.pools):
-            yield f"{setting} is ignored; set `{key}` in this file"
-    if app.conf.worker_pool not in ("prefork", "solo") and not (
-        config.has_key("concurrency") or config.pools
-    ):
-        yield "worker_pool is ignored; for threads, set `concurrency` in this file"
-    if app.conf.worker_direct:
-        yield "worker_direct is ignored; give each host a queue of its own"
     for name, advice in _NEVER_SENT.items():
         if getattr(signals, name).receivers:
             yield f"the signal {name} is never sent; {advice}"
@@ -172,14 +133,12 @@ def _pool_for(queue: str) -> str:
 
 
 def meaning(app: Celery, config: Config) -> str:
-    """The number of tasks, and the defaults that the key has changed."""
+    """The number of tasks, and the defaults that the key has changed. ``check`` explains a stop itself."""
     count = sum(not is_built_in(task) for task in app.tasks.values())
     parts = [f"{counted(count, 'task')} of {config.celery}, which Celery {celery.__version__} retries"]
-    if changed := [key for key in DEFAULTS if not config.has_key(key)]:
+    if changed := [key for key in DEFAULTS if not config.has_key(key) and key != "shutdown_timeout"]:
         values = (f"`{key}: {DEFAULTS[key]}`" for key in changed)
         parts.append(f"this key sets {', '.join(values)}")
-    if "shutdown_timeout" in changed:
-        parts.append(f"a stop waits {span(SYSTEMD_STOP_S)} under systemd, and in a container until its kill")
     if app.conf.beat_schedule:
         parts.append("beat_schedule still needs `celery beat`")
     return "; ".join(parts)

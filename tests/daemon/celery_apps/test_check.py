@@ -27,10 +27,22 @@ def test_it_lists_the_tasks_and_the_changed_defaults_and_sends_no_signal(project
     assert (timeouts["shop.unstoppable"], timeouts["shop.add"]) == (0.3, 365 * 86400)
     assert "celery.chord_unlock" in timeouts
     changed = re.findall(r"`(\w+): (\w+)`", report["meaning"]["celery"])
-    expected = {"workers": "auto", "concurrency": "1", "shutdown_timeout": "1d", "max_payload": "32MiB"}
+    expected = {"workers": "auto", "concurrency": "1", "max_payload": "32MiB"}
     assert dict(changed) == expected
     assert "requeued" not in report["meaning"]["stopping"]
     assert one.ledger.entries() == []
+
+
+def test_its_text_has_the_application_s_tasks_their_thread_and_one_line_on_stopping(project):
+    one = project()
+    text = one.run_command("check").stdout
+    assert re.search(r"^shop\.add +main thread ", text, re.MULTILINE)
+    assert "celery.chord_unlock" not in text
+    assert [line.split()[0] for line in text.splitlines() if re.search(r"systemd|\b1d", line)] == ["stopping"]
+    one.write_config({"pools": {"io": {"queues": ["feeds"], "concurrency": 8}}, "shutdown_timeout": "5m"})
+    text = one.run_command("check").stdout
+    assert re.search(r"^shop\.add +see its pool ", text, re.MULTILINE)
+    assert "running tasks have 5m to finish;" in text
 
 
 def test_a_usual_application_has_no_warning_and_the_file_s_timeout_is_its_default(project):
@@ -81,7 +93,7 @@ def test_what_the_application_does_not_get_is_a_warning(project):
         "go to Celery's broker",
         "the queue sums is not in this file",
         "time limits cannot interrupt threads",
-        "worker_max_tasks_per_child is ignored; set `recycle`",
+        "worker_max_tasks_per_child is ignored; set `recycle.max_tasks`",
         "task_rejected is never sent",
         "in each new worker, even while tasks run",
         "ConsumerStep is not run",

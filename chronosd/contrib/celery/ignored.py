@@ -1,0 +1,125 @@
+"""Warns of each setting that the application has changed, and that neither works nor has its key here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery
+from celery.app.defaults import DEFAULTS
+
+from chronosd.client.options import DEFAULT_QUEUE
+from chronosd.config.levels import named_queues
+from chronosd.config.pools import Pool, pools_of, worker_config
+from chronosd.contrib.celery import settings
+from chronosd.contrib.celery.routes import is_built_in, route_of
+from chronosd.contrib.celery.settings import Ignored, Key, Rule
+from chronosd.handlers.kind import Declaration
+from chronosd.wording import first_names
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+_LOCAL_REDIS = re.compile(r"redis://(localhost|127\.0\.0\.1)?(:6379)?(/0?)?")
+"""The default of the key ``redis``."""
+
+
+def pool_name(pool: Any) -> str:
+    """The short name of a ``worker_pool``, which may also be a class or its import path."""
+    path = pool if isinstance(pool, str) else str(pool.__module__)
+    name = re.sub(r"^celery\.concurrency\.(\w+).*", r"\1", path)
+    return {"thread": "threads", "processes": "prefork"}.get(name, name)
+
+
+def changed_settings(app: Celery) -> Iterator[tuple[str, Any, Rule]]:
+    """Name, value and rule of the settings and transport options that do not have their default."""
+    for name, default in DEFAULTS.items():
+        if name.startswith(settings.PREFIXES):
+            value = app.conf.broker_url if name == "broker_url" else app.conf.get(name, default)
+            if value != default and (value or default) and value is not None:
+                yield name, value, settings.SETTINGS.get(name, settings.UNKNOWN)
+    for name, value in (app.conf.broker_transport_options or {}).items():
+        if value and name in settings.TRANSPORT_OPTIONS:
+            yield name, value, settings.TRANSPORT_OPTIONS[name]
+
+
+def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
+    """No warning contains a setting's value, which may be a password."""
+    pools = _celery_pools(app, config, native)
+    for name, value, rule in changed_settings(app):
+        if rule is settings.UNKNOWN:
+            yield f"{name} may be ignored; {rule.advice}"
+        elif isinstance(rule, Ignored):
+            yield f"{name} is ignored; {rule.advice}"
+        elif isinstance(rule, Key):
+            lacking = [pool.name for pool in pools if not _is_replaced(rule, value, config, pool)]
+            if lacking:
+                place = "" if len(lacking) == len(pools) else f" in the pool {' and '.join(lacking)}"
+                yield f"{name} is ignored{place}; {rule.advice or f'set `{rule.path}` in this file'}"
+    yield from _of_priorities(app, config, pools)
+
+
+def _celery_pools(app: Celery, config: Config, native: Sequence[Declaration]) -> list[Pool]:
+    """All but those of native handlers: a call can name a queue that the settings do not have."""
+    native_queues = {declaration.kind.queue or DEFAULT_QUEUE for declaration in native}
+    native_queues -= app.amqp.queues.keys()
+    return [pool for pool in pools_of(config).values() if not native_queues.issuperset(pool.queues)]
+
+
+def _is_replaced(key: Key, value: Any, config: Config, pool: Pool) -> bool:
+    """Whether the file says for this pool what the setting has said."""
+    match key.path:
+        case "concurrency" if pool_name(value) == "prefork":
+            return True
+        case "concurrency" if pool_name(value) == "solo":
+            return _has_key(config, pool, "workers")
+        case "namespace":
+            return _separates_deployments(config, str(value))
+        case "per_kind":
+            return True  # a missing entry is an error
+        case "redis":
+            return config.has_key("redis") or bool(_LOCAL_REDIS.fullmatch(str(value)))
+        case "redis.url":
+            return config.redis.url.startswith(("rediss", "unix", "embedded"))
+        case "startup_timeout" if isinstance(value, int | float):
+            return config.startup_timeout >= value
+        case "strict_priority":
+            is_strict = config.strict_priority or len(_weights(config, pool)) == 1
+            return value == "round_robin" or (is_strict and _has_order(config, pool))
+        case "weight":
+            return _has_order(config, pool)
+    return _has_key(config, pool, key.path)
+
+
+def _has_key(config: Config, pool: Pool, path: str) -> bool:
+    return config.has_key(path) or config.has_key(f"pools.{pool.name}.{path}")
+
+
+def _separates_deployments(config: Config, prefix: str) -> bool:
+    """A fixed namespace that is unrelated to the prefix may be the same in all of them."""
+    if not config.has_key("namespace"):
+        return False
+    is_variable = re.search(r"^namespace:[^#\n]*\$\{", config.text, re.MULTILINE)
+    return bool(is_variable) or all(word in config.namespace for word in re.findall(r"[^\W_]+", prefix))
+
+
+def _weights(config: Config, pool: Pool) -> list[int]:
+    return [queue.weight for queue in named_queues(worker_config(config, pool)).values()]
+
+
+def _has_order(config: Config, pool: Pool) -> bool:
+    weights = _weights(config, pool)
+    return len(weights) == 1 or len(set(weights)) > 1
+
+
+def _of_priorities(app: Celery, config: Config, pools: Sequence[Pool]) -> Iterator[str]:
+    """On Redis, Celery takes the most urgent task of all its queues. On RabbitMQ it does as chronosd does."""
+    is_redis = str(app.conf.broker_url).startswith(("redis", "sentinel", "valkey"))
+    if not is_redis or all(_has_order(config, pool) for pool in pools):
+        return
+    tasks = [task for task in app.tasks.values() if not is_built_in(task)]
+    names = sorted(task.name for task in tasks if task.priority or route_of(app, task).get("priority"))
+    if names:
+        subject = f"the priority of {first_names(names, 3)}"
+        yield f"{subject} is ignored across queues; {settings.PRIORITIES.advice}"

@@ -1,0 +1,88 @@
+"""No setting of Celery is ignored in silence."""
+
+import pytest
+
+WARNINGS = """
+    from pathlib import Path
+    from celery import Celery
+    from chronosd.config.load import parse
+    from chronosd.contrib.celery import ignored
+
+    def warnings(settings, keys):
+        own = Celery(set_as_current=False)
+        own.conf.update(settings)
+        text = "celery: shop:app\\n" + keys + ("" if keys.startswith("queues") else "\\nqueues: [celery, b]")
+        config = parse(text, source="chronos.yaml", base=Path(), env={"STAGE": "blue"})
+        return list(ignored.warnings(own, config, []))
+"""
+
+
+def options(**values):
+    return {"broker_transport_options": values}
+
+
+POOL = "pools: {p: {queues: [b], workers: 2, concurrency: 2, recycle: {max_tasks: 5}}}"
+WEIGHTS = "queues: {celery: 2, b: 1}"
+PRIORITY = {"broker_url": "redis://", "task_routes": {"shop.add": {"priority": 3}}}
+
+CASES = [  # the settings, keys that do not replace them, how the warning begins, and keys that do
+    (options(global_keyprefix="staging:"), "", "global_keyprefix", "namespace: shop-staging"),
+    (options(global_keyprefix="staging:"), "namespace: shop", "global_keyprefix", "namespace: ${STAGE}"),
+    (options(queue_name_prefix="qa-"), "", "queue_name_prefix", "namespace: qa"),
+    (options(queue_order_strategy="priority"), WEIGHTS, "queue_order", f"{WEIGHTS}\nstrict_priority: true"),
+    (options(queue_order_strategy="sorted"), "strict_priority: true", "queue_order", "queues: [celery]"),
+    (options(priority_steps=[0, 1]), "", "priority_steps", POOL),
+    (PRIORITY, "", "the priority of shop.add is ignored across queues", WEIGHTS),
+    ({"worker_concurrency": 3}, POOL, "worker_concurrency is ignored in the pool default", "workers: 3"),
+    ({"worker_max_tasks_per_child": 5}, POOL, "worker_max_tasks", "recycle: {max_tasks: 5}"),
+    ({"worker_max_memory_per_child": 9}, "recycle: {max_tasks: 5}", "worker_max", "recycle: {max_memory: 0}"),
+    ({"worker_pool": "threads"}, POOL, "worker_pool", f"{POOL}\nconcurrency: 4"),
+    ({"worker_pool": "solo"}, "", "worker_pool", "workers: 1"),
+    ({"worker_proc_alive_timeout": 99}, "", "worker_proc_alive_timeout", "startup_timeout: 2m"),
+    ({"broker_url": "redis://:hunter2@localhost/3"}, "", "broker_url", "redis: redis://localhost/3"),
+    ({"broker_use_ssl": True}, "", "broker_use_ssl", "redis: rediss://localhost"),
+]
+
+
+def test_the_table_has_every_setting_flag_and_redis_option_of_the_installed_celery(project):
+    missing = project().script("""
+        from celery.app.defaults import DEFAULTS
+        from celery.bin.celery import celery as program
+        from kombu.transport.redis import SentinelChannel
+        from chronosd.contrib.celery.settings import FLAGS, SETTINGS, TRANSPORT_OPTIONS, Setting
+
+        settings = {name for name in DEFAULTS if name.split("_")[0] in ("worker", "broker", "task", "beat")}
+        settings |= {rule.name for rule in FLAGS.values() if isinstance(rule, Setting)}
+        commands = (program, program.commands["worker"], program.commands["beat"])
+        found = [
+            *settings - SETTINGS.keys(),
+            *{option.name for command in commands for option in command.params} - FLAGS.keys(),
+            *set(SentinelChannel.from_transport_options) - TRANSPORT_OPTIONS.keys(),
+        ]
+    """)
+    assert missing == []
+
+
+def test_a_setting_has_a_warning_until_the_file_replaces_it_in_every_pool(project):
+    code = f"    found = [(warnings(case[0], case[1]), warnings(case[0], case[3])) for case in {CASES!r}]"
+    for case, (before, after) in zip(CASES, project().script(WARNINGS + code), strict=True):
+        assert [warning.startswith(case[2]) for warning in before] == [True], (case, before)
+        assert "hunter2" not in before[0]
+        assert after == [], case
+
+
+def test_only_settings_whose_effect_is_lost_have_a_warning_also_under_their_old_names(project):
+    harmless = {"worker_prefetch_multiplier": 1, "task_acks_late": True, "worker_concurrency": 0}
+    harmless |= options(visibility_timeout=9, queue_order_strategy="round_robin")
+    cases = [harmless, {"worker_direct": True}, {"CELERYD_CONCURRENCY": 3}]
+    found = project().script(f"{WARNINGS}    found = [warnings(settings, '') for settings in {cases!r}]")
+    named = [[warning.split()[0] for warning in warnings] for warnings in found]
+    assert named == [[], ["worker_direct"], ["worker_concurrency"]]
+
+
+@pytest.mark.slow
+def test_a_daemon_logs_the_warning_and_runs(project):
+    one = project(settings=options(global_keyprefix="staging:")).start()
+    assert one.script("found = outcome(add.delay(1, 2))") == ["SUCCESS", 3]
+    (record,) = one.log_records("adapter warning")
+    assert "global_keyprefix is ignored" in record["warning"]
