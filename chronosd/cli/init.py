@@ -1,14 +1,19 @@
-"""``chronosd init``: creates a starter project."""
+"""``chronosd init``: creates a starter project, or the configuration for a Celery application."""
 
 from __future__ import annotations
 
 import re
+import sys
+import textwrap
+from collections.abc import Sequence
 from importlib.resources import files
+from importlib.util import find_spec
 from pathlib import Path
 
 import click
 
-from chronosd.config.command_line import shell_line
+from chronosd.cli.toolkit.output import print_fields, shown
+from chronosd.config.command_line import command, shell_line
 from chronosd.errors import ChronosError
 from chronosd.ipc.page import INSTALL_WEB, missing_packages
 from chronosd.linux import IS_UNIX
@@ -22,26 +27,87 @@ _WINDOWS_STEPS = """\
 Run the last command in a second terminal. Both need a Redis or Valkey server: set `redis:` in chronos.yaml.
 """
 
+_FOR_PRODUCERS = "Producers read the file too: start them in its directory, or set $CHRONOSD_CONFIG."
+
 FILES = ("chronos.yaml", "tasks.py", "test_tasks.py", "pytest.ini", "README.md")
 _SOURCES = {"test_tasks.py": "test_tasks.py.txt"}  # as .py, pytest would collect it here
 
 
-@click.command(short_help="Create a starter project.")
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), metavar="DIR")
-def init(directory: Path) -> None:
+@click.command(short_help="Create a starter project, or move one from Celery.")
+@click.argument(
+    "directory", type=click.Path(file_okay=False, path_type=Path), metavar="[DIR]", required=False
+)
+@click.option(
+    "--celery",
+    "celery_commands",
+    multiple=True,
+    metavar="COMMAND",
+    help="The command that starts a Celery worker or beat. Repeat it for each.",
+)
+@click.option(
+    "--setup",
+    metavar="MODULE:FUNCTION",
+    help="With --celery: a function to call before the application is imported.",
+)
+def init(directory: Path | None, celery_commands: tuple[str, ...], setup: str | None) -> None:
     """Creates a starter project in DIR: a configuration, a handler, a test and a README.
+
+    With --celery, it writes only chronos.yaml, by default into the current directory. It imports the
+    application to read its settings, but never runs COMMAND. It then lists what remains to be done.
 
     If any of these files already exists, nothing is written.
 
     \b
-    Example:
+    Examples:
       chronosd init hello && cd hello
       chronosd run --reload                             in one terminal
       chronosd enqueue greet '{"name": "world"}'        in another
+      chronosd init --celery 'celery -A myproj worker -B -c 4'
     """
-    taken = [name for name in FILES if (directory / name).exists() or (directory / name).is_symlink()]
+    if celery_commands:
+        _move_from_celery(directory or Path(), celery_commands, setup)
+    elif setup:
+        raise click.UsageError("--setup requires --celery")
+    elif directory is None:
+        raise click.UsageError("Missing argument 'DIR'.")
+    else:
+        _create_starter(directory)
+
+
+def _require_absent(directory: Path, names: Sequence[str]) -> None:
+    taken = [name for name in names if (directory / name).exists() or (directory / name).is_symlink()]
     if taken:
-        raise ChronosError(f"{directory} already contains {', '.join(taken)}; nothing was written")
+        place = "this directory" if directory == Path() else directory
+        raise ChronosError(f"{place} already contains {', '.join(taken)}; nothing was written")
+
+
+def _move_from_celery(directory: Path, commands: Sequence[str], setup: str | None) -> None:
+    path = directory / "chronos.yaml"
+    _require_absent(directory, [path.name])
+    if find_spec("celery") is None:
+        raise ChronosError(f"Celery is not installed for {sys.executable}; install chronosd beside it")
+    from chronosd.contrib.celery.move.plan import plan
+
+    document, setting = plan(commands, directory, setup)
+    directory.mkdir(parents=True, exist_ok=True)
+    with path.open("x", encoding="utf-8") as file:
+        file.write(document.text() + _console())
+    click.echo(f"Created {path}.\n")
+    if setting:
+        click.echo(f"Add this line to the application's Celery settings:\n\n  {setting}\n")
+    for step in (*document.steps, _FOR_PRODUCERS):
+        click.echo(f"{textwrap.fill(step, 79, break_long_words=False, break_on_hyphens=False)}\n")
+    if document.notes:
+        click.echo("Not carried over, or changed:\n")
+        print_fields([(f"  {shown(part)}", advice) for part, advice in document.notes.items()])
+        click.echo()
+    config = None if directory == Path() else path
+    click.echo("Then check the other settings, and start the daemon:\n")
+    click.echo(f"  {command('check', config=config)}\n  {command('run', config=config)}")
+
+
+def _create_starter(directory: Path) -> None:
+    _require_absent(directory, FILES)
     directory.mkdir(parents=True, exist_ok=True)
     starter = files("chronosd.cli").joinpath("starter")
     for name in FILES:

@@ -1,0 +1,78 @@
+"""Says what to do about each part of a command that no key replaces. Secrets' values are never repeated."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+
+from celery import Celery
+
+from chronosd.contrib.celery.move import shell
+from chronosd.contrib.celery.move.commands import Command
+from chronosd.contrib.celery.settings import FLAGS, SETTINGS, Ignored, Setting, Unneeded, Variable, Works
+
+_UNNEEDED = "not needed here"
+_VARIABLES = {
+    "C_FORCE_ROOT": _UNNEEDED,
+    "REMAP_SIGTERM": "SIGTERM waits for running tasks; set `shutdown_timeout` below your grace period",
+}
+_READ_ONCE = ("app", "exclude_queues", "loglevel", "max_memory_per_child", "pool", "queues")
+"""The flags whose variables the file cannot keep."""
+
+
+def assignment(app: Celery, setting: str, value: str) -> str:
+    """The line of Python that changes a setting of this application."""
+    literal = value if re.fullmatch(r"(0|[1-9]\d*)(\.\d+)?", value) else json.dumps(value)
+    if app.namespace:
+        name = f"{app.namespace.rstrip('_')}_{setting}"
+        return f"{name.upper() if app.namespace.isupper() else name} = {literal}"
+    return f"app.conf.{setting} = {literal}"
+
+
+def notes(app: Celery, command: Command, workers: Sequence[Command]) -> Iterator[tuple[str, str]]:
+    """Pairs of a part of the command and the advice for it."""
+    for name, flag in command.flags.items():
+        if advice := _of_flag(app, command, name, workers):
+            yield flag.spelling, advice
+    for word in command.rest:
+        yield word.partition("=")[0], "move it to the application's settings"
+    for name in command.assigned:
+        if name != "PYTHONPATH":
+            yield f"${name}", _VARIABLES.get(name, "set it in the daemon's environment")
+    for program in command.others:
+        yield program, "if you still need it, keep it in front of the daemon's command"
+
+
+def _of_flag(app: Celery, command: Command, name: str, workers: Sequence[Command]) -> str:
+    flag, rule = command.flags[name], FLAGS.get(name)
+    if isinstance(rule, Setting):
+        if isinstance(SETTINGS[rule.name], Works):
+            return _of_setting(app, command, name, rule.name, workers)
+        rule = SETTINGS[rule.name]
+    match rule:
+        case None:
+            return "chronosd does not know this flag; pass its value to the application in a setting"
+        case Unneeded() if not flag.spelling.startswith("$"):
+            return _UNNEEDED
+        case Ignored(advice):
+            return advice
+        case Variable(variable) if command.env.get(variable) != command.value(name):
+            value = "true" if flag.text == "true" else "its value"
+            return f"set ${variable} to {value} in the daemon's environment"
+    if name in _READ_ONCE and shell.VARIABLE.search(flag.text):
+        return "the file does not follow its variable; edit the file where the value differs"
+    return ""
+
+
+def _of_setting(app: Celery, command: Command, name: str, setting: str, workers: Sequence[Command]) -> str:
+    flag = command.flags[name]
+    value = shell.expand_known(flag.text, command.env)
+    if value == str(app.conf.get(setting)):
+        return ""
+    is_common = all(name in worker.flags and worker.flags[name].text == flag.text for worker in workers)
+    if setting.startswith("task_") and not is_common:
+        return f"set {name}={value} on this worker's tasks, because {setting} would apply to all pools"
+    if "$" in value:
+        return f"give its value to the application's setting {setting}"
+    return f"add to the application: {assignment(app, setting, value)}"

@@ -1,0 +1,85 @@
+"""Imports the application of a command, in the command's directory and with its variables."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from celery import Celery
+from celery.app.utils import find_app
+
+from chronosd.config.command_line import command as chronosd_command
+from chronosd.contrib.celery.move.commands import EXAMPLE, Command
+from chronosd.contrib.celery.settings import FLAGS, Variable
+from chronosd.errors import ChronosError
+from chronosd.handlers.loading.imports import Importer, ImportPathError, prepend_path
+
+
+def search_path(command: Command, directory: Path) -> list[Path]:
+    """The command's working directory, followed by the $PYTHONPATH that it sets.
+
+    It starts from the new file's ``directory`` if the application is there, and else from the current one.
+    """
+    package = re.split("[.:]", _app_name(command))[0]
+    has_package = (directory / package).is_dir() or (directory / f"{package}.py").is_file()
+    working = Path(directory if has_package else ".", command.directory, command.value("workdir"))
+    if not working.is_dir():
+        raise ChronosError(f"the command's directory {working} does not exist here; remove it from the line")
+    inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    listed = command.assigned.get("PYTHONPATH", "").split(os.pathsep)
+    own = [folder for folder in listed if folder not in inherited and "$" not in folder]
+    return list(dict.fromkeys(Path(os.path.abspath(working / folder)) for folder in (".", *own)))
+
+
+def load(commands: Sequence[Command], folders: Sequence[Path], setup: str | None) -> tuple[Celery, str]:
+    """The application with its tasks, and its import path. Raises ChronosError or ImportPathError."""
+    for command in reversed(commands):
+        os.environ.update(command.assigned)
+        for name in command.flags:
+            if isinstance(rule := FLAGS.get(name), Variable):
+                os.environ[rule.name] = command.value(name)
+    pythonpath = [str(folder) for folder in folders]
+    prepend_path(pythonpath)
+    importer = Importer(pythonpath)
+    if setup:
+        importer.run(importer.attribute(setup), f"calling {setup}")
+    first, *further = map(_app_name, commands)
+    app = _find(importer, first)
+    for name in further:
+        if _find(importer, name) is not app:
+            raise ChronosError(f"{first} and {name} are different applications; each needs its own file")
+    importer.run(app.loader.import_default_modules, "importing the tasks")
+    importer.run(app.finalize, "importing the tasks")
+    return app, _import_path(importer, first, app)
+
+
+def _app_name(command: Command) -> str:
+    if name := command.value("app"):
+        return name
+    raise ChronosError(
+        f"the command must name its application before `{command.role}`, as in {EXAMPLE}; for the start"
+        f" commands of Airflow and Nautobot, see `{chronosd_command('help', 'celery')}`"
+    )
+
+
+def _find(importer: Importer, name: str) -> Celery:
+    app = importer.run(lambda: find_app(name), f"importing {name}", name.partition(":")[0])
+    if not isinstance(app, Celery):
+        raise ChronosError(f"{name} must be a Celery application (got {type(app).__name__})")
+    return app
+
+
+def _import_path(importer: Importer, name: str, app: Celery) -> str:
+    """``-A`` may name only a package or a module, whereas the key ``celery`` needs the attribute too."""
+    if ":" in name:
+        return name
+    for module in filter(sys.modules.get, (f"{name}.celery", name)):
+        for attribute in ("app", "celery", *vars(sys.modules[module])):
+            with suppress(ImportPathError):
+                if importer.attribute(f"{module}:{attribute}") is app:
+                    return f"{module}:{attribute}"
+    return ":".join(name.rsplit(".", 1))

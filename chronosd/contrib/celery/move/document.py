@@ -1,0 +1,74 @@
+"""The new chronos.yaml while it is put together, and what the user must be told about it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import yaml
+
+
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """A value that the file takes from an environment variable."""
+
+    name: str
+    default: str | None
+    example: str
+    """A valid value, with which the file can be validated while the variable is not set."""
+
+
+@dataclass(slots=True)
+class Document:
+    """The keys in the order of the file."""
+
+    keys: dict[str, Any] = field(default_factory=dict)
+    comments: dict[str, str] = field(default_factory=dict)
+    """By the name of the key that they precede."""
+    steps: list[str] = field(default_factory=list)
+    """What must be done before the first start."""
+    notes: dict[str, str] = field(default_factory=dict)
+    """What was not carried over as it is, each with what to do."""
+
+    def text(self) -> str:
+        """The YAML. PyYAML cannot write comments."""
+        return "".join(f"{line}\n" for line in self._lines(self.keys, ""))
+
+    def _lines(self, section: Mapping[str, Any], indent: str) -> Iterator[str]:
+        for key, value in section.items():
+            if key in self.comments:
+                yield f"{indent}# {self.comments[key]}"
+            if isinstance(value, dict):
+                yield f"{indent}{_inline(key)}:"
+                yield from self._lines(value, f"{indent}  ")
+            else:
+                yield f"{indent}{_inline(key)}: {_inline(value)}"
+
+
+def references(section: Mapping[str, Any]) -> Iterator[Reference]:
+    """The variables that the keys use."""
+    for value in section.values():
+        if isinstance(value, Reference):
+            yield value
+        elif isinstance(value, dict):
+            yield from references(value)
+
+
+def _inline(value: object) -> str:
+    match value:
+        case Reference(name, default):
+            return f"${{{name}:-{default}}}" if default else f"${{{name}}}"
+        case list():
+            return f"[{', '.join(map(_inline, value))}]"
+        case str() if _needs_no_quotes(value):
+            return value
+    return json.dumps(value, ensure_ascii=False).replace("$", "$$")
+
+
+def _needs_no_quotes(text: str) -> bool:
+    is_quantity = re.fullmatch(r"[\d.]+(/[smh]|KiB)", text)
+    is_name = re.fullmatch(r"[A-Za-z][\w.:/-]*\w", text) and yaml.safe_load(text) == text
+    return bool(is_quantity or is_name)

@@ -1,0 +1,114 @@
+"""Makes the configuration for a set of start commands."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import chdir, redirect_stdout
+from pathlib import Path
+
+from celery import Celery
+
+from chronosd.config.load import parse
+from chronosd.config.passwords import mask
+from chronosd.contrib.celery.move import address, advice, application, shell
+from chronosd.contrib.celery.move.commands import Command, commands_in, with_all_flags
+from chronosd.contrib.celery.move.document import Document, references
+from chronosd.contrib.celery.move.workers import add_workers
+from chronosd.errors import ChronosError, ConfigError
+from chronosd.handlers.loading.imports import Importer, ImportPathError
+
+_TRANSPORT = "chronosd.contrib.celery:Transport"
+_LEVELS = {"debug": "debug", "info": "info", "warning": "warning"} | dict.fromkeys(
+    ("error", "critical", "fatal"), "error"
+)
+"""Celery's, from the most detailed one, each with the value of ``log.level``."""
+
+
+def plan(lines: Sequence[str], directory: Path, setup: str | None) -> tuple[Document, str]:
+    """A valid file for ``directory``, and the line to add to the application; empty if it has that line.
+
+    It imports the application, and leaves the commands' variables in the environment. Raises ChronosError.
+    """
+    commands = [command for line in lines for command in commands_in(line)]
+    commands.sort(key=lambda command: command.role != "worker")
+    if commands[0].role != "worker":
+        raise ChronosError("beat runs in a daemon with workers; pass a worker's command in another --celery")
+    directory = Path(os.path.abspath(directory))
+    folders = application.search_path(commands[0], directory)
+    document = Document()
+    sys.dont_write_bytecode = True
+    try:
+        with chdir(folders[0]), redirect_stdout(sys.stderr):
+            app, document.keys["celery"] = application.load(commands, folders, setup)
+            if setup:
+                document.keys["setup"] = setup
+            _add_folders(document, folders, directory)
+            _add_commands(document, app, [with_all_flags(command, app) for command in commands], folders)
+    except ImportPathError as error:
+        raise ChronosError(f"cannot load the application: {mask(str(error))}") from None
+    _validate(document, directory)
+    is_set = app.conf.broker_transport == _TRANSPORT
+    return document, "" if is_set else advice.assignment(app, "broker_transport", _TRANSPORT)
+
+
+def _add_folders(document: Document, folders: Sequence[Path], directory: Path) -> None:
+    if list(folders) != [directory]:
+        document.keys["pythonpath"] = [os.path.relpath(folder, directory) for folder in folders]
+    if folders[0] != directory:
+        document.notes["directory"] = f"if tasks use relative paths, start the daemon in {folders[0]}"
+
+
+def _add_commands(
+    document: Document, app: Celery, commands: Sequence[Command], folders: Sequence[Path]
+) -> None:
+    workers = [command for command in commands if command.role == "worker"]
+    importer = Importer([str(folder) for folder in folders])
+    for worker in workers:
+        for module in worker.names("include"):  # its tasks may have routes and rate limits
+            importer.module(module)
+    address.add_server(document, app, workers[0].env)
+    address.add_namespace(document, app)
+    add_workers(document, app, workers)
+    if any(command.role == "beat" or "beat" in command.flags for command in commands):
+        document.keys["beat"] = True
+        document.comments["beat"] = "Replaces `celery beat`. Only one daemon at a time sends its tasks."
+    elif app.conf.beat_schedule:
+        document.notes["beat_schedule"] = "no command starts beat; add `beat: true`, or keep `celery beat`"
+    if (level := _log_level(workers)) != "info":
+        document.keys["log"] = {"level": level}
+    for number, command in enumerate(commands, 1):
+        owner = "beat" if command.role == "beat" else f"worker {number}" if len(workers) > 1 else "the worker"
+        for part, text in advice.notes(app, command, workers):
+            is_ambiguous = len(commands) > 1 and part.startswith("-")
+            document.notes[f"{part} of {owner}" if is_ambiguous else part] = text
+    for name in _conflicting_variables(commands):
+        document.notes[f"${name}"] = "the commands differ in it, but a daemon has one value; use two daemons"
+
+
+def _conflicting_variables(commands: Sequence[Command]) -> list[str]:
+    values: dict[str, set[str]] = {}
+    for command in commands:
+        broker = {"CELERY_BROKER_URL": command.value("broker")} if "broker" in command.flags else {}
+        for name, value in {**command.assigned, **broker}.items():
+            values.setdefault(name, set()).add(value)
+    return [name for name in values if len(values[name]) > 1]
+
+
+def _log_level(workers: Sequence[Command]) -> str:
+    given = {
+        shell.expand_known(worker.flags["loglevel"].text, worker.env).lower()
+        for worker in workers
+        if "loglevel" in worker.flags
+    }
+    return next((level for name, level in _LEVELS.items() if name in given), "info")
+
+
+def _validate(document: Document, directory: Path) -> None:
+    env = {reference.name: reference.example for reference in references(document.keys)}
+    try:
+        parse(document.text(), source="chronos.yaml", base=directory, env=env)
+    except ConfigError as error:
+        problems = "; ".join(problem.partition(": ")[2] for problem in error.problems)
+        raise ChronosError(f"the file would not be valid, so nothing was written: {problems}") from None

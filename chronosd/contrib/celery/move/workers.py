@@ -1,0 +1,174 @@
+"""Turns Celery's workers into queues and pools. The first worker's settings become those of the top level."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from celery import Celery, signals
+from kombu.common import Broadcast
+
+from chronosd.config.names import DEFAULT_POOL
+from chronosd.contrib.celery.ignored import pool_name
+from chronosd.contrib.celery.move import shell
+from chronosd.contrib.celery.move.advice import assignment
+from chronosd.contrib.celery.move.commands import Command
+from chronosd.contrib.celery.move.document import Document, Reference
+from chronosd.contrib.celery.routes import queue_of, rate_limits
+from chronosd.contrib.celery.settings import FLAGS, Setting
+from chronosd.errors import ChronosError
+
+_GREEN = ("gevent", "eventlet")
+
+
+def add_workers(document: Document, app: Celery, workers: Sequence[Command]) -> None:
+    """Raises ChronosError if they have no queue, or a flag has a wrong value."""
+    shares = _divide(document, _consumed(document, app, workers))
+    pools = [(worker, queues) for worker, queues in zip(workers, shares, strict=True) if queues]
+    if not pools:
+        raise ChronosError("the commands leave no queue to serve")
+    _add_queues(document, app, [queues for _, queues in pools])
+    top_level = _pool_keys(document, app, pools[0][0])
+    document.keys |= top_level
+    for worker, queues in pools[1:]:
+        named = document.keys.setdefault("pools", {})
+        keys = _without_inheritance(_pool_keys(document, app, worker), top_level)
+        named[_new_name(queues[0], named)] = {"queues": queues, **keys}
+    if any(_given(app, worker, "pool_start_method") == "spawn" for worker in workers):
+        document.keys["preload"] = False
+
+
+def _consumed(document: Document, app: Celery, workers: Sequence[Command]) -> list[list[str]]:
+    """The queues of each worker, in its order."""
+    known = app.amqp.queues
+    declared = list(known)  # first, because routing adds to them
+    routed = sorted({queue for task in app.tasks.values() if (queue := queue_of(app, task))})
+    named = {name for worker in workers for name in worker.names("queues")}
+    only_routed = [name for name in routed if name not in declared and name not in named]
+    broadcast = {
+        name for name, queue in (*known.items(), *known.aliases.items()) if isinstance(queue, Broadcast)
+    }
+    consumed = []
+    for worker in workers:
+        excluded = {*worker.names("exclude_queues"), *broadcast}
+        names = dict.fromkeys(worker.names("queues") or declared + only_routed)
+        consumed.append([name for name in names if name not in excluded])
+    for name, queue in known.items():
+        if name in broadcast:
+            document.notes[f"queue {queue.alias or name}"] = "use one queue per host instead of a Broadcast"
+        elif not any(name in queues for queues in consumed):
+            document.notes[f"queue {name}"] = "no command serves it; add it, unless another daemon has it"
+        elif name in only_routed:
+            document.notes[f"queue {name}"] = (
+                "added because tasks are routed to it, although no command served it; remove it if it"
+                " belongs to other hosts"
+            )
+    return consumed
+
+
+def _divide(document: Document, consumed: Sequence[list[str]]) -> list[list[str]]:
+    """A queue belongs to one pool, so a shared queue goes to the worker with the fewest queues."""
+    owners: dict[str, int] = {}
+    for number, queues in sorted(enumerate(consumed, 1), key=lambda item: len(item[1])):
+        for name in queues:
+            if owners.setdefault(name, number) != number:
+                document.notes[f"shared queue {name}"] = (
+                    f"it can have only one pool, which has the size of worker {owners[name]}; raise its"
+                    " `workers` if that is too few"
+                )
+    return [[name for name in queues if owners[name] == number] for number, queues in enumerate(consumed, 1)]
+
+
+def _add_queues(document: Document, app: Celery, shares: Sequence[list[str]]) -> None:
+    queues: dict[str, dict[str, Any]] = {name: {} for share in shares for name in share}
+    strategy = (app.conf.broker_transport_options or {}).get("queue_order_strategy")
+    is_strict = strategy in ("priority", "sorted")
+    for share in shares if is_strict else ():
+        for weight, name in enumerate(reversed(sorted(share) if strategy == "sorted" else share), 1):
+            queues[name]["weight"] = weight
+    for limit in sorted(rate_limits(app, queues)):
+        for name in limit.queues:
+            queues[name].setdefault("per_kind", {})[limit.kind] = {"rate_limit": limit.rate}
+    document.comments["per_kind"] = "Celery applied each limit per worker. It now covers all hosts together."
+    short = {name: keys if "per_kind" in keys else keys.get("weight", 1) for name, keys in queues.items()}
+    document.keys["queues"] = short if any(queues.values()) else list(queues)
+    if is_strict:
+        document.keys["strict_priority"] = True
+
+
+def _pool_keys(document: Document, app: Celery, worker: Command) -> dict[str, Any]:
+    pool = pool_name(_given(app, worker, "pool") or "prefork")
+    size = _reference(worker, "concurrency") or _number(app, worker, "concurrency")
+    if autoscale := worker.names("autoscale"):
+        size = _whole(autoscale[0], "--autoscale")
+    recycle: dict[str, Any] = {}
+    if tasks := _reference(worker, "max_tasks_per_child") or _number(app, worker, "max_tasks_per_child"):
+        recycle["max_tasks"] = tasks
+    if memory_kib := _number(app, worker, "max_memory_per_child"):
+        recycle["max_memory"] = f"{memory_kib}KiB"
+
+    keys: dict[str, Any] = {"workers": size} if size else {}
+    if pool in ("solo", "threads", *_GREEN):
+        keys = {"workers": 1, "concurrency": 1 if pool == "solo" else size or os.cpu_count() or 1}
+        if recycle:
+            recycle = dict.fromkeys(recycle, 0)
+            document.notes["limits per child"] = f"Celery ignores them with {pool}, so `recycle` is off there"
+    elif pool != "prefork":
+        document.notes[f"pool {pool}"] = "each task gets a process; for threads, set `concurrency`"
+    if pool == "solo" and app.conf.worker_pool != pool and signals.worker_ready.receivers:
+        line = assignment(app, "worker_pool", pool)
+        document.notes["pool solo"] = f"if tasks use what worker_ready loads, add to the application: {line}"
+    if pool in _GREEN:
+        document.notes[f"pool {pool}"] = (
+            "tasks run in threads instead, which time limits cannot interrupt; do not monkey-patch threads"
+        )
+    return keys | ({"recycle": recycle} if recycle else {})
+
+
+def _given(app: Celery, worker: Command, flag: str) -> Any:
+    """The value of a flag, or else of the setting that it overrides."""
+    setting = FLAGS[flag]
+    assert isinstance(setting, Setting)
+    value = worker.value(flag)
+    is_default = (flag, value) in (("concurrency", "0"), ("pool", "prefork"))  # Celery takes these as absent
+    return value if value and not is_default else app.conf.get(setting.name)
+
+
+def _number(app: Celery, worker: Command, flag: str) -> int:
+    return _whole(_given(app, worker, flag) or 0, f"--{flag.replace('_', '-')}")
+
+
+def _whole(value: Any, name: str) -> int:
+    try:
+        return int(value)
+    except (TypeError, ValueError):
+        raise ChronosError(f"{name} must be a whole number (got {value!r})") from None
+
+
+def _reference(worker: Command, flag: str) -> Reference | None:
+    """A number that comes from the environment may differ between hosts, so it remains a variable."""
+    variable = shell.VARIABLE.fullmatch(worker.flags[flag].text) if flag in worker.flags else None
+    if variable is None or (name := shell.name_of(variable)) in worker.assigned:
+        return None
+    default = variable["default"] or worker.env.get(name)
+    if "0" in (default, worker.env.get(name)) or not (default or "1").isdecimal():
+        return None  # not a value of the key
+    return Reference(name, default, example=default or "1")
+
+
+def _without_inheritance(keys: dict[str, Any], top_level: dict[str, Any]) -> dict[str, Any]:
+    """A pool inherits from the top level, but one worker has inherited nothing from another."""
+    defaults = {key: value for key, value in (("workers", "auto"), ("concurrency", 1)) if key in top_level}
+    recycle = dict.fromkeys(top_level.get("recycle", ()), 0) | keys.get("recycle", {})
+    return defaults | keys | ({"recycle": recycle} if recycle else {})
+
+
+def _new_name(queue: str, taken: Collection[str]) -> str:
+    name = stem = re.sub(r"[^A-Za-z0-9_-]|^-", "_", queue)[:40]
+    number = 1
+    while name == DEFAULT_POOL or name in taken:
+        number += 1
+        name = f"{stem}{number}"
+    return name
