@@ -113,7 +113,7 @@ def test_run_works_off_the_queues(elsewhere, client):
 @pytest.mark.slow
 def test_the_demo_of_readme_accounts_for_every_task_and_leaves_nothing_behind(daemon, tmp_path):
     (temporary := tmp_path / ("long" * 30)).mkdir()
-    words = blocks("README", "sh")[0].rpartition("/chronosd ")[2].split()
+    words = blocks("README", "sh", "Try it")[0].rpartition("/chronosd ")[2].split()
     ended = daemon(env=NOT_LINUX | {"TMPDIR": str(temporary)}).run_command(*words)
     assert ended.stdout.endswith("nothing was lost\n"), ended.stdout + ended.stderr
     assert "started without a daemon" in ended.stdout
@@ -125,7 +125,7 @@ def test_the_first_task_of_readme_greets_and_is_reloaded(daemon, tmp_path):
     """Its commands are typed into a shell, apart from the activation of the environment."""
     env = daemon(env=NOT_LINUX | {"RUNTIME_DIRECTORY": None, "XDG_RUNTIME_DIR": None}).environment
     prelude = f'chronosd() {{ {shlex.quote(sys.executable)} -m chronosd "$@"; }}\n'
-    start, enqueue = [block.partition("activate\n")[2] for block in blocks("README", "sh")[2:4]]
+    start, enqueue = [block.partition("activate\n")[2] for block in blocks("README", "sh", "Your first task")]
     _, program = blocks("README", "python", "Your first task")
     hello, log = tmp_path / "hello", tmp_path / "terminal"
 

@@ -42,7 +42,17 @@ async def welcome(task): return "welcome"
 async def build(task): return {"month": task.args["month"], "lines": 3}
 """
 FOR_KUBERNETES = {"spec", "triggers"}
-TESTED_ELSEWHERE = {"README", "celery", "django", "fastapi", "flask", "transactions", "tutorial", "workflows"}
+TESTED_ELSEWHERE = {
+    "README",
+    "celery",
+    "celery-settings",
+    "django",
+    "fastapi",
+    "flask",
+    "transactions",
+    "tutorial",
+    "workflows",
+}
 KINDS = {"email:welcome": "handlers:welcome", "report:build": "handlers:build"}
 
 

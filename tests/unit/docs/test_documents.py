@@ -27,7 +27,7 @@ def fenced(text: str, language: str) -> list[str]:
 def command_lines(document: str) -> list[str]:
     """Every call of chronosd in blocks of shell and in inline code."""
     text = (ROOT / document).read_text()
-    lines = [line for block in fenced(text, "sh") for line in block.splitlines()]
+    lines = [line for block in fenced(text, "sh") for line in block.replace("\\\n", "").splitlines()]
     lines += re.findall(r"`([^`\n]+)`", text) + re.findall(r"^    (chronosd .*)$", text, re.MULTILINE)
     calls = [re.search(r"(?:^|/|&& )(chronosd [a-z].*)", line) for line in lines]
     return [re.split(r"&&| \|", call[1])[0] for call in calls if call is not None]
