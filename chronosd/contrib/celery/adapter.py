@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery, _state, signals
 from celery.app import trace
-from celery.utils.log import task_logger
 from celery.utils.nodenames import default_nodename
 from kombu.serialization import prepare_accept_content
 
 from chronosd import log
 from chronosd.config.pools import pool_of, pools_of
-from chronosd.contrib.celery import attempt, findings, outages, reprs
+from chronosd.contrib.celery import attempt, findings, logs, outages, prints, reprs
 from chronosd.contrib.celery.main_process import MainProcess
 from chronosd.contrib.celery.ready import own_pools
 from chronosd.contrib.celery.routes import is_built_in
@@ -88,20 +87,10 @@ class CeleryAdapter:
 
     def start(self, *, has_tasks: bool) -> None:
         """Does what Celery's main process does before it forks."""
-        conf, root = self.app.conf, logging.getLogger()
+        conf = self.app.conf
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=conf, options={})
-        # The daemon's log replaces the handlers that Celery would add.
-        options = {
-            "loglevel": root.level,
-            "logfile": None,
-            "format": conf.worker_log_format,
-            "colorize": False,
-        }
-        self._has_own_logging = bool(signals.setup_logging.send(sender=None, **options))
-        if not self._has_own_logging:
-            signals.after_setup_logger.send(sender=None, logger=root, **options)
-            signals.after_setup_task_logger.send(sender=None, logger=task_logger, **options)
         signals.worker_init.send(sender=self)
+        self._has_own_logging = logs.set_up(self.app)
         self._main.construct_steps()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)
         self._main.prepare_tasks(has_tasks=has_tasks)
@@ -118,6 +107,7 @@ class CeleryAdapter:
         multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
 
     def run_companion(self, role: Role, link: CompanionLink) -> None:
+        prints.redirect(self.app)
         self._main.run(link)
 
     def start_worker(
@@ -133,6 +123,7 @@ class CeleryAdapter:
         _state._set_task_join_will_block(is_prefork)  # `get` in a task raises, since it could deadlock
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
+        prints.redirect(self.app)
         self._build_tracers()  # only now: Sentry replaces `build_tracer`, and may be set up by that signal
         if late := sorted(self.app.tasks.keys() - self._imported):
             warning = f"tasks that a signal registers are not run: {', '.join(late)}; register them on import"

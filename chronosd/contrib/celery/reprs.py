@@ -1,7 +1,7 @@
 """Keeps the arguments hidden that a caller has replaced with ``argsrepr`` and ``kwargsrepr``.
 
 Celery forgets both in a retry, which may become a dead letter. Celery 5.3 also attaches the real arguments to
-its log records; its own log does not print them, but the daemon's log would.
+its log records, where a formatter for JSON would print them.
 """
 
 from __future__ import annotations

@@ -1,0 +1,132 @@
+"""The handler that the application finds where ``celery worker`` would have put its own.
+
+It writes to the daemon's log until the application gives it another formatter or stream. That is decided for
+each record, because applications also change their handlers in later signals, such as `worker_process_init`.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+
+from celery.utils.log import task_logger
+
+from chronosd import log
+from chronosd.config.passwords import mask
+
+_STDERR = 2
+_ARGUMENTS = ("args", "kwargs", "return_value")
+_ERRORS = ("exc", "traceback")
+"""Keys of the dict ``data`` in Celery's records. Its own log prints none of them."""
+
+
+class WorkerHandler(log.StdlibHandler, logging.StreamHandler):  # type: ignore[type-arg]
+    """For the root logger or Celery's task logger."""
+
+    def __init__(self, formatter: logging.Formatter) -> None:
+        super().__init__(_STDERR)
+        self.stream, self.formatter = sys.__stderr__, formatter
+        self._original = self._output()
+        self.is_extra = False
+        """Celery would have no handler here, so this one must not reveal what the application's hide."""
+        self.is_closed = False
+
+    def _output(self) -> tuple[object, ...]:
+        formatter = self.formatter
+        return self.stream, self.format, formatter and (formatter.format, formatter._fmt)
+
+    @property
+    def is_reformatted(self) -> bool:
+        return self._output() != self._original
+
+    def close(self) -> None:
+        self.is_closed = True
+        super().close()
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        return self._is_responsible(record) and super().handle(record)
+
+    def _is_responsible(self, record: logging.LogRecord) -> bool:
+        """A record of the task logger passes two such handlers. The first writes it only if it is changed."""
+        if self in task_logger.handlers:
+            return is_applications(self) or not task_logger.propagate
+        ours = (handler for handler in log.handlers_of(record.name) if isinstance(handler, WorkerHandler))
+        return not any(handler is not self and is_applications(handler) for handler in ours)
+
+    def format(self, record: logging.LogRecord) -> str:
+        return mask(super().format(record))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self.is_reformatted:
+            assert self.lock is not None
+            with self.lock:
+                logging.StreamHandler.emit(self, record)
+            return
+        try:
+            shown = self._masked(record) if self.is_extra else record
+        except Exception:  # as in every handler: no task should fail for a formatter
+            self.handleError(record)
+            return
+        if shown is not None:
+            self.write_event(self._event(shown), record)
+
+    def _masked(self, record: logging.LogRecord) -> logging.LogRecord | None:
+        """The record as the application's first masking handler shows it; None if its filter drops it."""
+        model = next(filter(may_mask, log.handlers_of(record.name)), self)
+        if model is self:
+            return record
+        passed: object = model.filter(record) if has_own_filter(model) else True
+        if not passed:
+            return None
+        record = passed if isinstance(passed, logging.LogRecord) else record
+        if not has_own_format(model):
+            return record
+        return logging.makeLogRecord({"name": record.name, "msg": model.format(record)})
+
+    def _event(self, record: logging.LogRecord) -> dict[str, object]:
+        """Leaves the record as it is: the application's handlers get all of it, as under Celery."""
+        if record.exc_text and is_masked(record.name):  # a filter masks a traceback by setting this text
+            record = copy.copy(record)
+            record.exc_info = None
+        event = self.event_of(record)
+        if record.name.startswith(("celery.app.", "celery.worker.")) and isinstance(event.get("data"), dict):
+            hidden = _ARGUMENTS + _ERRORS if is_masked(record.name) else _ARGUMENTS
+            event["data"] = {name: value for name, value in event["data"].items() if name not in hidden}
+        return event
+
+
+def is_applications(handler: logging.Handler) -> bool:
+    """Whether the application has added or changed the handler."""
+    if isinstance(handler, WorkerHandler):
+        return handler.is_reformatted or bool(handler.filters)
+    return not isinstance(handler, logging.NullHandler)
+
+
+def is_masked(logger_name: str) -> bool:
+    """Whether the application's code may remove secrets from the lines of this logger."""
+    filters = logging.getLogger(logger_name).filters
+    return any(map(_is_own_code, filters)) or any(map(may_mask, log.handlers_of(logger_name)))
+
+
+def may_mask(handler: logging.Handler) -> bool:
+    """Whether the handler has code that may remove secrets. A mere format string cannot."""
+    return has_own_format(handler) or has_own_filter(handler)
+
+
+def has_own_format(handler: logging.Handler) -> bool:
+    """Whether the application's code formats the handler's lines."""
+    formatter = handler.formatter
+    parts = (handler.format, formatter, formatter.format) if formatter else (handler.format,)
+    return any(map(_is_own_code, parts))
+
+
+def has_own_filter(handler: logging.Handler) -> bool:
+    """Whether the application's code filters the handler's lines."""
+    return any(map(_is_own_code, handler.filters))
+
+
+def _is_own_code(part: object) -> bool:
+    """The formatters and filters of these packages hide nothing within a line."""
+    package = str(getattr(part, "__module__", "")).partition(".")[0]
+    return package not in ("logging", "celery", "django", "chronosd")

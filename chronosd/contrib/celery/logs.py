@@ -1,0 +1,123 @@
+"""Sends Celery's logging signals, with the handlers that their receivers would find under ``celery worker``.
+
+Celery's own setup is not used, because it takes lines away: it removes the handlers that the application has
+added on import, and cuts the task logger off from the root logger. Here those handlers keep their lines,
+unless that would bypass a mask or write a line twice.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from celery import Celery, signals
+from celery.app import trace
+from celery.app.log import TaskFormatter
+from celery.utils.log import ColorFormatter, task_logger
+
+from chronosd import log
+from chronosd.contrib.celery.log_handler import (
+    WorkerHandler,
+    has_own_filter,
+    has_own_format,
+    is_applications,
+    is_masked,
+    may_mask,
+)
+
+_HIJACKED = ("", "celery", "celery.task", "celery.redirected")
+"""The loggers whose handlers ``worker_hijack_root_logger`` removes."""
+
+
+def set_up(app: Celery) -> bool:
+    """Returns whether the application sets up all logging itself, in `setup_logging`."""
+    log.masks_adapted_errors = _masks_errors
+    root, replaced = logging.getLogger(), log.own_handlers()
+    ours = WorkerHandler(ColorFormatter(app.conf.worker_log_format, use_color=False))
+    for handler in replaced:
+        ours.filters, ours.level = handler.filters, handler.level
+        root.removeHandler(handler)
+
+    if signals.setup_logging.send(**_arguments(app.conf.worker_log_format)):
+        ours.is_extra = True
+        has_new_root = ours.is_closed and root.handlers  # `dictConfig` closes all earlier handlers
+        if replaced and not has_new_root:
+            root.addHandler(ours)
+        return True
+
+    hijacks = app.conf.worker_hijack_root_logger
+    hijacked = [handler for name in _HIJACKED if hijacks for handler in logging.getLogger(name).handlers]
+    if replaced or not root.handlers:
+        ours.is_extra = not hijacks and any(map(is_applications, root.handlers))
+        root.handlers.insert(len(root.handlers) if ours.is_extra else 0, ours)
+    _send(signals.after_setup_logger, root, app.conf.worker_log_format, hijacked)
+    _set_up_task_logger(app.conf.worker_task_log_format, hijacked)
+    return False
+
+
+def _arguments(log_format: str) -> dict[str, Any]:
+    level = logging.getLogger().level
+    return {"sender": None, "loglevel": level, "logfile": None, "format": log_format, "colorize": False}
+
+
+def _send(signal: Any, logger: logging.Logger, log_format: str, hijacked: list[logging.Handler]) -> None:
+    """If receivers put a mask on the logger's main handler, those that Celery would remove get it too."""
+    earlier_masks = list(filter(may_mask, logger.handlers))
+    signal.send(logger=logger, **_arguments(log_format))
+    main = next((handler for handler in logger.handlers if type(handler) is not logging.NullHandler), None)
+    if main is None or main in earlier_masks:
+        return
+    for handler in hijacked:
+        if has_own_format(main) and not has_own_format(handler):
+            handler.setFormatter(main.formatter)
+        for log_filter in main.filters if has_own_filter(main) else ():
+            handler.addFilter(log_filter)
+
+
+def _set_up_task_logger(log_format: str, hijacked: list[logging.Handler]) -> None:
+    if not any(map(is_applications, task_logger.handlers)):
+        task_logger.addHandler(WorkerHandler(TaskFormatter(log_format, use_color=False)))
+    if not signals.after_setup_task_logger.has_listeners():
+        return
+    # An integer, as in Celery. If it is a bool afterwards, a receiver has decided.
+    task_logger.propagate = int(task_logger.propagate)
+    hijacked = [handler for handler in hijacked if handler in task_logger.handlers]
+    _send(signals.after_setup_task_logger, task_logger, log_format, hijacked)
+    if task_logger.propagate and not isinstance(task_logger.propagate, bool):
+        _limit_propagation()
+    for handler in task_logger.handlers:
+        if isinstance(handler, WorkerHandler) and (is_applications(handler) or not task_logger.propagate):
+            _inherit_filters(handler)
+
+
+def _inherit_filters(handler: WorkerHandler) -> None:
+    """This handler writes in place of the root logger's, whose filters must still see the lines."""
+    for replaced in log.own_handlers():
+        for log_filter in replaced.filters:
+            handler.addFilter(log_filter)
+
+
+def _limit_propagation() -> None:
+    """Keeps the task logger's records from the handlers above it that would unmask or repeat them."""
+    own = list(filter(is_applications, task_logger.handlers))
+    has_mask, destinations = any(map(may_mask, own)), list(map(_destination, own))
+    above = list(log.handlers_of(task_logger.parent.name))
+    if any(isinstance(handler, WorkerHandler) for handler in task_logger.handlers):
+        above = [handler for handler in above if not isinstance(handler, WorkerHandler)]  # only one writes
+    allowed = [
+        handler
+        for handler in above
+        if _destination(handler) not in destinations and (may_mask(handler) or not has_mask)
+    ]
+    if allowed != above:
+        task_logger.propagate = False
+        task_logger.handlers += allowed
+
+
+def _destination(handler: logging.Handler) -> object:
+    return getattr(handler, "baseFilename", None) or getattr(handler, "stream", None) or type(handler)
+
+
+def _masks_errors() -> bool:
+    """If Celery's logger is disabled, the daemon's line is the only one that has the error."""
+    return bool(trace.logger.isEnabledFor(logging.ERROR)) and is_masked(trace.logger.name)

@@ -1,0 +1,275 @@
+"""The application's formatters, filters and handlers have the effect that they have under Celery."""
+
+import textwrap
+
+import pytest
+
+from chronosd import Inspector
+from tests.support.waiting import LONG_S, wait_until
+
+MORE_LINES = "logs get more lines"
+
+PROGRAM = """
+import logging, logging.config, subprocess
+from celery.utils.log import get_task_logger
+
+root = logging.getLogger()
+
+class Mask(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("s3cret", "***")
+
+def mask_filter(record):
+    record.msg, record.args = record.getMessage().replace("s3cret", "***"), ()
+    if record.exc_info:
+        record.exc_text = Mask().formatException(record.exc_info).replace("s3cret", "***")
+    return True
+
+def masked(handler):
+    handler.setFormatter(Mask())
+    return handler
+
+def on_both_loggers(receiver):
+    signals.after_setup_logger.connect(receiver)
+    return signals.after_setup_task_logger.connect(receiver)
+
+@app.task
+def pay(word, card, *, pin):
+    logging.getLogger("bank").info("library has %s", word)
+    get_task_logger("job").info("task has %s", word)
+    get_task_logger("job").debug("detail of %s", word)
+    if not signals.setup_logging.receivers:  # or Celery does not redirect it
+        print(f"print has {word}")
+    raise ValueError(f"error has {word}")
+
+@signals.task_postrun.connect
+def ended(task_id, **_):
+    note("ended", task_id)
+"""
+
+
+def slow(value, name):
+    return pytest.param(value, id=name, marks=pytest.mark.slow)
+
+
+@pytest.fixture
+def run(deploy):
+    """Runs the failing task after this setup, and returns the deployment once its log is complete."""
+
+    def run(setup, **options):
+        side = deploy(PROGRAM + textwrap.dedent(setup), **options).start()
+        side.script("pay.apply_async(('s3cret', 'card-number'), {'pin': 'pin-code'}, task_id='pay')")
+        wait_until(lambda: side.notes("ended", "pay"))
+        if not side.is_celery:  # only the daemon logs more after that signal
+            assert side.stop() == 0
+        return side
+
+    return run
+
+
+def kept_lines(side):
+    with Inspector(side.redis_url, namespace=side.namespace, timeout=LONG_S) as inspector:
+        return "\n".join(line.text for line in inspector.find_task("pay").log.lines)
+
+
+def file_text(side):
+    return (side.directory / "app.log").read_text()
+
+
+FORMATTER = """
+    @on_both_loggers
+    def set_up(logger, **_):
+        for handler in logger.handlers:
+            if isinstance(handler, logging.StreamHandler):
+                handler.setFormatter(Mask("%(levelname)s %(message)s"))
+"""
+FILTER = """
+    @on_both_loggers
+    def set_up(logger, **_):
+        for handler in logger.handlers:
+            handler.addFilter(mask_filter)
+"""
+NEW_HANDLER = """
+    @on_both_loggers
+    def set_up(logger, **_):
+        logger.handlers = [masked(logging.StreamHandler(sys.stdout))]
+"""
+IN_THE_WORKER = """
+    @signals.worker_process_init.connect
+    def set_up(**_):
+        for handler in root.handlers + logging.getLogger("celery.task").handlers:
+            masked(handler)
+"""
+BASIC_CONFIG = """
+    @signals.setup_logging.connect
+    def set_up(**_):
+        logging.basicConfig(level="INFO")
+        masked(root.handlers[0])
+"""
+DICT_CONFIG = """
+    @signals.setup_logging.connect
+    def set_up(**_):
+        logging.config.dictConfig({
+            "version": 1,
+            "disable_existing_loggers": False,
+            "formatters": {"mask": {"()": Mask}},
+            "handlers": {"console": {"class": "logging.StreamHandler", "formatter": "mask"}},
+            "root": {"level": "INFO", "handlers": ["console"]},
+        })
+"""
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param(FORMATTER, id="formatter"),
+        slow(FILTER, "filter"),
+        slow(NEW_HANDLER, "new handler"),
+        slow(IN_THE_WORKER, "in the worker"),
+        slow(BASIC_CONFIG, "basicConfig"),
+        slow(DICT_CONFIG, "dictConfig"),
+        slow("    root.addHandler(logging.StreamHandler())" + FILTER, "earlier console"),
+    ],
+)
+def test_a_mask_holds_in_the_log_and_in_redis(run, setup):
+    side = run(setup)
+    for text in [side.log_text()] if side.is_celery else [side.log_text(), kept_lines(side)]:
+        assert "s3cret" not in text
+        assert [text.count(f"{source} has ***") for source in ("library", "task")] == [1, 1]
+        assert text.count("print has ***") == ("setup_logging" not in setup)
+        assert "error has ***" in text
+    if not side.is_celery:
+        assert [line["error"] for line in side.log_records("task archived")] == ["ValueError"]
+
+
+@pytest.mark.parametrize("setup", [pytest.param("", id="no receivers"), slow(FILTER, "filter")])
+def test_no_argument_of_a_failed_task_is_logged(run, setup):
+    text = run(setup).log_text()
+    assert "raised unexpected" in text
+    assert "card-number" not in text
+    assert "pin-code" not in text
+
+
+def test_a_job_log_like_nautobots_gets_prints_and_debug_lines(run):
+    side = run("""
+        from celery import current_task
+
+        class JobLog(logging.Handler):
+            def emit(self, record):
+                note("job_log", current_task.request.id, f"{record.levelname} {record.getMessage()}")
+
+        @on_both_loggers
+        def add_level(logger, **_):
+            logger.success = logger.info
+
+        @signals.celeryd_after_setup.connect
+        def set_up(**_):
+            for logger in map(logging.getLogger, ("celery.task", "celery.redirected")):
+                for handler in logger.handlers:
+                    handler.setLevel(logger.level)
+                logger.setLevel("DEBUG")
+                logger.addHandler(job_log := JobLog())
+                job_log.addFilter(lambda record: bool(current_task))
+    """)
+    expected = ["INFO task has s3cret", "DEBUG detail of s3cret", "WARNING print has s3cret"]
+    assert side.notes("job_log", "pay") == expected
+    assert [side.log_text().count(line.split(" ", 1)[1]) for line in expected] == [1, 0, 1]
+
+
+@pytest.mark.slow
+def test_a_file_on_both_loggers_gets_each_line_once_and_the_main_log_keeps_its_format(run):
+    side = run("""
+        @on_both_loggers
+        def set_up(logger, **_):
+            logger.addHandler(logging.FileHandler("app.log"))
+    """)
+    for line in ("library has s3cret", "task has s3cret", "print has s3cret"):
+        assert file_text(side).count(line) == side.log_text().count(line) == 1
+        assert len(side.log_records(line)) == side.differs("the log is the daemon's", celery=0, chronosd=1)
+    if not side.is_celery:
+        assert side.log_records("task archived")[0]["error"] == "ValueError: error has s3cret"
+
+
+@pytest.mark.slow
+def test_a_handler_from_the_import_keeps_its_lines_behind_the_mask(run):
+    side = run("""
+        root.addHandler(logging.FileHandler("app.log"))
+
+        @on_both_loggers
+        def set_up(logger, **_):
+            masked(next(handler for handler in logger.handlers if isinstance(handler, logging.StreamHandler)))
+    """)
+    assert "s3cret" not in file_text(side) + side.log_text()
+    for line in ("library has ***", "task has ***"):
+        assert file_text(side).count(line) == side.differs(MORE_LINES, celery=0, chronosd=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("formatter", ["Mask()", "logging.Formatter('job: %(message)s')"])
+def test_the_root_loggers_file_gets_the_lines_of_tasks_unless_that_unmasks_them(run, formatter):
+    side = run(f"""
+        @signals.after_setup_logger.connect
+        def add_file(logger, **_):
+            logger.addHandler(logging.FileHandler("app.log"))
+
+        @signals.after_setup_task_logger.connect
+        def reformat(logger, **_):
+            for handler in logger.handlers:
+                handler.setFormatter({formatter})
+    """)
+    is_masked = formatter == "Mask()"
+    lines = [line for line in side.log_text().splitlines() if "task has" in line]
+    assert lines == ["task has ***" if is_masked else "job: task has s3cret"]
+    assert ("task has" in file_text(side)) == side.differs(MORE_LINES, celery=False, chronosd=not is_masked)
+
+
+@pytest.mark.slow
+def test_a_filter_of_the_root_loggers_handler_also_covers_the_reformatted_lines_of_tasks(run):
+    side = run("""
+        @signals.after_setup_logger.connect
+        def add_filter(logger, **_):
+            logger.handlers[0].addFilter(mask_filter)
+
+        @signals.after_setup_task_logger.connect
+        def reformat(logger, **_):
+            logger.handlers[-1].setFormatter(logging.Formatter("job: %(message)s"))
+    """)
+    assert f"job: task has {side.differs(MORE_LINES, celery='s3cret', chronosd='***')}" in side.log_text()
+
+
+@pytest.mark.slow
+def test_the_main_log_does_not_reveal_what_the_applications_only_log_masks(run):
+    side = run("""
+        @signals.setup_logging.connect
+        def set_up(**_):
+            if not root.handlers:
+                root.addHandler(masked(logging.FileHandler("app.log")))
+                root.setLevel("INFO")
+    """)
+    assert "s3cret" not in file_text(side) + side.log_text()
+    assert file_text(side).count("task has ***") == 1
+    assert side.log_text().count("task has ***") == side.differs(MORE_LINES, celery=0, chronosd=1)
+    if not side.is_celery:
+        assert kept_lines(side).count("task has") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings", [{"worker_redirect_stdouts": False}, {"worker_redirect_stdouts_level": "DEBUG"}], ids=str
+)
+def test_a_print_that_no_handler_takes_stays_in_its_stream(run, settings):
+    setup = """
+        @signals.after_setup_logger.connect
+        def add_file(logger, **_):
+            logger.addHandler(logging.FileHandler("app.log"))
+
+        @signals.task_failure.connect
+        def flush(**_):
+            sys.stdout.flush()
+            subprocess.run(["echo", "from a child"], stdout=sys.stdout)
+    """
+    side = run(setup, settings=settings)
+    is_shown = side.differs(MORE_LINES, celery="worker_redirect_stdouts" in settings, chronosd=True)
+    for line in ("print has s3cret", "from a child"):
+        assert (line in side.log_text().splitlines()) == is_shown
+    assert "print has" not in file_text(side)
