@@ -68,6 +68,9 @@ install_one() { # NAME
     extras)
         is_installed newest
         step "$work/newest/bin/pip" install -q "${pins[@]}" '.[browser,databases,frameworks,pyright,site]'
+        # in no extra: its upper bound would hold the newest Django back
+        step "$work/newest/bin/pip" install -q --no-deps \
+            django-celery-beat django-timezone-field python-crontab 'cron-descriptor<2'
         ;;
     oldest)
         lowest_versions >"$work/lowest.txt"

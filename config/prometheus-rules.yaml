@@ -197,6 +197,14 @@ groups:
           summary: "Queue {{ $labels.queue }} has too many dead letters; the oldest were deleted"
           description: Run or delete the dead letters sooner, or raise janitor.max_archived.
 
+      - alert: ChronosBeatDown
+        expr: chronos_beat_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Celery's beat fails on {{ $labels.instance }}, or has no leader"
+          description: "Periodic tasks may not be sent. `chronosd doctor` says why."
+
       - alert: ChronosOutboxLate
         expr: max by (job) (chronos_outbox_oldest_row_age_seconds) > 300
         for: 1m

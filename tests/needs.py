@@ -42,6 +42,7 @@ NEEDS: dict[str, Callable[[], object]] = {
         and _has("asyncpg", "psycopg", "pymysql")
     ),
     "django6": lambda: _has("django.tasks"),
+    "django_celery_beat": lambda: _has("django_celery_beat"),
     "django_sources": lambda: _has("django.tasks") and "DJANGO_SOURCES" in os.environ,
     "frameworks": lambda: _has("boto3", "fastapi", "flask"),
     "git": lambda: shutil.which("git"),

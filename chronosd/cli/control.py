@@ -92,6 +92,7 @@ def status(config_file: str | None, pool: str | None, as_json: bool) -> None:
             ("outbox", outbox_line(answer["outbox"])),
             *(("template", _template_line(template)) for template in answer["templates"]),
             ("main process", _main_process_line(answer.get("main_process"))),
+            ("beat", _beat_line(answer.get("beat"))),
         ]
     )
     for problem in (last or {}).get("problems", [])[:20]:
@@ -160,6 +161,18 @@ def _main_process_line(process: dict[str, Any] | None) -> str | None:
     if process["error"]:
         parts.append(f"FAILED: {process['error']}")
     return "; ".join(parts)
+
+
+def _beat_line(beat: dict[str, Any] | None) -> str | None:
+    if beat is None:
+        return None
+    if beat["is_leader"]:
+        line = f"this daemon leads ({beat['leader']})"
+    elif beat["leader"]:
+        line = f"standby; the leader is {beat['leader']}"
+    else:
+        line = f"no leader for {span(beat['leaderless_s'])}"
+    return f"{line}; FAILED: {beat['error']}" if beat["error"] else line
 
 
 def _connected(redis: dict[str, Any]) -> str:

@@ -193,7 +193,7 @@ class Drained(TypedDict):
 
 
 class Exiting(TypedDict):
-    """The worker runs the application's exit hooks."""
+    """The worker runs the application's exit hooks, or a companion exits without having failed."""
 
     t: Literal["exiting"]
 
@@ -204,6 +204,25 @@ class Aborted(TypedDict):
     t: Literal["aborted"]
 
 
+class BeatReport(TypedDict):
+    """What the beat process knows, whenever that changes."""
+
+    t: Literal["beat"]
+    leader: str
+    """The process whose scheduler runs; empty if there is none."""
+    is_leader: bool
+    error: str
+
+
 WorkerReport: TypeAlias = (
-    Ready | LoadFailed | ChoresDue | OutboxReport | Spent | RecycleRequest | Drained | Exiting | Aborted
+    Ready
+    | LoadFailed
+    | ChoresDue
+    | OutboxReport
+    | Spent
+    | RecycleRequest
+    | Drained
+    | Exiting
+    | Aborted
+    | BeatReport
 )

@@ -23,12 +23,12 @@ from chronosd.contrib.celery.ready import own_pools
 from chronosd.contrib.celery.routes import is_built_in
 from chronosd.errors import HandlerError
 from chronosd.handlers.kind import Declaration, Kind
+from chronosd.ipc.link import Role
 
 if TYPE_CHECKING:
     from chronosd.client.client import Client
     from chronosd.config.schema import Config
     from chronosd.ipc.companion import CompanionLink
-    from chronosd.ipc.link import Role
     from chronosd.ipc.messages import MainStart
 
 _NO_LIMIT = "365d"
@@ -108,7 +108,16 @@ class CeleryAdapter:
 
     def run_companion(self, role: Role, link: CompanionLink) -> None:
         prints.redirect(self.app)
-        self._main.run(link)
+        try:
+            if role is Role.MAIN:
+                self._main.run(link)
+            else:
+                from chronosd.contrib.celery.beat.process import BeatProcess  # only this process needs it
+
+                BeatProcess(self.app, link).run()
+        except Exception:  # for the application's handlers, and for Sentry
+            logging.getLogger(f"celery.{role.label}").exception("the %s process has failed", role.label)
+            raise
 
     def start_worker(
         self, config: Config, is_draining: Callable[[], bool], new_client: Callable[[float], Client]

@@ -14,6 +14,7 @@ from chronosd.client.options import DEFAULT_QUEUE
 from chronosd.config.celery import DEFAULTS
 from chronosd.config.pools import pools_of
 from chronosd.contrib.celery import ignored, ready
+from chronosd.contrib.celery.beat import findings as beat
 from chronosd.contrib.celery.routes import is_built_in, queue_of, rate_limits
 from chronosd.contrib.celery.transport import Transport
 from chronosd.handlers.kind import Declaration
@@ -36,6 +37,7 @@ def has_own_strategy(task: celery.Task) -> bool:
 
 def problems(app: Celery, config: Config) -> Iterator[str]:
     """The settings with which tasks would fail, or would exceed a limit."""
+    yield from beat.problems(app, config)
     if str(app.conf.result_backend).startswith("rpc"):
         yield "result_backend rpc:// needs Celery's broker; use Redis or a database"
     if app.conf.task_protocol != 2:
@@ -61,6 +63,7 @@ def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iter
     yield from _of_threads(app, config, routes)
     yield from ignored.warnings(app, config, native)
     yield from _of_worker(app, config)
+    yield from beat.warnings(app, config)
     yield from _of_native_handlers(app, config, native)
 
 
@@ -139,6 +142,5 @@ def meaning(app: Celery, config: Config) -> str:
     if changed := [key for key in DEFAULTS if not config.has_key(key) and key != "shutdown_timeout"]:
         values = (f"`{key}: {DEFAULTS[key]}`" for key in changed)
         parts.append(f"this key sets {', '.join(values)}")
-    if app.conf.beat_schedule:
-        parts.append("beat_schedule still needs `celery beat`")
+    parts += beat.meaning(app, config)
     return "; ".join(parts)

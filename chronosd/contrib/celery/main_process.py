@@ -140,5 +140,6 @@ def _logging_errors(step: object) -> Iterator[None]:
     """A step may need a part of Celery's worker that does not exist here. Tasks can run without the step."""
     try:
         yield
-    except (Exception, SystemExit):
-        _log.exception("bootstep failed", step=str(step))
+    except (Exception, SystemExit) as error:
+        _log.error("bootstep failed", step=str(step), error=type(error).__name__)
+        bootsteps.logger.exception("Error in bootstep %s", step)  # the application may mask its text

@@ -1,12 +1,14 @@
 """Lets the messages that a task sends wait out a short outage of Redis, such as a failover.
 
 They include its retry and the next step of its chain, which Celery does not send again after an error.
+Beat's messages wait however long the outage lasts.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 
 from chronosd.client.client import Client
 from chronosd.errors import BrokerUnavailable
@@ -17,6 +19,7 @@ PATIENCE_S = 60.0
 PAUSE_S = 0.2
 
 _patient_client: Client | None = None
+_pause: ContextVar[Callable[[BrokerUnavailable], None] | None] = ContextVar("pause", default=None)
 
 
 def use(client: Client) -> None:
@@ -25,19 +28,29 @@ def use(client: Client) -> None:
     _patient_client = client
 
 
+def always_wait(pause: Callable[[BrokerUnavailable], None]) -> None:
+    """Makes this thread's messages wait without a limit. ``pause`` is called after each failure."""
+    _pause.set(pause)
+
+
 def sending_client() -> Client:
     """The client for a message. Only a client can safely repeat a call whose reply is missing."""
     return _patient_client if _patient_client and running_task.get() else default_client()
 
 
-def waiting_out(call: Callable[[], object]) -> None:
-    """In a task, repeats a call while it does not reach Redis. Raises BrokerError."""
+def waiting_out(call: Callable[[], object], *, is_read: bool = False) -> None:
+    """In a task or in beat, repeats a call while it does not reach Redis. Raises BrokerError."""
     until = time.monotonic() + (PATIENCE_S if running_task.get() else 0.0)
     while True:
         try:
             call()
             return
         except BrokerUnavailable as error:
-            if error.maybe_enqueued or time.monotonic() >= until:
+            if error.maybe_enqueued and not is_read:
                 raise
-        time.sleep(PAUSE_S)
+            if pause := _pause.get():
+                pause(error)
+            elif time.monotonic() < until:
+                time.sleep(PAUSE_S)
+            else:
+                raise

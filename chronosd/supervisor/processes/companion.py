@@ -38,6 +38,7 @@ class Companion:
         self.failure = ""
         """Why the last process has failed. The owner clears it."""
         self.on_report: Callable[[WorkerReport], None] = lambda _: None
+        self.on_end: Callable[[], None] = lambda: None
         self._role = role
         self._fleet = fleet
         self._spawner = spawner
@@ -141,6 +142,7 @@ class Companion:
         self._fleet.companions.remove(process)
         process.board.unlink()
         process.close_in_child()
+        self.on_end()
 
     def _facts(self, process: SupervisedWorker) -> dict[str, Any]:
         return {"process": self._role.label, "pid": process.child.pid}

@@ -15,8 +15,6 @@ from chronosd.worker.process import exit_hooks
 
 _MAX_ERROR = 1000
 
-_log = log.get_logger("chronosd.worker")
-
 
 def run(spec: WorkerSpec, role: Role, adapter: Adapter) -> int:
     """Runs the adapter's code for a role until the supervisor ends it; returns the exit code."""
@@ -26,8 +24,8 @@ def run(spec: WorkerSpec, role: Role, adapter: Adapter) -> int:
     try:
         adapter.run_companion(role, CompanionLink(spec))
     except BaseException as error:
-        _log.exception("unhandled exception")
-        spec.link.send({"t": "failed", "error": printable(describe(error))[:_MAX_ERROR]})
+        text = type(error).__name__ if log.masks_adapted_errors() else describe(error)
+        spec.link.send({"t": "failed", "error": printable(text)[:_MAX_ERROR]})
         return 1
     exit_hooks.run()
     return 0

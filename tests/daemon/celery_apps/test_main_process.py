@@ -72,6 +72,20 @@ def test_in_a_busy_daemon_each_successor_starts_between_tasks(daemon):
 
 
 @pytest.mark.slow
+def test_a_long_task_postpones_the_successor_but_not_other_tasks(daemon):
+    more = "@app.task(bind=True)\ndef hold(self):\n    note('start', self.request.id); wait_for_file('go')"
+    with daemon(more=more) as one:
+        pid = ready_main(one.start())
+        one.script("started(hold.delay())")
+        one.redeploy()
+        assert one.script("found = outcome(work.delay())[0]") == "SUCCESS"
+        assert one.ask("status")["main_process"]["state"] == "outdated"
+        (one.directory / "go").touch()
+        with promptly():
+            ready_main(one, other_than=pid)
+
+
+@pytest.mark.slow
 def test_reloads_remove_and_add_the_process_and_leave_a_daemon_quiet(daemon):
     with daemon() as one:
         pid = ready_main(one.start())

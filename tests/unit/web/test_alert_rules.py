@@ -210,6 +210,7 @@ CASES = {
         Case("successes", {"chronos_reloads_total result=success": "0+1x20"}, (20,)),
     ],
     "ChronosOutboxLate": [steps("chronos_outbox_oldest_row_age_seconds", 15, 400, 1, "")],
+    "ChronosBeatDown": [steps("chronos_beat_up", 1, 0, 5, "instance=a")],
     "ChronosOutboxDown": [steps("chronos_outbox_up", 1, 0, 5, "instance=a")],
     "ChronosOutboxRefused": [steps("chronos_outbox_refused_rows", 0, 1, 0, "")],
 }

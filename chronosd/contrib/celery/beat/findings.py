@@ -1,0 +1,59 @@
+"""What ``chronosd check`` says of the scheduler. Without the key ``beat``, no scheduler is imported."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from celery import Celery
+
+from chronosd.handlers.outcome import describe
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+_SCHEDULERS = {
+    "django_celery_beat": "django_celery_beat.schedulers:DatabaseScheduler",
+    "redbeat": "redbeat.RedBeatScheduler",
+}
+"""By package. They are often chosen with ``celery beat -S``, which the settings do not show."""
+
+
+def problems(app: Celery, config: Config) -> Iterator[str]:
+    """Why the scheduler cannot run."""
+    if config.beat:
+        try:
+            _packages(app)
+        except Exception as error:
+            yield f"beat_scheduler {app.conf.beat_scheduler!r} cannot be used: {describe(error)}"
+
+
+def warnings(app: Celery, config: Config) -> Iterator[str]:
+    """The stores of entries that the scheduler would not read."""
+    if not config.beat or any(problems(app, config)):
+        return
+    for package, scheduler in _SCHEDULERS.items():
+        if package in sys.modules and package not in _packages(app):
+            setting = f'beat_scheduler = "{scheduler}"'
+            yield f"beat does not send the entries of {package}; if it should, set {setting}"
+
+
+def meaning(app: Celery, config: Config) -> Iterator[str]:
+    """Who sends the periodic tasks, if there seem to be any."""
+    if config.beat:
+        yield f"one daemon at a time runs beat, with {app.conf.beat_scheduler}"
+    elif app.conf.beat_schedule or _SCHEDULERS.keys() & sys.modules.keys():
+        yield "periodic tasks need `beat: true` or a separate `celery beat`"
+
+
+def _packages(app: Celery) -> set[str]:
+    """The packages of the scheduler's class and its bases."""
+    from celery.beat import Scheduler
+
+    from chronosd.contrib.celery.beat.schedulers import chosen_class
+
+    chosen = chosen_class(app)
+    if not (isinstance(chosen, type) and issubclass(chosen, Scheduler)):
+        raise TypeError("expected a subclass of celery.beat.Scheduler")
+    return {base.__module__.partition(".")[0] for base in chosen.__mro__}

@@ -1,0 +1,105 @@
+"""Keeps the lease, and ends a process that has lost it before it can store an outdated time."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from celery import Celery
+
+from chronosd.broker.commands import send
+from chronosd.broker.tasks.beat import LEASE_S, RENEW_S, BeatLease, lease_beat
+from chronosd.errors import BrokerError
+from chronosd.functions.default_client import default_client
+
+_AT_ONCE_S = 1e-6
+"""An alarm in 0 seconds would be none."""
+
+
+class Lease:
+    """One process's claim to lead an application's beat. Instants are monotonic.
+
+    Args:
+        on_outage: pauses before a request is repeated.
+        on_loss: ends the process; called in any thread.
+    """
+
+    def __init__(
+        self, app: Celery, *, on_outage: Callable[[BrokerError], None], on_loss: Callable[[], None]
+    ) -> None:
+        self._core = default_client().core
+        self._key = self._core.namespace.beat(str(app.main))
+        self._owner = os.urandom(8).hex()
+        self._on_outage = on_outage
+        self._on_loss = on_loss
+        self._alarm_lock = threading.Lock()
+        self._expires_at = 0.0
+        self._is_fenced = False
+
+    def take(self) -> BeatLease:
+        """Takes the lease if it is free. Raises BrokerError."""
+        return self._core.drive(send(lease_beat(self._key, self._owner, "take")))
+
+    def confirm(self, *, leader: str = "", state: str = "") -> None:
+        """Returns only if no other process has led since `take`, and then has stored the given values."""
+        while True:
+            try:
+                return self._keep(leader, state)
+            except BrokerError as error:
+                self._on_outage(error)
+
+    @contextmanager
+    def renewing(self) -> Iterator[None]:
+        """Renews the lease in a thread, so that a slow scheduler keeps it, and releases it afterwards."""
+        has_ended = threading.Event()
+
+        def renew() -> None:
+            while not has_ended.wait(RENEW_S):
+                with suppress(BrokerError):
+                    self._keep()
+
+        thread = threading.Thread(target=renew, name="chronosd-beat-lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+            with suppress(BrokerError):  # it expires
+                self._core.drive(send(lease_beat(self._key, self._owner, "keep", length_s=0)))
+
+    @contextmanager
+    def fenced(self) -> Iterator[None]:
+        """For writes to another store: the kernel ends the process if the lease expires within the block.
+
+        A check is not enough. A process that is frozen just after it would later overwrite its successor's
+        times, whereas a pending SIGALRM ends it before its next instruction.
+        """
+        self.confirm()
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        with self._alarm_lock:
+            self._is_fenced = True
+            self._set_alarm()
+        try:
+            yield
+        finally:
+            with self._alarm_lock:
+                self._is_fenced = False
+                signal.setitimer(signal.ITIMER_REAL, 0)
+
+    def _keep(self, leader: str = "", state: str = "") -> None:
+        asked_at = time.monotonic()
+        request = lease_beat(self._key, self._owner, "keep", leader=leader, state=state)
+        if not self._core.drive(send(request)).is_held:
+            self._on_loss()
+        with self._alarm_lock:
+            self._expires_at = max(self._expires_at, asked_at + LEASE_S)
+            if self._is_fenced:
+                self._set_alarm()
+
+    def _set_alarm(self) -> None:
+        signal.setitimer(signal.ITIMER_REAL, max(self._expires_at - time.monotonic(), _AT_ONCE_S))

@@ -1,0 +1,132 @@
+"""A daemon's beat process: waits for the lease, runs the scheduler, and reports to the supervisor."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from contextlib import closing
+from typing import Any
+
+from celery import Celery, signals
+from celery.beat import Service
+
+from chronosd import log
+from chronosd.broker.tasks.beat import RENEW_S
+from chronosd.contrib.celery import outages
+from chronosd.contrib.celery.beat import schedulers, separate
+from chronosd.contrib.celery.beat.lease import Lease
+from chronosd.errors import BrokerError
+from chronosd.ipc.companion import CompanionLink
+from chronosd.ipc.messages import BeatReport
+from chronosd.wording import printable, shortened
+
+_MAX_INTERVAL_S = 5
+"""Instead of five minutes. RedBeat's lock lasts five times as long, and a killed leader leaves it behind."""
+_SOCKET_TIMEOUT_S = 30
+"""As in ``celery beat``."""
+_SEND_ERROR_S = 600.0
+"""How long a failed send is reported, unless the entry's next send succeeds. The supplied alert needs 300."""
+_MAX_ERROR = 500
+
+_log = log.get_logger("chronosd.beat")
+
+
+class BeatProcess:
+    """Leads at most once. Instants are monotonic."""
+
+    def __init__(self, app: Celery, link: CompanionLink) -> None:
+        self._app = app
+        self._link = link
+        self._lease = Lease(app, on_outage=self._wait_for_redis, on_loss=self._exit_displaced)
+        self._name = f"chronosd on {socket.gethostname()}, pid {os.getppid()}"
+        self._reported: BeatReport | None = None
+        self._send_errors: dict[str, tuple[float, str]] = {}
+        """By entry: when its last send failed, and why."""
+
+    def run(self) -> None:
+        """Returns when the supervisor ends the process. Raises the scheduler's errors."""
+        signals.beat_init.disconnect(separate.handle_beat_init)
+        state = self._stand_by()
+        if state is not None:
+            with self._lease.renewing():
+                self._lead(state)
+
+    def _stand_by(self) -> str | None:
+        """Returns the stored state once this process has the lease; None if it must exit first."""
+        leader = ""
+        while not self._link.must_exit:
+            try:
+                lease = self._lease.take()
+            except BrokerError as error:
+                self._wait_for_redis(error)
+                continue
+            if lease.leader != leader and lease.leader.startswith(separate.NAME):
+                _log.warning("beat waits until a separate `celery beat` has stopped", leader=lease.leader)
+            leader = lease.leader
+            self._report(leader)
+            if lease.is_held:
+                return lease.state
+            self._link.wait(RENEW_S)
+        return None
+
+    def _lead(self, state: str) -> None:
+        conf = self._app.conf
+        socket.setdefaulttimeout(_SOCKET_TIMEOUT_S)
+        outages.always_wait(self._wait_for_redis)
+        scheduler_cls = schedulers.leading_class(self._app, self._lease, state, self._note_send)
+        interval_s = conf.beat_max_loop_interval or _MAX_INTERVAL_S
+        service = Service(self._app, max_interval=interval_s, scheduler_cls=scheduler_cls)
+        signals.beat_embedded_init.send(sender=service)  # first: it closes Django's inherited connections
+        with closing(service.scheduler) as scheduler:
+            signals.beat_init.send(sender=service)
+            _log.info("beat leads", scheduler=str(conf.beat_scheduler))
+            self._tick_until_exit(scheduler)
+
+    def _tick_until_exit(self, scheduler: Any) -> None:
+        due_at = 0.0
+        while not self._link.must_exit:
+            if time.monotonic() >= due_at:
+                self._lease.confirm()
+                wait_s = scheduler.tick() or 0.0
+                due_at = time.monotonic() + wait_s
+                if scheduler.should_sync():
+                    scheduler._do_sync()
+            if self._reported is None or not self._reported["is_leader"]:
+                self._lease.confirm(leader=self._name)  # only now: a scheduler that cannot tick is no leader
+            self._report(self._name, is_leader=True, error=self._recent_send_error())
+            self._link.wait(min(due_at - time.monotonic(), RENEW_S))
+
+    def _note_send(self, entry: str, error: Exception | None) -> None:
+        self._link.wait(0.0)  # one tick of RedBeat sends all due tasks, which is no hang
+        self._send_errors.pop(entry, None)
+        if error is not None:
+            text = f"the task of {entry} could not be sent" if log.masks_adapted_errors() else str(error)
+            self._send_errors[entry] = (time.monotonic(), text)
+
+    def _recent_send_error(self) -> str:
+        failed_at, error = next(reversed(self._send_errors.values()), (0.0, ""))
+        if time.monotonic() - failed_at < _SEND_ERROR_S:
+            return error
+        self._send_errors.clear()
+        return ""
+
+    def _report(self, leader: str, *, is_leader: bool = False, error: str = "") -> None:
+        error = shortened(printable(error), _MAX_ERROR)
+        report = BeatReport(t="beat", leader=printable(leader), is_leader=is_leader, error=error)
+        if report != self._reported and self._link.send(report):
+            self._reported = report
+
+    def _wait_for_redis(self, error: BrokerError) -> None:
+        if self._reported is None or not self._reported["error"]:
+            _log.warning("beat waits for redis", error=str(error))
+        self._report("", error=str(error))
+        if self._link.must_exit:
+            os._exit(0)  # without the lease it may store nothing, and exit hooks would
+        self._link.wait(RENEW_S)
+
+    def _exit_displaced(self) -> None:
+        """Runs no exit hooks, with which a scheduler would store its outdated times."""
+        _log.warning("beat has lost its lease")
+        self._link.send({"t": "exiting"})
+        os._exit(0)

@@ -1,0 +1,108 @@
+"""Subclasses the application's scheduler, so that it stores each occurrence before it sends the task.
+
+A lease alone would repeat tasks, because schedulers store their times only every three minutes.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from celery import Celery
+from celery.beat import PersistentScheduler
+from celery.utils.imports import load_extension_class_names, symbol_by_name
+
+from chronosd.contrib.celery.beat.lease import Lease
+
+OnSend = Callable[[str, Exception | None], None]
+"""Called with an entry's name, and the error if its task could not be sent."""
+
+
+def chosen_class(app: Celery) -> Any:
+    """Imports the class that ``beat_scheduler`` names."""
+    aliases = dict(load_extension_class_names("celery.beat_schedulers"))
+    return symbol_by_name(app.conf.beat_scheduler, aliases=aliases)
+
+
+def leading_class(app: Celery, lease: Lease, state: str, on_send: OnSend) -> Any:
+    """The scheduler for the holder of the lease. ``state`` is what earlier holders have stored."""
+    base = _reporting(chosen_class(app), on_send)
+    if issubclass(base, PersistentScheduler):
+        return _with_times_in_redis(base, lease, json.loads(state or "{}"))
+    return _with_own_store(base, lease)
+
+
+def _reporting(base: Any, on_send: OnSend) -> Any:
+    class Reporting(base):  # type: ignore[misc]
+        """Schedulers only log a task that cannot be sent."""
+
+        def apply_async(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
+            try:
+                result = super().apply_async(entry, *args, **kwargs)
+            except Exception as error:
+                on_send(entry.name, error)
+                raise
+            on_send(entry.name, None)
+            return result
+
+    return Reporting
+
+
+def _with_own_store(base: Any, lease: Lease) -> Any:
+    class WithOwnStore(base):  # type: ignore[misc]
+        def setup_schedule(self) -> None:
+            with lease.fenced():  # it rewrites the entries of beat_schedule
+                super().setup_schedule()
+
+        def reserve(self, entry: Any) -> Any:
+            with lease.fenced():
+                following = super().reserve(entry)
+                self.sync()
+            lease.confirm()
+            return following
+
+    return WithOwnStore
+
+
+def _with_times_in_redis(base: Any, lease: Lease, stored: dict[str, dict[str, list[Any]]]) -> Any:
+    """``stored`` has each entry's last run, in unix seconds, and its number of runs, under the time zone."""
+
+    class WithTimesInRedis(base):  # type: ignore[misc]
+        """Of Celery's schedule file, only the times outlast a start. The rest comes from the settings."""
+
+        def _open_schedule(self) -> _Shelf:
+            return _Shelf()
+
+        def populate_heap(self, *args: Any, **kwargs: Any) -> None:
+            self.sync()  # a subclass may have added entries
+            super().populate_heap(*args, **kwargs)
+
+        def reserve(self, entry: Any) -> Any:
+            following = super().reserve(entry)
+            self.sync()
+            return following
+
+        def sync(self) -> None:
+            super().sync()
+            zone = str(self.app.timezone)  # Celery, too, starts anew in another zone
+            unclaimed, times = stored.get(zone, {}), {}
+            for name, entry in self.schedule.items():
+                if name in unclaimed:
+                    ran_at, entry.total_run_count = unclaimed.pop(name)
+                    # In the entry's zone: given UTC, Celery 5.3 misses a due crontab.
+                    entry.last_run_at = datetime.fromtimestamp(ran_at, entry.last_run_at.tzinfo)
+                times[name] = [entry.last_run_at.timestamp(), entry.total_run_count]
+            lease.confirm(state=json.dumps({zone: times}))
+
+    return WithTimesInRedis
+
+
+class _Shelf(dict[str, Any]):
+    """Replaces the schedule file."""
+
+    def sync(self) -> None:
+        """Does nothing: the scheduler stores the times."""
+
+    close = sync

@@ -1,0 +1,47 @@
+"""The lease of an adapter's scheduler."""
+
+import pytest
+
+from chronosd.broker.commands import send
+from chronosd.broker.tasks.beat import lease_beat
+from tests.support.waiting import LONG_S, wait_until
+
+
+@pytest.fixture
+def ask(client):
+    def ask(owner, verb, length_s=LONG_S, **values):
+        key = client.core.namespace.beat("shop")
+        return client.core.drive(send(lease_beat(key, owner, verb, length_s=length_s, **values)))
+
+    return ask
+
+
+def test_the_state_passes_to_the_next_holder_and_a_former_one_cannot_change_it(ask):
+    assert ask("a", "take") == ask("a", "take") == (True, "", "")
+    ask("a", "keep", leader="A", state="first")
+    assert ask("b", "take") == (False, "A", "")
+    ask("a", "keep", 0)
+    assert ask("b", "take") == (True, "", "first")
+    assert ask("c", "take") == (False, "", "")
+    ask("b", "keep", 0)
+    assert not ask("a", "keep", state="outdated").is_held
+    assert ask("c", "take").state == "first"
+
+
+def test_an_expired_lease_is_kept_if_no_other_has_taken_it_but_a_lost_one_is_not(ask):
+    assert not ask("a", "keep").is_held
+    ask("a", "take", 0)
+    assert ask("a", "keep").is_held
+
+
+def test_a_lease_from_before_the_clock_was_set_back_is_void(ask):
+    ask("a", "take", 100 * LONG_S)
+    assert ask("b", "take").is_held
+
+
+def test_seizing_displaces_the_holder_and_deletes_the_state(ask):
+    ask("a", "take", state="first")
+    ask("outside", "seize", leader="O")
+    assert ask("a", "keep") == ask("b", "take") == (False, "O", "")
+    ask("outside", "seize", 0.001)
+    wait_until(lambda: ask("b", "take") == (True, "", ""))

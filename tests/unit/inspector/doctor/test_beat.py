@@ -1,0 +1,17 @@
+"""What ``doctor`` makes of beat's part of a daemon's status."""
+
+import pytest
+
+from chronosd.inspector.doctor.daemon import status_findings
+from chronosd.ipc.control_client import DaemonStatus
+
+
+@pytest.mark.parametrize(
+    ("leaderless_s", "error", "codes"),
+    [(30, "", []), (90, "", ["beat-without-leader"]), (90, "no table", ["beat-failed"])],
+)
+def test_a_change_of_leader_is_no_finding_until_it_takes_too_long(leaderless_s, error, codes):
+    healthy = {"ready": 1, "target": 1, "state": "running", "quiet": False, "reload": {"last": None}}
+    beat = {"leaderless_s": leaderless_s, "error": error}
+    status = DaemonStatus(healthy, config="", uptime_s=100, beat=beat)
+    assert [finding.code for finding in status_findings(status, 0)] == codes
