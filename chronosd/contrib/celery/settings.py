@@ -121,12 +121,11 @@ SETTINGS: dict[str, Rule] = {
     "task_publish_retry_policy": Ignored("a call retries until the timeout of chronosd's client"),
     # workers
     **_each(Works(), "worker_deduplicate_successful_tasks worker_disable_rate_limits"),
+    **_each(Works(), "worker_hijack_root_logger worker_redirect_stdouts worker_redirect_stdouts_level"),
+    "worker_log_color": Unneeded(),
     **_each(
-        Works(),
-        """
-        worker_hijack_root_logger worker_log_color worker_log_datefmt worker_log_format
-        worker_redirect_stdouts worker_redirect_stdouts_level worker_task_log_datefmt worker_task_log_format
-        """,
+        Ignored("lines have the daemon's format, unless a receiver of a logging signal sets a formatter"),
+        "worker_log_datefmt worker_log_format worker_task_log_datefmt worker_task_log_format",
     ),
     "worker_concurrency": Key("workers"),
     "worker_max_memory_per_child": Key("recycle.max_memory"),
