@@ -15,6 +15,7 @@ from chronosd.broker.admin import actions, inspect
 from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.actions import ToDelete, after_deletion, delete_tasks, run_in_batches, to_run
 from chronosd.broker.admin.facts import ListedTask, describe_briefly, described
+from chronosd.broker.admin.held import is_adapted
 from chronosd.broker.commands import Command, Operation, send, send_all
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import QueueKeys
@@ -461,6 +462,8 @@ def _purge_page(
     rows, is_last, end = yield from _read(queue, state, after, start, matching)
     page = Page(seen=len(rows))
     chosen = [row for row in rows if row.task in start and matching(row.task)]
+    if matching.adapted is not None:
+        chosen = [row for row in chosen if is_adapted(row.raw) == matching.adapted]
     follow = yield from after_deletion(queue, {row.task.id: (row.raw, state) for row in chosen}, then)
     to_delete = [ToDelete(row.task.id, row.task.entry, state, follow[row.task.id]) for row in chosen]
     words = (

@@ -162,6 +162,8 @@ class Matching:
     among: Snapshot | None = None
     key: Key | None = None
     """The fairness key, which must be equal, also in case. An empty key is rejected."""
+    adapted: bool | None = None
+    """Whether it carries the message of an adapter's library. Only a purge, which has messages, tests it."""
 
     def __post_init__(self) -> None:
         if self.key is not None:

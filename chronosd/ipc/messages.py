@@ -131,6 +131,8 @@ class Ready(TypedDict):
     t: Literal["ready"]
     kinds: NotRequired[Sequence[str]]
     """The kinds that the listed modules declare."""
+    kinds_digest: NotRequired[str]
+    """Of all its kinds: see `chronosd.broker.admin.kinds.digest_of`."""
     declared: NotRequired[Mapping[str, Any]]
     """See `chronosd.broker.tasks.options.Declared`."""
     main_start: NotRequired[MainStart]

@@ -152,4 +152,5 @@ class InProcessSupervisor(Core):
             concurrency=self.config.concurrency,
             pid=os.getpid(),
             at=at,
+            adapter="",
         )

@@ -144,6 +144,10 @@ class Daemon:
     """The id of the last remote order that it obeyed."""
     memory_limited: tuple[str, ...] = ()
     """The queues of the workers in which ``concurrency: auto`` holds tasks back for lack of memory."""
+    adapter: str | None = None
+    """``celery`` if its configuration has that key, and otherwise empty; None before version 0.8."""
+    kinds_digest: str = ""
+    """Identifies the set of kinds that it has handlers for; empty if that is not known."""
 
     @property
     def failure_share(self) -> float | None:
@@ -213,6 +217,13 @@ def read_past_and_present(namespace: Namespace, within_s: float = _KEPT_S) -> Op
         else:
             found.append(daemon)
     return found
+
+
+def read_alive(namespace: Namespace, names: Sequence[str]) -> Operation[list[Daemon]]:
+    """Those of these daemons that still write their state, as a draining one does. Raises BrokerError."""
+    since = (yield from send(server.time())) - _SILENT_S
+    states = yield from read_states(namespace, names)
+    return [daemon for daemon in states if daemon.at >= since and daemon.state != "stopped"]
 
 
 def read_states(namespace: Namespace, names: Sequence[str]) -> Operation[list[Daemon]]:

@@ -9,12 +9,11 @@ from chronosd import State
 from tests.support.waiting import wait_until
 
 REFUSED = {
-    "app.control.ping()": "chronosd status",
-    "app.control.inspect().active()": "chronosd status",
+    "app.control.inspect().revoked()": "chronosd status",
+    "app.control.inspect().registered('rate_limit')": "app.tasks",
     "app.control.rate_limit('shop.add', '1/s')": "chronosd status",
     "app.control.revoke('id', reply=True)": "the task's result",
     "app.control.revoke('id', terminate=True, signal='USR1')": "the default signal",
-    "app.control.purge()": "chronosd queue purge",
     "channel.queue_delete('celery')": "chronosd queue purge",
     "channel.basic_get('celery')": "chronosd run",
     "channel.client.lrange('celery', 0, -1)": "chronosd.Inspector",

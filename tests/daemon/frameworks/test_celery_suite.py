@@ -1,4 +1,4 @@
-"""Celery's own integration tests of tasks and canvas, from its sources, against a daemon."""
+"""Celery's own integration tests of tasks, canvas and inspect, from its sources, against a daemon."""
 
 from pathlib import Path
 
@@ -26,6 +26,8 @@ IN_ONE_PROCESS = {
     "test_task_replacement::test_replaced_task_nesting_level_1": _SIGNAL,
     "test_trace_log_arguments::test_task_failed": _LOG,
     "test_trace_log_arguments::test_task_success": _LOG,
+    "test_Inspect::test_hello_stamps_received_revoked_ids_locally": _STATE,
+    "test_Inspect::test_stats": "expects the worker's pid to be that of the test",
 }
 """These need the worker that Celery's fixture runs in a thread, and fail on `celery worker` too."""
 
@@ -39,6 +41,11 @@ DISABLED_BY_CELERY = {
 }
 
 REFUSED = {
+    "test_Inspect::test_clock": "clock",
+    "test_Inspect::test_conf": "conf",
+    "test_Inspect::test_registered": "registered with attributes",
+    "test_Inspect::test_report": "report",
+    "test_Inspect::test_revoked": "revoked",
     "test_tasks::test_revoke_keeps_state_of_task_started_elsewhere": "revoke with a reply",
     "test_tasks::test_revoke_by_stamped_headers_no_match": "revoke_by_stamped_headers",
     "test_tasks::test_revoked_by_headers_complex_canvas": "revoke_by_stamped_headers",

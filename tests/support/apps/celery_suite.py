@@ -1,4 +1,4 @@
-"""Runs Celery's integration tests of tasks and canvas, from the sources in ``$CELERY_SOURCES``.
+"""Runs Celery's integration tests of tasks, canvas and inspect, from the sources in ``$CELERY_SOURCES``.
 
 They mostly wait, so they run in several parts at once, each with its own server and worker. No test is rerun,
 because no plugin of pytest is loaded unless it is named here.
@@ -38,7 +38,7 @@ TEST_LIMIT_S = 300
 SESSION_LIMIT_S = 600
 """After this time a part begins no further test, and fails."""
 RUN_LIMIT_S = SESSION_LIMIT_S + TEST_LIMIT_S + LONG_S
-FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
+FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py", "t/integration/test_inspect.py")
 
 _APP = "tests.support.apps.celery_suite_app:app"
 _COMMANDS = {
@@ -63,7 +63,7 @@ def run_suite(directory: Path, worker: str, left_out: Collection[str] = ()) -> R
         parts = [_Part(directory / str(index), port, stack) for index, port in enumerate(free_ports(PARTS))]
         for part in parts:
             part.start_worker(worker)
-        runs = {part: part.start_tests(worker, index, left_out) for index, part in enumerate(parts)}
+        runs = {part: part.start_tests(index, left_out) for index, part in enumerate(parts)}
         deadline = time.monotonic() + RUN_LIMIT_S
         failed = [part for part, run in runs.items() if run.wait(deadline - time.monotonic()) != 0]
     outcomes = {name: outcome for part in parts for name, outcome in part.outcomes().items()}
@@ -101,9 +101,9 @@ class _Part:
         (self._directory / "integration-tests-config.json").write_text(json.dumps(settings))
         self._worker = self._start(_COMMANDS[worker], "worker.log")
 
-    def start_tests(self, worker: str, index: int, left_out: Collection[str]) -> subprocess.Popen[bytes]:
+    def start_tests(self, index: int, left_out: Collection[str]) -> subprocess.Popen[bytes]:
         wait_until(self._is_worker_ready)
-        part = {"worker": worker, "index": index, "count": PARTS, "left_out": list(left_out)}
+        part = {"index": index, "count": PARTS, "left_out": list(left_out)}
         (self._directory / "part.json").write_text(json.dumps(part))
         plugins = [word for plugin in _PLUGINS for word in ("-p", plugin)]
         limits = (f"--timeout={TEST_LIMIT_S}", f"--session-timeout={SESSION_LIMIT_S}")

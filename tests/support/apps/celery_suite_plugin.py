@@ -6,13 +6,13 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from celery import current_app
 from celery.contrib.testing import worker
-from celery.contrib.testing.manager import Manager
 from celery.exceptions import ChordError
 from celery.result import AsyncResult
+from celery.utils.nodenames import default_nodename
 
-from chronosd import Inspector
-from tests.support.waiting import LONG_S, wait_until
+from tests.support.waiting import wait_until
 
 PART = json.loads(Path("part.json").read_text())
 LONGEST = "test_chord::test_disabling_flag_allow_error_cb_on_chord_header"
@@ -41,21 +41,10 @@ def _without_race(get):
 
 
 def pytest_collection_finish():
-    """Replaces the two helpers that need the remote control of Celery's worker."""
-    if PART["worker"] == "chronosd":
-        Manager.wait_until_idle = _wait_until_idle
-        sys.modules["t.integration.test_canvas"].assert_ping = _assert_ping
-
-
-def _assert_ping(manager):
-    """Some tests begin with `inspect().ping()`. A task shows just as well that there is a worker."""
-    assert manager.app.send_task("celery.ping").get(timeout=LONG_S) == "pong"
-
-
-def _wait_until_idle(_manager):
-    """Separates the tests. Celery's own method needs `purge` and `inspect`."""
-    with Inspector.from_config("chronos.yaml", timeout=LONG_S) as inspector:
-        wait_until(lambda: (stats := inspector.queue_stats("celery")).pending + stats.active == 0)
+    """The tests of `inspect` expect their own process as the node, and give a task one second to start."""
+    module = sys.modules["t.integration.test_inspect"]
+    module.NODENAME = default_nodename(None)
+    module.sleep = lambda _: wait_until(lambda: any(current_app.control.inspect().active().values()))
 
 
 def _name(node_id):
@@ -71,7 +60,8 @@ def pytest_collection_modifyitems(items):
     others = [item for item in items if names[item] not in {*left_out, LONGEST}]
     shares = [others[index :: PART["count"] - 1] for index in range(PART["count"] - 1)]
     shares.append([item for item in items if names[item] == LONGEST])
-    items[:] = shares[PART["index"]]
+    # The tests of `inspect` go first, because others leave delayed tasks behind.
+    items[:] = sorted(shares[PART["index"]], key=lambda item: not names[item].startswith("test_Inspect"))
 
 
 def pytest_terminal_summary(terminalreporter):

@@ -1,0 +1,267 @@
+"""Answers ``inspect`` in the caller's process, from the daemons' records and the tasks in Redis.
+
+A node is a host, with all its daemons that have the key ``celery``. Tasks are read from their queues, and not
+from the records, which are seconds old. Callers take a missing node or task for dead, so an answer that might
+be incomplete is an error instead.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any, TypeVar
+
+from celery import Celery
+from celery.utils.functional import maybe_list
+from celery.utils.nodenames import NODENAME_DEFAULT, nodename
+from kombu.exceptions import KombuError
+from kombu.matcher import match
+from kombu.message import Message
+from kombu.serialization import prepare_accept_content
+
+from chronosd.broker.admin import daemons, held, inspect, kinds
+from chronosd.broker.admin.daemons import Daemon
+from chronosd.broker.admin.held import HeldTask
+from chronosd.broker.admin.partial import with_omissions
+from chronosd.broker.commands import Operation, send
+from chronosd.broker.keys import QueueKeys
+from chronosd.client.client import Client
+from chronosd.config.command_line import command
+from chronosd.contrib.celery.errors import NotSupported
+from chronosd.contrib.celery.messages import message_of, task_ids
+from chronosd.errors import BrokerUnavailable
+from chronosd.task import State
+
+T = TypeVar("T")
+Reply = dict[str, Any]
+"""The answer of each node, by its name."""
+
+_SERVING = ("running", "reloading", "quiet")
+_TIMER_PRIORITY = 6
+"""Celery gives it to every task with an ``eta``."""
+_PUBLICATION_PAUSE_S = 0.1
+
+
+class Inspection:
+    """One control command. Its methods raise BrokerError and NotSupported."""
+
+    def __init__(self, app: Celery, client: Client, control: Mapping[str, Any]) -> None:
+        self._app, self._core, self._namespace = app, client.core, client.core.namespace
+        self._control, self._arguments = control, control["arguments"]
+
+    def ping(self) -> Reply:
+        return {name: {"ok": "pong"} for name in self._nodes()}
+
+    def stats(self) -> Reply:
+        return {name: _stats(node) for name, node in self._nodes().items()}
+
+    def registered(self) -> Reply:
+        if self._arguments.get("taskinfoitems"):
+            raise NotSupported(
+                "`registered` knows only the names of tasks; read their attributes in app.tasks"
+            )
+        hidden = () if self._arguments.get("builtins") else ("celery.",)
+        return {
+            name: sorted(kind for kind in self._kinds(node) if not kind.startswith(hidden))
+            for name, node in self._nodes().items()
+        }
+
+    def active_queues(self) -> Reply:
+        paused, known = self._read(inspect.paused_names(self._namespace)), self._app.amqp.queues
+        reply = {}
+        for name, node in self._nodes().items():
+            served = {queue for daemon in node if daemon.state != "quiet" for queue in _queues_of(daemon)}
+            queues = [known.get(queue) or known.new_missing(queue) for queue in sorted(served - set(paused))]
+            reply[name] = [queue.as_dict(recurse=True) for queue in queues]
+        return reply
+
+    def active(self) -> Reply:
+        tasks = self._in_all_queues(held.delivered)
+        return self._by_node([task for task in tasks if task.has_started], self._request)
+
+    def reserved(self) -> Reply:
+        tasks = self._in_all_queues(held.delivered)
+        return self._by_node([task for task in tasks if not task.has_started], self._request)
+
+    def scheduled(self) -> Reply:
+        names = [queue for queue, daemon in self._holders.items() if self._is_addressed(daemon)]
+        tasks = [task for name in names for task in self._read(held.delayed(self._namespace.queue(name)))]
+        return self._by_node(sorted(tasks, key=lambda task: task.due_at), self._timer_entry)
+
+    def query_task(self) -> Reply:
+        wanted = {str(celery_id) for celery_id in maybe_list(self._arguments.get("ids")) or ()}
+        if all(map(task_ids, wanted)):
+            ids = [task_id for celery_id in wanted for task_id in task_ids(celery_id)]
+            tasks = self._in_all_queues(lambda queue: held.find(queue, ids))
+        else:  # such a task is stored under a random id
+            tasks = self._in_all_queues(held.delayed) + self._in_all_queues(held.delivered)
+        tasks = [task for task in tasks if str(self._message(task).headers["id"]) in wanted]
+        tasks.sort(key=lambda task: task.has_started)  # a running task counts, and not the retry that it sent
+        found = self._by_node(tasks, lambda task, daemon: [_state(task), self._request(task, daemon)])
+        return {name: {pair[1]["id"]: pair for pair in pairs} for name, pairs in found.items()}
+
+    # -- nodes ----------------------------------------------------------------------------------------
+
+    def _read(self, operation: Operation[T]) -> T:
+        result, omissions = self._core.drive(with_omissions(operation))
+        if omissions:
+            raise BrokerUnavailable(min(omissions))
+        return result
+
+    @cached_property
+    def _serving(self) -> list[Daemon]:
+        running = self._read(daemons.read_daemons(self._namespace))
+        return [daemon for daemon in running if daemon.state in _SERVING]
+
+    @cached_property
+    def _holders(self) -> dict[str, Daemon]:
+        """Delayed tasks belong to no daemon. Each is listed once, under the first that serves its queue."""
+        adapted = [daemon for daemon in reversed(self._serving) if daemon.adapter]
+        return {queue: daemon for daemon in adapted for queue in _queues_of(daemon)}
+
+    def _nodes(self, others: Iterable[Daemon] = ()) -> dict[str, list[Daemon]]:
+        """The addressed daemons among those that serve, and these others."""
+        nodes: dict[str, list[Daemon]] = {}
+        for daemon in filter(self._is_addressed, (*self._serving, *others)):
+            if daemon.adapter is None:
+                raise NotSupported(
+                    f"`inspect` needs chronosd 0.8 or later, but a daemon on {daemon.host} has version"
+                    f" {daemon.version}; upgrade it, or name other nodes as the destination"
+                )
+            if daemon.adapter:
+                nodes.setdefault(_node_name(daemon), []).append(daemon)
+        return nodes
+
+    def _is_addressed(self, daemon: Daemon) -> bool:
+        if destination := self._control.get("destination"):
+            return _node_name(daemon) in destination
+        pattern = self._control.get("pattern")
+        return not pattern or bool(match(_node_name(daemon), pattern, self._control.get("matcher")))
+
+    def _kinds(self, node: Sequence[Daemon]) -> set[str]:
+        """Waits for a worker that has just started, or that must restore its entry after a flush."""
+        deadline = time.monotonic() + self._core.settings.timeout_s
+        while True:
+            published = self._published
+            if all(daemon.kinds_digest in published for daemon in node):
+                return {kind for daemon in node for kind in published[daemon.kinds_digest]}
+            if time.monotonic() > deadline:
+                raise BrokerUnavailable(f"no worker on {node[0].host} has published the names of its tasks")
+            time.sleep(_PUBLICATION_PAUSE_S)
+            del self._published
+            node = self._read(daemons.read_states(self._namespace, [daemon.name for daemon in node]))
+
+    @cached_property
+    def _published(self) -> dict[str, set[str]]:
+        return self._read(send(kinds.adapted_kinds(self._namespace)))
+
+    # -- tasks ----------------------------------------------------------------------------------------
+
+    def _in_all_queues(self, read: Callable[[QueueKeys], Operation[list[HeldTask]]]) -> list[HeldTask]:
+        """Not only the served queues: a task goes on after a reload has removed its queue."""
+        names = self._read(inspect.queue_names(self._namespace))
+        return [task for name in names for task in self._read(read(self._namespace.queue(name)))]
+
+    def _by_node(self, tasks: Sequence[HeldTask], describe: Callable[[HeldTask, Daemon], Any]) -> Reply:
+        """A daemon that starts or stops also answers, if it has one of the tasks."""
+        others = {task.daemon for task in tasks if task.consumer} - {daemon.name for daemon in self._serving}
+        nodes = self._nodes(self._read(daemons.read_alive(self._namespace, sorted(others))) if others else ())
+        addressed = {daemon.name: daemon for node in nodes.values() for daemon in node}
+        reply: Reply = {name: [] for name in nodes}
+        for task in tasks:
+            daemon = addressed.get(task.daemon) if task.consumer else self._holders.get(task.queue)
+            if daemon is not None and daemon.name in addressed:
+                reply[_node_name(daemon)].append(describe(task, daemon))
+        return reply
+
+    def _message(self, task: HeldTask) -> Message:
+        accept = prepare_accept_content(self._app.conf.accept_content)
+        return message_of(task.payload, accept, is_redelivered=task.attempt > 1)
+
+    def _timer_entry(self, task: HeldTask, daemon: Daemon) -> dict[str, Any]:
+        eta = self._message(task).headers.get("eta") if task.state is State.SCHEDULED else None
+        return {
+            "eta": eta or datetime.fromtimestamp(task.due_at, UTC).isoformat(),
+            "priority": _TIMER_PRIORITY,
+            "request": self._request(task, daemon),
+        }
+
+    def _request(self, task: HeldTask, daemon: Daemon) -> dict[str, Any]:
+        """As ``Request.info``."""
+        message = self._message(task)
+        name = message.headers["task"]
+        args, kwargs = self._call(task, message)
+        pids = {f"{daemon.name}-{worker.index}.{worker.generation}": worker.pid for worker in daemon.workers}
+        request = {
+            "id": message.headers["id"],
+            "name": message.headers.get("shadow") or name,
+            "args": args,
+            "kwargs": kwargs,
+            "type": name,
+            "hostname": _node_name(daemon),
+            "time_start": task.started_at,
+            "delivery_info": {**message.delivery_info, "priority": message.properties.get("priority")},
+            "worker_pid": pids.get(task.consumer) if task.has_started else None,
+        }
+        if not task.has_started or name in self._app.tasks:
+            request["acknowledged"] = task.has_started and not self._app.tasks[name].acks_late
+        return request
+
+    def _call(self, task: HeldTask, message: Message) -> tuple[Any, Any]:
+        """The arguments; their reprs with ``safe``, or if this process may not or cannot decode them."""
+        reprs = task.payload["args"], task.payload["kwargs"]
+        if self._arguments.get("safe") or message.errors:
+            return reprs
+        try:
+            args, kwargs, _embedded = message.decode()
+        except KombuError:
+            return reprs
+        return list(args), kwargs
+
+
+COMMANDS: Mapping[str, Callable[[Inspection], Reply]] = {
+    "ping": Inspection.ping,
+    "stats": Inspection.stats,
+    "registered": Inspection.registered,
+    "active_queues": Inspection.active_queues,
+    "active": Inspection.active,
+    "reserved": Inspection.reserved,
+    "scheduled": Inspection.scheduled,
+    "query_task": Inspection.query_task,
+}
+
+
+def _node_name(daemon: Daemon) -> str:
+    return str(nodename(NODENAME_DEFAULT, daemon.host))
+
+
+def _queues_of(daemon: Daemon) -> tuple[str, ...]:
+    if not daemon.queues:
+        raise NotSupported(
+            f"the daemon on {daemon.host} has too many workers or queues to publish them;"
+            f" use `{command('status')}` there"
+        )
+    return daemon.queues
+
+
+def _state(task: HeldTask) -> str:
+    if task.has_started:
+        return "active"
+    return "reserved" if task.consumer else "scheduled"
+
+
+def _stats(node: Sequence[Daemon]) -> dict[str, Any]:
+    """Only the fields that are known. A killed daemon is not added to its successor."""
+    node = [daemon for daemon in node if not any(_succeeds(other, daemon) for other in node)]
+    oldest = max(node, key=lambda daemon: daemon.uptime_s)
+    pool = {
+        "max-concurrency": sum(daemon.capacity for daemon in node),
+        "processes": [worker.pid for daemon in node for worker in daemon.workers],
+    }
+    return {"pid": oldest.pid, "uptime": round(oldest.uptime_s), "pool": pool}
+
+
+def _succeeds(new: Daemon, old: Daemon) -> bool:
+    return (new.config, new.queues) == (old.config, old.queues) and new.at - new.uptime_s > old.at
