@@ -74,7 +74,12 @@ def import_hazards(config: Config, before: Resources) -> list[str]:
         for address in listening
     ]
     if config.preload:
-        texts = [f"all workers share {text}, opened at import time; open it in `lifespan`" for text in shared]
+        remedy = (
+            "unless each worker reconnects, open it at first use"
+            if config.adapted
+            else "open it in `lifespan`"
+        )
+        texts = [f"all workers share {text}, opened at import time; {remedy}" for text in shared]
         texts += _missing_threads(before, has_server=bool(listening))
         found += [f"{config.where('preload')}: preload: {text}" for text in texts]
     return found
