@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import celery
 from celery import Celery, signals
+from celery.worker.control import Panel
 from kombu.common import Broadcast
 
 from chronosd.client.options import DEFAULT_QUEUE
@@ -16,7 +17,7 @@ from chronosd.config.pools import pools_of
 from chronosd.contrib.celery import ignored, ready
 from chronosd.contrib.celery.beat import findings as beat
 from chronosd.contrib.celery.routes import is_built_in, queue_of, rate_limits
-from chronosd.contrib.celery.transport import Transport
+from chronosd.contrib.celery.transport import Transport, dropped_commands
 from chronosd.handlers.kind import Declaration
 from chronosd.wording import counted, first_names
 
@@ -64,6 +65,7 @@ def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iter
     yield from ignored.warnings(app, config, native)
     yield from _of_worker(app, config)
     yield from beat.warnings(app, config)
+    yield from _of_control_commands(app)
     yield from _of_native_handlers(app, config, native)
 
 
@@ -110,6 +112,15 @@ def _of_worker(app: Celery, config: Config) -> Iterator[str]:
         yield f"the bootstep {step} is not run, because it reads from Celery's broker; run it separately"
     for task in filter(has_own_strategy, app.tasks.values()):
         yield f"{task.name} has its own Strategy, and is not run; keep `celery worker` and its broker for it"
+
+
+def _of_control_commands(app: Celery) -> Iterator[str]:
+    own = {name for name, run in Panel.data.items() if not str(run.__module__).startswith("celery.")}
+    if names := sorted(own.difference(dropped_commands(app.conf.broker_transport_options))):
+        yield (
+            f"the application's control commands raise NotSupported: {', '.join(names)}; list those that it"
+            ' can do without under "dropped_commands" in broker_transport_options'
+        )
 
 
 def _of_native_handlers(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:

@@ -86,3 +86,23 @@ def test_a_daemon_logs_the_warning_and_runs(project):
     assert one.script("found = outcome(add.delay(1, 2))") == ["SUCCESS", 3]
     (record,) = one.log_records("adapter warning")
     assert "global_keyprefix is ignored" in record["warning"]
+
+
+def test_an_application_s_control_command_has_a_warning_and_raises_unless_it_is_dropped(project):
+    more = """
+        from celery.worker.control import control_command
+
+        @control_command()
+        def refresh(state): ...
+
+        @control_command()
+        def flush(state): ...
+    """
+    one = project(more=more, settings=options(dropped_commands=["refresh"]))
+    assert "control commands raise NotSupported: flush;" in one.run_command("check").stderr
+    dropped, *errors = one.script("""
+        send = app.control.broadcast
+        found = error_of(send, "refresh"), error_of(send, "refresh", reply=True), error_of(send, "flush")
+    """)
+    assert dropped is None
+    assert [error.partition(":")[0] for error in errors] == ["NotSupported"] * 2

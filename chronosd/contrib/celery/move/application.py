@@ -62,7 +62,7 @@ def _app_name(command: Command) -> str:
         return name
     raise ChronosError(
         f"the command must name its application before `{command.role}`, as in {EXAMPLE}; for the start"
-        f" commands of Airflow and Nautobot, see `{chronosd_command('help', 'celery')}`"
+        f" commands of Airflow and Nautobot, see `{chronosd_command('help', 'celery-settings')}`"
     )
 
 
