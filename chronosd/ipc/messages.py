@@ -102,6 +102,14 @@ class Exit(TypedDict):
     t: Literal["exit"]
 
 
+class TakeOver(TypedDict):
+    """Have the adapter report this task of an exited worker. Sent before the worker may begin."""
+
+    t: Literal["take_over"]
+    task: Sequence[Any]
+    """A `chronosd.broker.tasks.adapted.StoppedTask`."""
+
+
 WorkerOrder: TypeAlias = (
     Go
     | Quiet
@@ -113,6 +121,7 @@ WorkerOrder: TypeAlias = (
     | Offer
     | LeasesLost
     | Cancel
+    | TakeOver
     | WriteStacks
     | Exit
 )
@@ -186,6 +195,14 @@ class RecycleRequest(TypedDict):
     why: str
 
 
+class TaskInterrupted(TypedDict):
+    """The worker exits, because it has interrupted an adapter's task."""
+
+    t: Literal["interrupted"]
+    tasks: Sequence[Sequence[Any]]
+    """That task as in `TakeOver`, if another worker has to report it."""
+
+
 class Drained(TypedDict):
     """The drain is over."""
 
@@ -223,6 +240,7 @@ WorkerReport: TypeAlias = (
     | OutboxReport
     | Spent
     | RecycleRequest
+    | TaskInterrupted
     | Drained
     | Exiting
     | Aborted

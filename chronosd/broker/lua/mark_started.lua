@@ -1,16 +1,23 @@
 -- Purpose  Records that a run is about to do its task's work, and tells it whether an earlier run has begun that.
 -- KEYS     1 the task's hash
--- ARGV     1 entry  2 '1' = an earlier run's mark stays
--- Returns  'marked' | 'repeated' (an earlier run has the mark) | 'lost' (the run no longer owns the task)
--- Note     A resent call finds its own entry, and gets the same reply. A rerun deletes the mark: see run_task.lua.
+-- ARGV     1 entry  2 '1' = the task must not start twice
+-- Returns  'marked' | 'lost' (the run no longer owns the task) | 'repeated' (the run must report that an earlier one
+--          was lost) | what claim_end.lua or hand_over.lua has made of the earlier run's mark
+-- Note     A resent call gets the same reply. A rerun deletes the mark: see run_task.lua.
 --#include clock
+--#include start_mark
 --#include states
 local key, entry, is_once = KEYS[1], ARGV[1], ARGV[2] == '1'
 
-local task = redis.pcall('HMGET', key, 'sid', 'state', 'started_by')
-if task[1] ~= entry or task[2] ~= ACTIVE then return 'lost' end
-if is_once and task[3] and task[3] ~= entry then return 'repeated' end
--- A server at its memory limit takes no HSET as a script's first write, but any after this one.
-redis.call('HDEL', key, 'started_by')
-redis.call('HSET', key, 'started_by', entry, 'marked_at', string.format('%d', now_ms))
+local sid, state, mark = unpack(redis.pcall('HMGET', key, 'sid', 'state', 'started_by'))
+if sid ~= entry or state ~= ACTIVE then return 'lost' end
+if mark and mark ~= entry then
+  local is_loss = mark == 'repeated' or string.find(mark, '^%d')
+  if not is_loss and (is_once or mark ~= 'cut_off') then return mark end
+  if is_once then
+    set_start_mark(key, 'repeated') -- from now on, the outcome of the earlier run does not count
+    return 'repeated'
+  end
+end
+set_start_mark(key, entry, 'marked_at', now_ms)
 return 'marked'

@@ -2,13 +2,17 @@
 
 A run marks its start and then reads the revocation, whereas `revoke` writes the revocation and then reads the
 marks. So one of them sees the other: a revoked task either does not start, or is known to be running.
+
+The start mark is the run's entry. If the run cannot end its task, the mark tells the next run what to
+report: it becomes a `Stop` or, after a lost lease, ``ended`` or ``repeated``, whichever run comes first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from time import monotonic
-from typing import Any, Literal, NamedTuple
+from enum import StrEnum
+from time import monotonic, time_ns
+from typing import Any, NamedTuple
 
 from chronosd.broker.commands import (
     Attempts,
@@ -21,18 +25,46 @@ from chronosd.broker.commands import (
     send_all,
     text,
 )
-from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.keys import GROUP, Field, Namespace, QueueKeys
 from chronosd.broker.tasks.once import insist
 from chronosd.task import State
 
 REVOKED_S = 30 * 86400
 """How long a revocation lasts."""
 
+DELIVERED_SIGNALS = ("SIGINT", "SIGUSR1")
+"""The signals that a revocation can carry to a running task."""
+
+
+class Stop(StrEnum):
+    """Why a run was stopped, together with its process."""
+
+    TIMED_OUT = "timed_out"
+    TERMINATED = "terminated"
+    EXITED = "exited"
+    """It has raised an exception such as SystemExit."""
+    CUT_OFF = "cut_off"
+    """Its daemon has stopped. Only this reason lets the task run again."""
+
+
+class StoppedTask(NamedTuple):
+    """A task whose run was stopped."""
+
+    queue: str
+    entry: str
+    consumer: str
+    ran_s: float
+    stop: str
+    """A value of `Stop`."""
+    detail: str
+    """Its time limit in seconds, or its exception."""
+    stack: str
+
 
 class Start(NamedTuple):
     """Whether a run may do its task's work."""
 
-    mark: Literal["marked", "repeated", "lost"]
+    mark: str
     """See lua/mark_started.lua."""
     is_revoked: bool
 
@@ -50,6 +82,18 @@ def mark_started(queue: QueueKeys, task_id: str, entry: bytes, *, is_once: bool)
     return call("mark_started", (queue.task(task_id),), [entry, "1" if is_once else ""], text)
 
 
+def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
+    """Whether the outcome of the run that has ``entry`` counts, although it may have lost its lease."""
+    return call("claim_end", (queue.task(task_id),), [entry], bool)
+
+
+def hand_over(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
+    """Marks a task as stopped, and gives it to the consumer ``reporter``, if any. Returns its id, or ""."""
+    mark = f"{task.stop} {task.detail}".rstrip()
+    args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]
+    return call("hand_over", (queue.stream, queue.cancelled), args, text)
+
+
 def start(
     mark: Command[str], revocation_key: str, timeout_s: float, confirm: Confirm | None
 ) -> Attempts[Start]:
@@ -58,9 +102,15 @@ def start(
     return Start(*checked((yield from insist(commands, monotonic() + timeout_s, confirm=confirm))))
 
 
-def revoke(namespace: Namespace, ids: Sequence[str]) -> Operation[None]:
-    """Stores the revocations. Raises BrokerError."""
-    yield from send_all([redis_command("SET", namespace.revoked(id_), 1, "EX", REVOKED_S) for id_ in ids])
+def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operation[None]:
+    """Stores the revocations, with the name of a signal for the running tasks. Raises BrokerError."""
+    value = f"{signal} {time_ns()}" if signal else "1"  # each call delivers its signal
+    yield from send_all([redis_command("SET", namespace.revoked(id_), value, "EX", REVOKED_S) for id_ in ids])
+
+
+def read_revocation(namespace: Namespace, id_: str) -> Command[str]:
+    """The value that `revoke` has stored; empty for none."""
+    return redis_command("GET", namespace.revoked(id_), parse=text)
 
 
 def find_running(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import multiprocessing.util
 import os
@@ -17,13 +16,14 @@ from kombu.serialization import prepare_accept_content
 
 from chronosd import log
 from chronosd.config.pools import pool_of, pools_of
-from chronosd.contrib.celery import attempt, findings, logs, outages, prints, reprs
+from chronosd.contrib.celery import attempt, body, findings, logs, outages, prints, reprs, task_signals
 from chronosd.contrib.celery.main_process import MainProcess
 from chronosd.contrib.celery.ready import own_pools
 from chronosd.contrib.celery.routes import is_built_in
 from chronosd.errors import HandlerError
 from chronosd.handlers.kind import Declaration, Kind
 from chronosd.ipc.link import Role
+from chronosd.worker.process import exit_hooks
 
 if TYPE_CHECKING:
     from chronosd.client.client import Client
@@ -52,7 +52,7 @@ class CeleryAdapter:
         self.concurrency = config.workers
         self.pool_cls = _pool_name(all(pool.uses_main_thread for pool in pools_of(config).values()))
         self._config = config
-        self._worker = attempt.WorkerContext(self.hostname, (), config.max_crashes)
+        self._worker = attempt.WorkerContext(self.hostname, (), config.max_crashes, config.recover_min_idle)
         self._has_own_logging = False
         self._imported: set[str] = set()
         self._main = MainProcess(self, config)
@@ -129,6 +129,9 @@ class CeleryAdapter:
         self._worker.accept = prepare_accept_content(self.app.conf.accept_content)
         outages.use(new_client(outages.PATIENCE_S))
         reprs.install()
+        signals.before_task_publish.connect(body.check_message)
+        if is_prefork:
+            task_signals.relay_revocations()
         _state._set_task_join_will_block(is_prefork)  # `get` in a task raises, since it could deadlock
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
@@ -137,8 +140,8 @@ class CeleryAdapter:
         if late := sorted(self.app.tasks.keys() - self._imported):
             warning = f"tasks that a signal registers are not run: {', '.join(late)}; register them on import"
             _log.warning("adapter warning", warning=warning)
-        atexit.register(
-            signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0
+        exit_hooks.register_essential(
+            partial(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
         )
 
     def _build_tracers(self) -> None:
@@ -147,7 +150,8 @@ class CeleryAdapter:
         if not self._has_own_logging:
             trace.logger.setLevel(logging.WARNING)
         for name, task in self.app.tasks.items():
-            task.__trace__ = trace.build_tracer(name, task, self.app.loader, self.hostname, app=self.app)
+            build = partial(trace.build_tracer, name, task, self.app.loader, self.hostname, app=self.app)
+            task.__trace__ = body.guarded_tracer(task, build)
         trace.logger.setLevel(level)
 
 

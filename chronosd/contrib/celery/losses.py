@@ -1,10 +1,12 @@
 """Tells Celery of a task that has not ended in its tracer, as the main process of ``celery worker`` would.
 
-After a worker's death, the task's next attempt does that instead of running it.
+After a worker's death, the task's next attempt does that instead of running it. After a stop, such as at a
+time limit, a new worker does it at once: see `chronosd.supervisor.processes.stopped`.
 """
 
 from __future__ import annotations
 
+import signal
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
@@ -12,14 +14,23 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.backends.redis import RedisBackend
 from celery.canvas import Signature, maybe_signature
-from celery.exceptions import WorkerLostError
+from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.worker import request as request_module
 from celery.worker.request import Request
 
+from chronosd.broker.tasks.adapted import Stop
 from chronosd.client.client import Client
 from chronosd.contrib.celery.messages import task_ids
 from chronosd.errors import RetryIn
+from chronosd.worker.execution.error_reports import is_logged
 
 _BACKEND_PAUSE_S = 10.0
+
+_LOST = "Worker exited prematurely: the task was interrupted, and is not run again."
+_CUT_OFF = (
+    "A stop of the daemon cut the task off, and it is not run again;"
+    " raise shutdown_timeout to let such tasks finish."
+)
 
 
 def report(request: Request, error: BaseException) -> BaseException | None:
@@ -30,19 +41,40 @@ def report(request: Request, error: BaseException) -> BaseException | None:
         raise error
     except BaseException:
         request.on_failure(ExceptionInfo())
+    _note_logged()
     return None if "task-retried" in events else error
 
 
-def report_loss(request: Request, client: Client) -> BaseException | None:
-    """Reports that an earlier attempt was interrupted. Returns as `report` does; None if it had succeeded."""
-    try:
-        stored = _stored_result(request)
-    except Exception as error:  # each backend has its own
-        raise RetryIn(_BACKEND_PAUSE_S, f"cannot report the loss of its worker: {error!r}") from error
-    if stored.get("status") == states.SUCCESS:
-        _complete_chord(request, stored["result"], client)
+def _note_logged() -> None:
+    """Sentry learns of these errors from Celery's logger, which ``disable_existing_loggers`` can silence."""
+    is_logged.set(not request_module.logger.disabled)
+
+
+def exit_error(raised: str) -> BaseException:
+    """The error of a task that has raised an exception such as SystemExit."""
+    error: BaseException = WorkerLostError(f"Worker exited prematurely: the task raised {raised}.")
+    return error
+
+
+def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> BaseException | None:
+    """Reports that another process has stopped the task. Returns as `report_loss` does."""
+    if stop is Stop.CUT_OFF:
+        return report_loss(request, client, _CUT_OFF)
+    if _had_succeeded(request, client):
         return None
-    lost = WorkerLostError("Worker exited prematurely: the task was interrupted, and is not run again.")
+    if stop is not Stop.TIMED_OUT:
+        return report(request, exit_error(detail) if stop is Stop.EXITED else Terminated(signal.SIGTERM))
+    request.on_timeout(False, float(detail))
+    _note_logged()
+    exceeded: BaseException = TimeLimitExceeded(float(detail))
+    return exceeded
+
+
+def report_loss(request: Request, client: Client, text: str = _LOST) -> BaseException | None:
+    """Reports that an earlier attempt was interrupted. Returns as `report` does; None if it had succeeded."""
+    if _had_succeeded(request, client):
+        return None
+    lost = WorkerLostError(text)
     reported = report(request, lost)
     if reported and request.task.acks_late and request.task.reject_on_worker_lost:
         # Celery has stored nothing, because it would repeat the task for ever
@@ -50,6 +82,26 @@ def report_loss(request: Request, client: Client) -> BaseException | None:
             request.id, lost, request=request._context, store_result=request.store_errors
         )
     return reported
+
+
+def _had_succeeded(request: Request, client: Client) -> bool:
+    """If so, this also completes its chord. Raises RetryIn while the result backend cannot be read."""
+    try:
+        stored = _stored_result(request)
+    except Exception as error:  # each backend has its own
+        raise RetryIn(_BACKEND_PAUSE_S, f"cannot report the loss of its worker: {error!r}") from error
+    if stored.get("status") != states.SUCCESS:
+        return False
+    _complete_chord(request, stored["result"], client)
+    return True
+
+
+def state_of(request: Request) -> str | None:
+    """The task's state in the result backend; None if that cannot be read."""
+    try:
+        return str(_stored_result(request).get("status", states.PENDING))
+    except Exception:  # each backend has its own
+        return None
 
 
 def _stored_result(request: Request) -> dict[str, Any]:

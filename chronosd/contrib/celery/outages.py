@@ -9,11 +9,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
+from typing import TypeVar
 
 from chronosd.client.client import Client
 from chronosd.errors import BrokerUnavailable
 from chronosd.functions.default_client import default_client
 from chronosd.task import running_task
+
+T = TypeVar("T")
 
 PATIENCE_S = 60.0
 PAUSE_S = 0.2
@@ -38,13 +41,12 @@ def sending_client() -> Client:
     return _patient_client if _patient_client and running_task.get() else default_client()
 
 
-def waiting_out(call: Callable[[], object], *, is_read: bool = False) -> None:
+def waiting_out(call: Callable[[], T], *, is_read: bool = False) -> T:
     """In a task or in beat, repeats a call while it does not reach Redis. Raises BrokerError."""
     until = time.monotonic() + (PATIENCE_S if running_task.get() else 0.0)
     while True:
         try:
-            call()
-            return
+            return call()
         except BrokerUnavailable as error:
             if error.maybe_enqueued and not is_read:
                 raise

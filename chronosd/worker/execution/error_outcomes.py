@@ -33,8 +33,10 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
     If the worker has cancelled the run, the reason for that decides, even if the handler or a library has
     turned the CancelledError into another exception. An explicit retry or rejection by the handler
-    stands. None means that there is nothing to write: the lease is lost, or a drain requeues the task.
+    stands. None means that there is nothing to write: the lease is lost, or the supervisor settles the task.
     """
+    if run.adapted and (run.adapted.stopped or run.adapted.outcome):
+        return run.adapted.outcome
     if run.cancelled is None:
         return _uncharged_if_terminated(run, run.handler.outcome_of(task, error), error)
     outcome = task.stored.end(error) if isinstance(task.stored, Steps) else None

@@ -404,7 +404,7 @@ class Executor:
             return
         # A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels.
         stands = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
-        if not stands and run.cancelled is Cancelled.REQUEST:
+        if not stands and run.cancelled is Cancelled.REQUEST and not (run.adapted and run.adapted.stopped):
             outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)
 
@@ -439,6 +439,8 @@ class Executor:
         """
         if why is Cancelled.LOST:
             run.dropped = True
+            if run.adapted and run.adapted.is_only:
+                return
         elif why is Cancelled.REQUEST:
             if run.cancelled is why or run.is_cleaning_up:
                 return  # sent again, by a supervisor that has just reloaded: the handler may be cleaning up

@@ -48,14 +48,21 @@ class MainThread:
 
     Args:
         on_sigterm: called on the loop, which cannot handle signals outside the main thread.
+        on_interrupted: called on the loop when an interrupted run has ended, before another can start.
     """
 
     collect: Callable[[Run, Outcome | None], None]
     """Called on the loop with the result of each job. Set by the executor."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_sigterm: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        on_sigterm: Callable[[], None],
+        on_interrupted: Callable[[Run], None],
+    ) -> None:
         self._loop = loop
         self._on_sigterm = on_sigterm
+        self._on_interrupted = on_interrupted
         self._ident = threading.get_ident()
         self._context = contextvars.copy_context()
         self._signal_handlers: dict[int, Callable[[int, FrameType | None], None]] = {
@@ -124,7 +131,7 @@ class MainThread:
         if package in _FRAGILE and before != self._seen_at:
             self._was_deferred = True
             return
-        self._interruptible = None
+        self._interruptible, run.is_interrupted = None, True
         raise Interrupted(run.cancelled.value)
 
     def _call_on_loop(self, callback: Callable[..., None], *args: Any) -> None:
@@ -174,6 +181,8 @@ class MainThread:
     def _end(self, run: Run, outcome: Outcome | None) -> None:
         if run.timer is not None:
             cancellation.disarm(run, outcome)
+        if run.is_interrupted:
+            self._on_interrupted(run)
         self.collect(run, outcome)
 
 

@@ -12,8 +12,10 @@ from typing import Any
 from weakref import ref
 
 from chronosd.broker.message import Message
+from chronosd.broker.tasks.adapted import Stop
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.loading.load import Handler
+from chronosd.handlers.outcome import Outcome
 from chronosd.trace import trace_id
 
 HeldLine = tuple[float, str, str, str, ref[LogRecord] | None]
@@ -29,6 +31,18 @@ class Cancelled(Enum):
     """Another worker has the task."""
     REQUEST = "request"
     """The task was cancelled by a client or an operator."""
+
+
+@dataclass(slots=True)
+class AdaptedRun:
+    """What an adapter has decided for a run."""
+
+    is_only: bool
+    """The task will not be repeated, so a lost lease does not interrupt it."""
+    outcome: Outcome | None = None
+    """Replaces the outcome of the exception that the adapter raises."""
+    stopped: tuple[Stop, str, str] | None = None
+    """The last fields of `StoppedTask`, if another worker has to report it. It has no outcome then."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -63,6 +77,9 @@ class Run:
     aio: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
     cancelled: Cancelled | None = None
+    is_interrupted: bool = False
+    """`Interrupted` was raised in its handler, which may have left its work half done in this process."""
+    adapted: AdaptedRun | None = None
     is_cleaning_up: bool = False
     """It was cancelled in a step, and cleans up in place. ``cancelled`` tells of later stops only."""
     opened: ref[Steps] | None = None

@@ -44,6 +44,9 @@ _DELETING = (
 _template_files: weakref.WeakSet[Any] = weakref.WeakSet()
 """The files that were open in the template. They are frozen, so the garbage collector does not list them."""
 
+_essential: list[Callable[[], object]] = []
+_is_skipped = False
+
 _log = log.get_logger("chronosd.worker")
 
 
@@ -123,10 +126,26 @@ async def cancel_background_tasks(timeout_s: float) -> None:
     await asyncio.wait([closing], timeout=timeout_s)
 
 
+def register_essential(hook: Callable[[], object]) -> None:
+    """Like ``atexit.register``, but the hook is also called after `skip_at_exit`."""
+    atexit.register(hook)
+    _essential.append(hook)
+
+
+def skip_at_exit() -> None:
+    """`run` will neither wait for threads nor call the application's hooks: they could commit half a task."""
+    global _is_skipped
+    _is_skipped = True
+
+
 def run() -> None:
     """Shuts executors down, joins threads, calls the ``atexit`` functions, and flushes open files."""
-    _join_threads()
-    atexit._run_exitfuncs()
+    if _is_skipped:
+        for hook in (*_essential, logging.shutdown):
+            hook()
+    else:
+        _join_threads()
+        atexit._run_exitfuncs()
     _flush([*_files(gc.get_objects()), *_template_files])  # the supervisor's objects are frozen
 
 

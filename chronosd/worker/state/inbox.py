@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from chronosd.broker.tasks.adapted import StoppedTask
 from chronosd.broker.tasks.consume import Delivery, Fetched, is_newer
 from chronosd.worker.state.entries import EntryKey
 
@@ -42,6 +43,8 @@ class Inbox:
         """One long message is read at a time: each may be as large as Redis allows."""
         self.newest = [b""] * queues
         """By queue, the newest entry that has arrived; empty for none."""
+        self.stopped: dict[EntryKey, StoppedTask] = {}
+        """The tasks that the worker was given to report; see `chronosd.worker.handover`."""
 
     @property
     def arrived_count(self) -> int:
@@ -70,6 +73,15 @@ class Inbox:
     def add_delivered(self, keys: Iterable[EntryKey]) -> None:
         """Has the next cycle fetch the messages of these entries."""
         self.delivered += keys
+
+    def add_stopped(self, queue: int, task: StoppedTask) -> None:
+        """Has the worker take a task over before its first cycle."""
+        self.stopped[queue, task.entry.encode()] = task
+
+    def keep_stopped(self, keys: Sequence[EntryKey]) -> None:
+        """Only these entries were taken over. The next cycle fetches their messages."""
+        self.stopped = {key: self.stopped[key] for key in keys}
+        self.add_delivered(keys)
 
     def take_delivered(
         self, in_backoff: Collection[int], is_held: Callable[[EntryKey], bool]

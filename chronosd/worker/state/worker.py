@@ -145,6 +145,7 @@ class WorkerState:
             or self.has_to_send()
             or self.inbox.arrived
             or self.inbox.body_reads
+            or (self.inbox.stopped and self.buffer.runs)
             or self.recovery.lost_replies
             or self.connections.blocking_reads
         )

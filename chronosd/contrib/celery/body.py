@@ -1,0 +1,114 @@
+"""Guards a task's function, so that Celery's tracer stores no outcome of a task that was stopped.
+
+A task may swallow `Interrupted`, or turn it into another exception. Celery would have killed it by then, so
+the guard raises `Interrupted` again. It does the same if the task has been reported as lost in the meantime.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+from celery.app import trace
+from celery.exceptions import Retry
+from celery.worker.request import Request
+
+from chronosd import log
+from chronosd.broker.commands import send
+from chronosd.broker.tasks import adapted
+from chronosd.contrib.celery import outages
+from chronosd.errors import BrokerError, Interrupted
+from chronosd.task import Task
+from chronosd.worker.execution.run import Cancelled, Run
+
+_log = log.get_logger("chronosd.worker")
+
+
+@dataclass(slots=True)
+class TracedTask:
+    """A message that is in Celery's tracer."""
+
+    task: Task[Any]
+    run: Run
+    request: Request
+    owned_until: float
+    """No other worker can report it as lost before this time; monotonic."""
+    is_in_body: bool = False
+    has_sent: bool = False
+    """It has sent a message."""
+    revocation: str = ""
+    """The last revocation whose signal it was sent."""
+
+    def check(self, *, is_retry: bool = False) -> None:
+        """Raises Interrupted unless the task may still decide its outcome. As in Celery, it may retry."""
+        run = self.run
+        if run.is_interrupted and not (is_retry and run.cancelled in (Cancelled.TIMEOUT, Cancelled.DRAIN)):
+            raise Interrupted((run.cancelled or Cancelled.LOST).value)
+        may_be_lost = run.dropped or time.monotonic() > self.owned_until
+        if may_be_lost and run.adapted and run.adapted.is_only and not self._claim_end():
+            _log.warning("task ran to its end after it was reported as lost; do not rerun it")
+            run.dropped = run.is_interrupted = True
+            raise Interrupted(Cancelled.LOST.value)
+
+    def _claim_end(self) -> bool:
+        """True if Redis does not answer. Only a workflow waits out an outage, as its next message would."""
+        task, is_followed = self.task, any((self.request.message.payload[2] or {}).values())
+        core = (outages.sending_client() if is_followed else task.client).core
+        claim = adapted.claim_end(core.namespace.queue(task.queue), task.id, self.run.entry)
+
+        def ask() -> bool:
+            return bool(core.drive(send(claim)))
+
+        with suppress(BrokerError):
+            return outages.waiting_out(ask) if is_followed else ask()
+        return True
+
+
+traced: dict[int, TracedTask] = {}
+"""By the id of its thread."""
+
+
+def guarded_tracer(task: Any, build: Callable[[], Any]) -> Any:
+    """Builds a task's tracer, which calls the task's own ``__call__`` or keeps a reference to ``run``."""
+    build()  # Sentry wraps one of them the first time
+    if trace.task_has_custom(task, "__call__"):
+        type(task).__call__ = _guard(type(task).__call__)
+        return build()
+    function, task.run = task.run, _guard(task.run)
+    try:
+        return build()
+    finally:
+        task.run = function  # libraries inspect its parameters
+
+
+def _guard(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def guarded(*args: Any, **kwargs: Any) -> Any:
+        own = traced.get(threading.get_ident())
+        if own is None or own.is_in_body:  # a direct call, perhaps in a clean-up
+            return function(*args, **kwargs)
+        own.is_in_body = True
+        try:
+            result = function(*args, **kwargs)
+        except Exception as error:
+            own.is_in_body = False
+            own.check(is_retry=isinstance(error, Retry))
+            raise
+        own.is_in_body = False
+        own.check()
+        return result
+
+    return guarded
+
+
+def check_message(headers: Mapping[str, Any], **_: Any) -> None:
+    """Receives ``before_task_publish``. A stopped task may send a clean-up, but not its own replacement."""
+    if own := traced.get(threading.get_ident()):
+        own.has_sent = True
+        if headers.get("id") == own.request.id:
+            own.check(is_retry=headers.get("retries", 0) > own.request.request_dict.get("retries", 0))

@@ -1,0 +1,86 @@
+"""The Unix signals that a task in the main thread gets: for its ``soft_time_limit``, and from ``revoke``.
+
+The soft limit uses Celery's signal, SIGUSR1, so that the task keeps SIGALRM. The task decides what follows
+from a signal. Cancelling it would not do, because that kills a clean-up after ``kill_grace``.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NoReturn
+
+from celery.exceptions import SoftTimeLimitExceeded
+
+from chronosd.broker.commands import send
+from chronosd.broker.tasks import adapted
+from chronosd.contrib.celery.body import TracedTask, traced
+from chronosd.errors import ChronosError
+
+_POLL_S = 1.0
+
+
+@contextmanager
+def soft_limit(seconds: float, on_exceeded: Callable[[], object]) -> Iterator[None]:
+    """Raises SoftTimeLimitExceeded in the block after that time. Only for the main thread.
+
+    Args:
+        on_exceeded: called just before, in another thread.
+    """
+    main_thread = threading.get_ident()
+
+    def interrupt() -> None:
+        try:
+            on_exceeded()
+        finally:
+            signal.pthread_kill(main_thread, signal.SIGUSR1)
+
+    timer = threading.Timer(seconds, interrupt)
+    signal.signal(signal.SIGUSR1, _raise)
+    timer.start()
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGUSR1, _raise_if_revoked)
+        timer.cancel()
+        timer.join()  # a late signal must not hit the next task
+
+
+def _raise(*_: object) -> NoReturn:
+    raise SoftTimeLimitExceeded
+
+
+def _raise_if_revoked(*_: object) -> None:
+    """Ignores any other SIGUSR1: ``systemctl kill`` sends it to all processes, but means the supervisor."""
+    own = traced.get(threading.get_ident())
+    if own is not None and own.revocation and own.is_in_body:
+        raise SoftTimeLimitExceeded
+
+
+def relay_revocations() -> None:
+    """From now on, delivers the signal of ``revoke`` to the task in this thread, the main thread."""
+    is_ours = getattr(signal.getsignal(signal.SIGUSR1), "__module__", "").startswith("chronosd.")
+    if is_ours:  # the application's handler stays
+        signal.signal(signal.SIGUSR1, _raise_if_revoked)
+    threading.Thread(target=_relay, args=(threading.get_ident(),), name="revocations", daemon=True).start()
+
+
+def _relay(main_thread: int) -> NoReturn:
+    while True:
+        time.sleep(_POLL_S)
+        with suppress(ChronosError):  # the worker reports an outage
+            _deliver(traced.get(main_thread), main_thread)
+
+
+def _deliver(own: TracedTask | None, main_thread: int) -> None:
+    if own is None:
+        return
+    core = own.task.client.core
+    revocation = core.drive(send(adapted.read_revocation(core.namespace, str(own.request.id))))
+    name = revocation.partition(" ")[0]
+    if name in adapted.DELIVERED_SIGNALS and revocation != own.revocation and own.is_in_body:
+        own.revocation = revocation
+        signal.pthread_kill(main_thread, signal.Signals[name])

@@ -1,0 +1,54 @@
+"""Finds the tasks that were stopped together with their worker, for an adapter to report.
+
+An interrupted task may leave a transaction open, which an errback or the next task would commit. So its
+worker exits, and a new one, the *reporter*, takes the task's entry over and tells the adapter's library. That
+is the worker's replacement or, if it gets none, a worker that is forked only for this (`Fleet.fork_reporter`).
+
+Both the supervisor and the reporter send ``hand_over.lua``, so neither waits for the other. The script passes
+over native tasks, which boards do not tell apart. If the reporter dies, the task is settled like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from chronosd.broker.tasks.adapted import Stop, StoppedTask
+from chronosd.ipc.board import SlotState
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.worker import SupervisedWorker
+
+
+def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
+    """The stopped tasks of an exited worker, each with the consumer of its reporter, which this forks.
+
+    The consumer is empty if the task's next attempt has to report it: a stop that cuts tasks off is overdue.
+
+    Args:
+        stack: of the task for which the worker was killed.
+        now: monotonic seconds.
+    """
+    if worker.spec.config.adapted is None:
+        return {}
+    tasks = dict.fromkeys(worker.stopped or _killed(worker, stack, now * 1e9, fleet.stopping), "")
+    final = [task for task in tasks if task.stop != Stop.CUT_OFF]
+    if final and (reporter := fleet.fork_reporter(worker, final, now)):
+        tasks |= dict.fromkeys(final, reporter.board.consumer)
+    return tasks
+
+
+def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
+    """The tasks that the worker could not interrupt."""
+    for slot in worker.board.read():
+        entry, detail = (slot.queue, slot.entry), ""
+        if slot.state is not SlotState.RUNNING:
+            continue
+        if entry in worker.cancelled:
+            stop = Stop.TERMINATED
+        elif 0 < slot.deadline_ns < now_ns:
+            stop, detail = Stop.TIMED_OUT, str(round((slot.deadline_ns - slot.started_ns) / 1e9, 3))
+        elif worker.has_aborted or (worker.killed and is_stopping):
+            stop = Stop.CUT_OFF
+        else:
+            continue
+        ran_s, own_stack = (now_ns - slot.started_ns) / 1e9, stack if entry in worker.blamed else ""
+        yield StoppedTask(*entry, worker.board.consumer, ran_s, stop, detail, own_stack)

@@ -1,0 +1,23 @@
+"""Takes over the stopped tasks of a worker that has exited, so that their adapter can report them.
+
+See `chronosd.supervisor.processes.stopped`. They run before any other task, even if the worker is quiet or
+drains, or their queue is paused.
+"""
+
+from __future__ import annotations
+
+from chronosd.broker.tasks.adapted import hand_over
+from chronosd.errors import BrokerError
+from chronosd.worker.state.worker import WorkerState
+
+
+async def take_over(worker: WorkerState) -> None:
+    """Makes their entries this worker's, unless the supervisor has done so already. Raises BrokerError."""
+    tasks = worker.inbox.stopped
+    replies = await worker.redis.run_many(
+        [hand_over(worker.queues[queue], task, worker.board.consumer) for (queue, _), task in tasks.items()]
+    )
+    # after an error, the fetch finds out whether the entry is this worker's
+    worker.inbox.keep_stopped(
+        [key for key, reply in zip(tasks, replies, strict=True) if isinstance(reply, BrokerError) or reply]
+    )
