@@ -2,7 +2,7 @@
 
 An interrupted task may leave a transaction open, which an errback or the next task would commit. So its
 worker exits, and a new one, the *reporter*, takes the task's entry over and tells the adapter's library. That
-is the worker's replacement or, if it gets none, a worker that is forked only for this (`Fleet.fork_reporter`).
+is the worker's replacement or, if it gets none, a worker forked only for this (`Fleet.fork_reporter`).
 
 Both the supervisor and the reporter send ``hand_over.lua``, so neither waits for the other. The script passes
 over native tasks, which boards do not tell apart. If the reporter dies, the task is settled like any other.

@@ -142,7 +142,7 @@ def test_the_long_stop_applies_neither_to_a_stuck_thread_nor_to_a_lifespan_that_
 
     threaded = project(workers=1, concurrency=4, kill_grace="300ms").start()
     found = threaded.script("started(hold.delay('never')); found = outcome(unstoppable.delay())")
-    assert found == ["FAILURE", "WorkerLostError"]
+    assert found == ["FAILURE", "TimeLimitExceeded"]
     wait_until(lambda: old_worker not in reloaded.worker_pids())
 
 

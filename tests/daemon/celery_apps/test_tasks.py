@@ -201,7 +201,7 @@ def test_celery_learns_of_a_loss_even_with_max_crashes_of_one(project):
 
 
 def test_a_task_that_outlasts_its_time_limit_is_killed_and_reported(running):
-    assert running.script("found = outcome(unstoppable.delay())") == ["FAILURE", "WorkerLostError"]
+    assert running.script("found = outcome(unstoppable.delay())") == ["FAILURE", "TimeLimitExceeded"]
 
 
 @pytest.mark.parametrize("method", ["store_result", "on_chord_part_return"])

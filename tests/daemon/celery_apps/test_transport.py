@@ -13,7 +13,7 @@ REFUSED = {
     "app.control.inspect().registered('rate_limit')": "app.tasks",
     "app.control.rate_limit('shop.add', '1/s')": "chronosd status",
     "app.control.revoke('id', reply=True)": "the task's result",
-    "app.control.revoke('id', terminate=True, signal='USR1')": "the default signal",
+    "app.control.revoke('id', terminate=True, signal='HUP')": "the default signal",
     "channel.queue_delete('celery')": "chronosd queue purge",
     "channel.basic_get('celery')": "chronosd run",
     "channel.client.lrange('celery', 0, -1)": "chronosd.Inspector",
