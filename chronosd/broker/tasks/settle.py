@@ -30,6 +30,7 @@ from chronosd.broker.tasks.finish import Archived, RequeueReply, Retried
 from chronosd.broker.tasks.read import read_if_long
 from chronosd.errors import BrokerError
 from chronosd.trace import stored
+from chronosd.values.opaque import has_opaque
 
 
 class Ended(NamedTuple):
@@ -46,6 +47,7 @@ class Ended(NamedTuple):
     """Its trace context; empty for none."""
     error: str = ""
     """Why it did not succeed."""
+    is_adapted: bool = False
 
 
 @dataclass(slots=True)
@@ -94,7 +96,10 @@ class Settled:
         kind, attempt = (message.kind, attempt_number(row, message)) if message else ("", 0)
         left = transition.message if isinstance(transition, Retried | Archived) else None
         error = left.last_err if left else ""
-        self.ends.append(Ended(queue, text(row.entry), task_id, kind, how, attempt, stored(row.trace), error))
+        entry, is_adapted = text(row.entry), message is not None and has_opaque(message.payload)
+        self.ends.append(
+            Ended(queue, entry, task_id, kind, how, attempt, stored(row.trace), error, is_adapted)
+        )
 
 
 _COUNTERS = {"succeeded": "completed", "crashed": "retried"}

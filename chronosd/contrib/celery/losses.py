@@ -23,14 +23,21 @@ from chronosd.client.client import Client
 from chronosd.contrib.celery.messages import task_ids
 from chronosd.errors import RetryIn
 from chronosd.worker.execution.error_reports import is_logged
+from chronosd.worker.execution.run import Run
 
 _BACKEND_PAUSE_S = 10.0
 
-_LOST = "Worker exited prematurely: the task was interrupted, and is not run again."
 _CUT_OFF = (
     "A stop of the daemon cut the task off, and it is not run again;"
     " raise shutdown_timeout to let such tasks finish."
 )
+
+
+class _CurrentException(ExceptionInfo):  # type: ignore[misc]
+    @property
+    def exc_info(self) -> Any:
+        """Celery logs this. Without billiard's wrapper, Sentry recognizes a second report of the error."""
+        return self.type, getattr(self.exception, "exc", self.exception), self.tb
 
 
 def report(request: Request, error: BaseException) -> BaseException | None:
@@ -40,7 +47,7 @@ def report(request: Request, error: BaseException) -> BaseException | None:
     try:
         raise error
     except BaseException:
-        request.on_failure(ExceptionInfo())
+        request.on_failure(_CurrentException())
     _note_logged()
     return None if "task-retried" in events else error
 
@@ -48,6 +55,15 @@ def report(request: Request, error: BaseException) -> BaseException | None:
 def _note_logged() -> None:
     """Sentry learns of these errors from Celery's logger, which ``disable_existing_loggers`` can silence."""
     is_logged.set(not request_module.logger.disabled)
+
+
+def lost_error(run: Run, consequence: str) -> BaseException:
+    """The error of a task whose earlier attempt was lost. Like Celery's, it says how the worker died."""
+    text = f"Worker exited prematurely: the task was interrupted, and {consequence}."
+    error: BaseException = WorkerLostError(
+        f"{text} Its last error: {run.message.last_err}" if run.message.last_err else text
+    )
+    return error
 
 
 def exit_error(raised: str) -> BaseException:
@@ -59,7 +75,7 @@ def exit_error(raised: str) -> BaseException:
 def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> BaseException | None:
     """Reports that another process has stopped the task. Returns as `report_loss` does."""
     if stop is Stop.CUT_OFF:
-        return report_loss(request, client, _CUT_OFF)
+        return report_loss(request, client, WorkerLostError(_CUT_OFF))
     if _had_succeeded(request, client):
         return None
     if stop is not Stop.TIMED_OUT:
@@ -70,11 +86,10 @@ def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> Ba
     return exceeded
 
 
-def report_loss(request: Request, client: Client, text: str = _LOST) -> BaseException | None:
+def report_loss(request: Request, client: Client, lost: BaseException) -> BaseException | None:
     """Reports that an earlier attempt was interrupted. Returns as `report` does; None if it had succeeded."""
     if _had_succeeded(request, client):
         return None
-    lost = WorkerLostError(text)
     reported = report(request, lost)
     if reported and request.task.acks_late and request.task.reject_on_worker_lost:
         # Celery has stored nothing, because it would repeat the task for ever

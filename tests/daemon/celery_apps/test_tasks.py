@@ -166,7 +166,10 @@ def test_a_killed_task_is_not_repeated_and_celery_learns_of_it(running, tasks):
         found = [result.id, outcome(result)]
     """)
     assert ended == ["FAILURE", "WorkerLostError"]
-    assert "WorkerLostError" in archived(tasks, task_id).message.last_err
+    error = archived(tasks, task_id).message.last_err
+    assert "WorkerLostError" in error
+    assert "SIGKILL" in error
+    assert not running.log_records("task interrupted, will retry")
     assert running.notes("errback", task_id) == running.notes("task_failure", task_id) == ["WorkerLostError"]
     assert running.ledger.starts()[task_id] == 1
 
