@@ -77,9 +77,9 @@ install_one() { # NAME
         make_venv .venv 3.11 -c "$work/lowest.txt" '.[embedded,web]'
         ;;
     oldest-tests) step .venv/bin/pip install -q -c "$work/lowest.txt" '.[embedded,test]' ;;
+    oldest-psycopg) step .venv/bin/pip install -q -c "$work/lowest.txt" 'psycopg[binary,pool]' ;;
     3.*) make_venv "$work/$1" "$1" '.[embedded,web]' ;;
     programs) install_programs && unpack_promtool ;;
-    promtool) unpack_promtool ;;
     esac
 }
 

@@ -1,7 +1,10 @@
 """The marks that adapters store: of a start, and of a revocation."""
 
+import pytest
+
 from chronosd.broker.admin import actions
 from chronosd.broker.tasks import adapted, finish
+from chronosd.broker.tasks.adapted import Stop, StoppedTask
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.task import State
 
@@ -52,3 +55,60 @@ def test_only_a_run_that_has_marked_its_start_counts_as_running(bench):
     assert running() == ["a"]
     next_attempt(bench, run)
     assert running() == []
+
+
+def claim_end(bench, run):
+    return bench.run(adapted.claim_end(bench.queue, run.task_id, run.entry))
+
+
+def test_after_a_lost_lease_the_first_report_counts(bench):
+    ended = bench.take("ended")
+    mark(bench, ended)
+    assert claim_end(bench, ended)
+    later = next_attempt(bench, ended)
+    assert [claim_end(bench, ended), claim_end(bench, ended), mark(bench, later)] == [True, True, "ended"]
+
+    lost = bench.take("lost")
+    mark(bench, lost)
+    assert [mark(bench, next_attempt(bench, lost)), claim_end(bench, lost)] == ["repeated", False]
+
+
+def test_a_loss_that_an_older_daemon_has_archived_counts_as_reported(bench):
+    run = bench.take()
+    mark(bench, run)
+    later = next_attempt(bench, run)
+    assert bench.run(finish.archive(bench.queue, [Archived(later.entry, "a", bench.stored())])) == []
+    assert not claim_end(bench, run)
+
+
+def hand_over(bench, run, stop, reporter="reporter", consumer="c1"):
+    task = StoppedTask(bench.queue.name, run.entry.decode(), consumer, 1.0, stop, "", "the stack")
+    return bench.run(adapted.hand_over(bench.queue, task, reporter))
+
+
+def test_a_stopped_task_goes_to_its_reporter_with_the_same_entry(bench):
+    run = bench.take()
+    mark(bench, run)
+    assert [hand_over(bench, run, Stop.TERMINATED), hand_over(bench, run, Stop.TERMINATED)] == ["a", "a"]
+    assert bench.look().owned == {run.entry.decode(): ("a", "reporter")}
+    assert mark(bench, run, is_once=False) == "terminated"
+
+
+def test_only_a_begun_task_of_the_exited_worker_is_handed_over(bench):
+    run = bench.take()
+    assert hand_over(bench, run, Stop.TIMED_OUT) == ""
+    mark(bench, run)
+    before = bench.look()
+    assert hand_over(bench, run, Stop.TIMED_OUT, consumer="another") == ""
+    assert bench.look() == before
+
+
+@pytest.mark.parametrize(
+    ("stop", "is_once", "expected"),
+    [(Stop.CUT_OFF, False, "marked"), (Stop.CUT_OFF, True, "cut_off"), (Stop.TIMED_OUT, False, "timed_out")],
+)
+def test_without_a_reporter_the_next_attempt_learns_of_the_stop(bench, stop, is_once, expected):
+    run = bench.take()
+    mark(bench, run, is_once)
+    assert hand_over(bench, run, stop, reporter="") == "a"
+    assert mark(bench, next_attempt(bench, run), is_once) == expected

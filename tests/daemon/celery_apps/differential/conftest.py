@@ -4,6 +4,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.apps.celery_deployment import OnCelery, OnChronosd
+from tests.support.servers.databases import database
 
 
 @pytest.fixture(
@@ -21,3 +22,9 @@ def deploy(request, tmp_path, redis_url, namespace):
             return stack.enter_context(request.param(tmp_path / uuid.uuid4().hex[:6], program, **options))
 
         yield make
+
+
+@pytest.fixture
+def database_url():
+    with database("postgresql") as server:
+        yield f"postgresql+psycopg://shop@/postgres?host={server.folder}"

@@ -2,8 +2,6 @@
 
 import pytest
 
-from tests.support.servers.databases import database
-
 slow = pytest.mark.slow
 
 MODELS = """
@@ -69,12 +67,6 @@ def row(number):
 def ready(**_):
     note("server", text=session.scalar(text("select pg_backend_pid()")))
 """
-
-
-@pytest.fixture
-def database_url():
-    with database("postgresql") as server:
-        yield f"postgresql+psycopg://shop@/postgres?host={server.folder}"
 
 
 @pytest.mark.databases
