@@ -44,7 +44,14 @@ class Stop(StrEnum):
     EXITED = "exited"
     """It has raised an exception such as SystemExit."""
     CUT_OFF = "cut_off"
-    """Its daemon has stopped. Only this reason lets the task run again."""
+    """Its daemon has stopped."""
+    DIED = "died"
+    """Its process, which ran no other task, has died beside a living supervisor."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the task must not run again, even if it may start twice."""
+        return self not in (Stop.CUT_OFF, Stop.DIED)
 
 
 class StoppedTask(NamedTuple):

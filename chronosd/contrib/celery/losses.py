@@ -72,14 +72,25 @@ def exit_error(raised: str) -> BaseException:
     return error
 
 
+def report_termination(request: Request) -> BaseException:
+    """Reports that ``revoke`` has stopped the task. Returns the error."""
+    request._announce_revoked("terminated", True, signal.SIGTERM, False)
+    _note_logged()
+    error: BaseException = Terminated(signal.SIGTERM)
+    return error
+
+
 def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> BaseException | None:
-    """Reports that another process has stopped the task. Returns as `report_loss` does."""
+    """Reports that another process has stopped the task. Returns as `report_loss` does.
+
+    As in Celery, a stored success changes nothing: it may be that of an earlier call with the same id.
+    """
     if stop is Stop.CUT_OFF:
         return report_loss(request, client, WorkerLostError(_CUT_OFF))
-    if _had_succeeded(request, client):
-        return None
-    if stop is not Stop.TIMED_OUT:
-        return report(request, exit_error(detail) if stop is Stop.EXITED else Terminated(signal.SIGTERM))
+    if stop is Stop.TERMINATED:
+        return report_termination(request)
+    if stop is Stop.EXITED:
+        return report(request, exit_error(detail))
     request.on_timeout(False, float(detail))
     _note_logged()
     exceeded: BaseException = TimeLimitExceeded(float(detail))
@@ -101,6 +112,8 @@ def report_loss(request: Request, client: Client, lost: BaseException) -> BaseEx
 
 def _had_succeeded(request: Request, client: Client) -> bool:
     """If so, this also completes its chord. Raises RetryIn while the result backend cannot be read."""
+    if request.ignore_result:
+        return False
     try:
         stored = _stored_result(request)
     except Exception as error:  # each backend has its own

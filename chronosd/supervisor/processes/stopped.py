@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from chronosd.broker.tasks.adapted import Stop, StoppedTask
+from chronosd.config.pools import pool_of
 from chronosd.ipc.board import SlotState
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.worker import SupervisedWorker
@@ -21,7 +22,7 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
     """The stopped tasks of an exited worker, each with the consumer of its reporter, which this forks.
 
-    The consumer is empty if the task's next attempt has to report it: a stop that cuts tasks off is overdue.
+    The consumer is empty if the task's next attempt has to report it: that attempt may repeat the task.
 
     Args:
         stack: of the task for which the worker was killed.
@@ -30,7 +31,7 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
     if worker.spec.config.adapted is None:
         return {}
     tasks = dict.fromkeys(worker.stopped or _killed(worker, stack, now * 1e9, fleet.stopping), "")
-    final = [task for task in tasks if task.stop != Stop.CUT_OFF]
+    final = [task for task in tasks if Stop(task.stop).is_final]
     if final and (reporter := fleet.fork_reporter(worker, final, now)):
         tasks |= dict.fromkeys(final, reporter.board.consumer)
     return tasks
@@ -48,6 +49,8 @@ def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bo
             stop, detail = Stop.TIMED_OUT, str(round((slot.deadline_ns - slot.started_ns) / 1e9, 3))
         elif worker.has_aborted or (worker.killed and is_stopping):
             stop = Stop.CUT_OFF
+        elif pool_of(worker.spec.config).uses_main_thread:
+            stop = Stop.DIED
         else:
             continue
         ran_s, own_stack = (now_ns - slot.started_ns) / 1e9, stack if entry in worker.blamed else ""

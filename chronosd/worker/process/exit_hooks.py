@@ -26,6 +26,7 @@ from typing import Any
 
 from chronosd import log
 from chronosd.config.durations import span
+from chronosd.worker.execution import sentry
 
 THREADS_S = 2.0
 """How long non-daemon threads are waited for. The hooks run even if a thread never ends."""
@@ -141,7 +142,7 @@ def skip_at_exit() -> None:
 def run() -> None:
     """Shuts executors down, joins threads, calls the ``atexit`` functions, and flushes open files."""
     if _is_skipped:
-        for hook in (*_essential, logging.shutdown):
+        for hook in (*_essential, sentry.flush, logging.shutdown):
             hook()
     else:
         _join_threads()

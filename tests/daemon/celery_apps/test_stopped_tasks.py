@@ -73,6 +73,52 @@ def test_a_stop_is_still_reported_if_its_reporter_is_killed(project, inspector):
 
 
 @slow
+def test_a_task_may_ignore_its_second_delivery_after_the_death_of_its_daemon(project, inspector):
+    more = """
+        @app.task(bind=True, acks_late=True)
+        def once(self):
+            if ledger.starts():
+                raise Ignore
+            hold.run("never")
+    """
+    one = project(more=more, workers=1).start()
+    one.script("once.apply_async(task_id='held', link_error=errback.s()); until(ledger.starts)")
+    one.kill()
+    one.start()
+    wait_until(lambda: (stats := inspector.queue_stats("celery")).pending + stats.active + stats.retry == 0)
+    assert one.script("outcome(record.delay()); found = app.AsyncResult('held').state") == "PENDING"
+    assert one.notes("errback", "held") == []
+
+
+@slow
+def test_a_task_without_a_result_is_reported_as_lost_while_the_backend_is_down(project, proxy):
+    proxy.mode = "refuse"
+    one = project(backend_url=proxy.url, settings={"task_ignore_result": True}, workers=1).start()
+    one.script("crash.apply_async((1,), task_id='lost', link_error=errback.s())")
+    assert wait_until(lambda: one.notes("errback", "lost")) == ["WorkerLostError"]
+
+
+@slow
+def test_sentry_is_flushed_before_an_interrupted_worker_exits(project):
+    more = """
+        import sentry_sdk
+
+        class Notes(sentry_sdk.transport.Transport):
+            def capture_envelope(self, envelope):
+                pass
+
+            def flush(self, *_, **__):
+                note("flushed")
+
+        sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Notes, auto_enabling_integrations=False)
+    """
+    one = project(more=more, workers=1).start()
+    (worker,) = one.worker_pids()
+    one.script("outcome(exits.delay())")
+    assert worker in [entry.pid for entry in one.ledger.entries("flushed")]
+
+
+@slow
 def test_an_old_worker_s_task_is_reported_after_a_reload(project):
     one = project(workers=1).start()
     one.script("started(hold.apply_async(('never',), task_id='held'))")

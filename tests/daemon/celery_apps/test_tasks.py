@@ -203,6 +203,14 @@ def test_celery_learns_of_a_loss_even_with_max_crashes_of_one(project):
     assert one.script("found = outcome(crash.delay(1))") == ["FAILURE", "WorkerLostError"]
 
 
+def test_the_log_has_the_stack_of_a_task_at_its_time_limit(running):
+    running.script("hold.apply_async(('never',), task_id='overdue', time_limit=0.3)")
+    (line,) = wait_until(
+        lambda: [one for one in running.log_records("task archived") if one["task_id"] == "overdue"]
+    )
+    assert "Interrupted" in line["stack"]
+
+
 def test_a_task_that_outlasts_its_time_limit_is_killed_and_reported(running):
     assert running.script("found = outcome(unstoppable.delay())") == ["FAILURE", "TimeLimitExceeded"]
 

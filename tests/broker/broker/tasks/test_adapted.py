@@ -105,7 +105,13 @@ def test_only_a_begun_task_of_the_exited_worker_is_handed_over(bench):
 
 @pytest.mark.parametrize(
     ("stop", "is_once", "expected"),
-    [(Stop.CUT_OFF, False, "marked"), (Stop.CUT_OFF, True, "cut_off"), (Stop.TIMED_OUT, False, "timed_out")],
+    [
+        (Stop.CUT_OFF, False, "marked"),
+        (Stop.CUT_OFF, True, "cut_off"),
+        (Stop.TIMED_OUT, False, "timed_out"),
+        (Stop.DIED, False, "redelivered"),
+        (Stop.DIED, True, "repeated"),
+    ],
 )
 def test_without_a_reporter_the_next_attempt_learns_of_the_stop(bench, stop, is_once, expected):
     run = bench.take()

@@ -161,12 +161,29 @@ def waits_for_the_errback():
 def test_the_errback_of_a_stopped_task_does_not_wait_behind_the_backlog(deploy):
     side = deploy(WATCHED + BACKLOG)
     side.script("""
-        hold.apply_async(task_id="held", time_limit=0.3, link_error=errback.s())
+        hold.apply_async(task_id="held", time_limit=2, link_error=errback.s())
         for _ in range(40):
             waits_for_the_errback.delay()
     """)
     side.start()
     assert errors_of_errbacks(side, "held") == ["TimeLimitExceeded"]
+
+
+@slow
+def test_the_success_of_an_earlier_call_with_the_same_id_does_not_hide_a_time_limit(deploy):
+    side = deploy(WATCHED + BACKLOG).start()
+    side.script("""
+        outcome(record.apply_async(task_id="sync-7"))
+        hold.apply_async(task_id="sync-7", time_limit=0.3, link_error=errback.s())
+    """)
+    assert errors_of_errbacks(side, "sync-7") == ["TimeLimitExceeded"]
+
+
+@slow
+def test_task_revoked_names_the_signal(deploy):
+    side = deploy(WATCHED + SIGNALS).start()
+    side.script("started(query.apply_async(task_id='held')).revoke(terminate=True)")
+    assert wait_until(lambda: side.notes("revoked", "held")) == ["SIGTERM"]
 
 
 @slow
@@ -195,8 +212,8 @@ def query(self):
         note("caught", self.request.id, type(error).__name__)
 
 @signals.task_revoked.connect
-def revoked(request, **_):
-    note("revoked", request.id)
+def revoked(request, signum, **_):
+    note("revoked", request.id, signal.Signals(signum).name)
 """
 
 
