@@ -9,8 +9,11 @@ all tasks waiting. The server is the broker and, except in `celery-empty`, also 
     total_cpu_us     the same, with the server's CPU time
     memory_mib       the PSS of all the worker's processes at the end of that period
     delay_cpu_us     the producer's CPU time for each call of `delay`; omitted for waiting tasks
+
+The row `baseline` is the first row again, with the source of the chronosd that `--baseline` names.
 """
 
+import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +26,7 @@ import psutil
 import chronosd
 from chronosd.cli.bench.lab import cpu_s
 from tests.bench.peer_costs import PACKAGES, write_metadata
+from tests.bench.peer_defaults import BASELINE
 from tests.bench.peer_setup import OURS, environment
 from tests.bench.peer_workloads import CODE, MEASURE_S, Trial, medians
 from tests.bench.workload_code.shape import RECORD, Shape
@@ -82,24 +86,32 @@ def backlog(trial):
     return figures if trial.shape.wait_s else figures | {"delay_cpu_us": delay_s * 1e6}
 
 
-def run_trial(shape, *, aof):
+def package_of(python):
+    words = [python, "-P", "-c", "import chronosd; print(chronosd.__path__[0])"]
+    return subprocess.run(words, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def run_trial(shape, package, *, aof):
     python = environment("plain-chronosd-celery", [*PACKAGES[OURS], *PACKAGES["celery"]])
     with tempfile.TemporaryDirectory(prefix="peers-") as metadata:
         write_metadata(Path(metadata))
-        path = [CODE, Path(chronosd.__file__).parents[1], metadata]
-        with Trial("unchanged", shape, path, aof=aof, python=python) as trial:
+        Path(metadata, "chronosd").symlink_to(package)
+        with Trial("unchanged", shape, [CODE, metadata], aof=aof, python=python) as trial:
             (trial.folder / "records").write_bytes(bytes(RECORD.size * shape.tasks))
             return backlog(trial)
 
 
-def measure(workload, peers, repeat, *, aof, scale=1):
+def measure(workload, peers, repeat, *, aof, scale=1, baseline=None):
     """{figure: {worker: median}} of rounds in which the workers take turns."""
     shape, workers = WORKLOADS[workload]
     shape = replace(shape, tasks=max(round(shape.tasks * scale), 20))
     rounds = defaultdict(lambda: defaultdict(list))
-    for name in workers * repeat:
-        if name.split()[0] in (OURS, *(peers or RIVALS)):
-            figures = run_trial(replace(shape, worker=name), aof=aof)
+    rows = {name: (name, chronosd.__path__[0]) for name in workers}
+    if baseline:
+        rows[BASELINE] = workers[0], package_of(baseline)
+    for name, (worker, package) in [*rows.items()] * repeat:
+        if worker.split()[0] in (OURS, *(peers or RIVALS)):
+            figures = run_trial(replace(shape, worker=worker), package, aof=aof)
             for figure, value in figures.items():
                 rounds[figure][name].append(value)
             line = ", ".join(f"{figure} {value:,.1f}" for figure, value in figures.items())

@@ -49,10 +49,7 @@ _WORK = {
 }
 _SETS = {"defaults": peer_defaults.WORKLOADS, "celery": peer_celery.WORKLOADS, "all": _WORK}
 # option: the workloads that take it
-_OPTIONS = {
-    "scale": [*peer_defaults.WORKLOADS, *peer_celery.WORKLOADS],
-    "baseline": [*peer_defaults.WORKLOADS],
-}
+_OPTIONS = {option: [*peer_defaults.WORKLOADS, *peer_celery.WORKLOADS] for option in ("scale", "baseline")}
 
 
 @dataclass
@@ -121,7 +118,9 @@ def main() -> int:
     parser.add_argument("peers", nargs="*", help=f"of {', '.join(list(PEERS)[1:])}; by default all")
     parser.add_argument("--work", action="append", choices=[*_WORK, *_SETS])
     parser.add_argument("--scale", type=float, help="multiplies the tasks of `defaults` and `celery`")
-    parser.add_argument("--baseline", help="the Python of another chronosd, which `defaults` also runs")
+    parser.add_argument(
+        "--baseline", help="the Python of another chronosd, to run too in `defaults` or `celery`"
+    )
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
