@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 from celery import Celery
 from celery.app.defaults import DEFAULTS
@@ -57,6 +60,7 @@ def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iter
             if lacking:
                 place = "" if len(lacking) == len(pools) else f" in the pool {' and '.join(lacking)}"
                 yield f"{name} is ignored{place}; {rule.advice or f'set `{rule.path}` in this file'}"
+    yield from _of_default_server(app, config)
     yield from _of_priorities(app, config, pools)
 
 
@@ -111,6 +115,29 @@ def _weights(config: Config, pool: Pool) -> list[int]:
 def _has_order(config: Config, pool: Pool) -> bool:
     weights = _weights(config, pool)
     return len(weights) == 1 or len(set(weights)) > 1
+
+
+def _of_default_server(app: Celery, config: Config) -> Iterator[str]:
+    """``init`` makes one stage's broker the default, which another stage uses if it lacks the variable."""
+    reference = re.search(r"^redis: *\$\{(\w+):-", config.text, re.MULTILINE)
+    if reference is None or os.environ.get(reference[1]):
+        return
+    broker, own = _database(str(app.conf.broker_url)), _database(config.redis.url)
+    if broker and own and broker != own:
+        yield (
+            f"broker_url is ignored, and differs from the default of `redis`; set ${reference[1]}, because"
+            " deployments that share a database and a namespace run each other's tasks"
+        )
+
+
+def _database(url: str) -> tuple[str, int, int] | None:
+    """Host, port and number; None unless the URL names one Redis server."""
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme in ("redis", "rediss", "valkey", "valkeys") and parts.hostname:
+            host = "127.0.0.1" if parts.hostname == "localhost" else parts.hostname
+            return host, parts.port or 6379, int(parts.path.strip("/") or 0)
+    return None
 
 
 def _of_priorities(app: Celery, config: Config, pools: Sequence[Pool]) -> Iterator[str]:

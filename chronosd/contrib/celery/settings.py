@@ -132,7 +132,9 @@ SETTINGS: dict[str, Rule] = {
     "worker_max_tasks_per_child": Key("recycle.max_tasks"),
     "worker_pool": Key("concurrency", "set `concurrency` for threads, or `workers: 1` for solo"),
     "worker_proc_alive_timeout": Key("startup_timeout"),
-    "worker_soft_shutdown_timeout": Key("shutdown_timeout"),
+    "worker_soft_shutdown_timeout": Key(
+        "shutdown_timeout", "set `shutdown_timeout`, which limits every stop and not only a cold shutdown"
+    ),
     "worker_agent": Ignored("run the agent as a service of its own"),
     "worker_autoscaler": Ignored("the number of workers is fixed, unless you scale the daemon"),
     "worker_consumer": Ignored("chronosd fetches the tasks, so move that code to signals or bootsteps"),

@@ -3,16 +3,19 @@
 import pytest
 
 WARNINGS = """
+    import os
     from pathlib import Path
     from celery import Celery
     from chronosd.config.load import parse
     from chronosd.contrib.celery import ignored
 
+    os.environ.update(STAGE="blue", SET="redis://localhost/0")
+
     def warnings(settings, keys):
         own = Celery(set_as_current=False)
         own.conf.update(settings)
         text = "celery: shop:app\\n" + keys + ("" if keys.startswith("queues") else "\\nqueues: [celery, b]")
-        config = parse(text, source="chronos.yaml", base=Path(), env={"STAGE": "blue"})
+        config = parse(text, source="chronos.yaml", base=Path(), env=os.environ)
         return list(ignored.warnings(own, config, []))
 """
 
@@ -23,6 +26,7 @@ def options(**values):
 
 POOL = "pools: {p: {queues: [b], workers: 2, concurrency: 2, recycle: {max_tasks: 5}}}"
 WEIGHTS = "queues: {celery: 2, b: 1}"
+STAGING = {"broker_url": "redis://:hunter2@localhost/1"}
 PRIORITY = {"broker_url": "redis://", "task_routes": {"shop.add": {"priority": 3}}}
 
 CASES = [  # the settings, keys that do not replace them, how the warning begins, and keys that do
@@ -40,6 +44,8 @@ CASES = [  # the settings, keys that do not replace them, how the warning begins
     ({"worker_pool": "solo"}, "", "worker_pool", "workers: 1"),
     ({"worker_proc_alive_timeout": 99}, "", "worker_proc_alive_timeout", "startup_timeout: 2m"),
     ({"broker_url": "redis://:hunter2@localhost/3"}, "", "broker_url", "redis: redis://localhost/3"),
+    (STAGING, "redis: ${URL:-redis://localhost/0}", "broker_url", "redis: ${URL:-redis://127.0.0.1:6379/1}"),
+    (STAGING, "redis: ${URL:-redis://localhost:1/1}", "broker_url", "redis: ${SET:-redis://localhost/0}"),
     ({"broker_use_ssl": True}, "", "broker_use_ssl", "redis: rediss://localhost"),
 ]
 
