@@ -101,6 +101,9 @@ def test_a_line_is_read_as_a_procfile_unit_or_script_has_it(app):
         "exec python3.12 -m celery -A proj.celery:main worker -Q a,b,c -X c -c 3 >> log 2>&1",
         "cd . && sudo -u celery celery -A proj.celery.main worker -Ofair -c 3 -Q ${QUEUES:-a,b}  # main",
         'CMD ["celery", "-A", "proj", "worker", "--autoscale", "3,1", "-Q", "a,b"]',
+        'ENTRYPOINT ["celery", "-A", "proj", "worker", "-c", "3", "-Q", "a,b"]',
+        "  command: [celery, -A, proj, worker, -c, 3, -Q, 'a,b']",
+        '  command: "celery -A proj worker -c 3 -Q a,b"',
         "env CELERY_APP=proj CELERY_WORKER_QUEUES=a,b N=3 uv run celery worker -c $N",
     ]
     redis = f"${{CHRONOSD_REDIS_URL:-{LOCAL}}}"
@@ -146,6 +149,21 @@ def test_only_a_loopback_url_without_a_password_is_written(app):
         "celery -b redis://redis.invalid -A proj worker": own,
     }
     assert {line: keys["redis"] for line, keys in app.plans(cases).items()} == cases
+
+
+def test_it_names_the_variable_that_it_has_taken_for_the_broker(app):
+    app.env["REDIS_URL"] = LOCAL
+    assert "$REDIS_URL" in app.init(WORKER)[1]
+
+
+def test_a_variable_that_only_one_worker_sets_is_a_conflict(app):
+    app.env["SAME"] = "1"
+    _, output = app.init(
+        f"C_FORCE_ROOT=1 SAME=1 {WORKER} -Q a",
+        f"GPU=1 celery -b {LOCAL}1 -A proj worker -Q b",
+        "celery -A proj beat",
+    )
+    assert set(re.findall(r"(\S+) +the commands differ", output)) == {"$GPU", "$CELERY_BROKER_URL"}
 
 
 def test_names_stay_text_and_a_number_keeps_its_variable(app):

@@ -30,7 +30,12 @@ def add_server(document: Document, app: Celery, env: Mapping[str, str]) -> None:
             f"Set ${_URL} to the URL of a Redis or Valkey server, {_PROCESSES}. It must include any password,"
             " TLS options and Sentinel service. Give each stage its own server or database."
         )
-    elif variable == _URL and env.get(_URL) != url:
+    elif variable != _URL:
+        document.steps.append(
+            f"The file takes the server from ${variable}, which equals broker_url here. That variable must"
+            f" name each stage's broker {_PROCESSES}; otherwise edit `redis`."
+        )
+    elif env.get(_URL) != url:
         where = f", wherever that is not {default}" if default and _URL not in env else ""
         document.steps.append(f"Set ${_URL} to the value of broker_url {_PROCESSES}{where}.")
     if url and app.conf.broker_use_ssl:

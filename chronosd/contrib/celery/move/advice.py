@@ -13,10 +13,11 @@ from chronosd.contrib.celery.move.commands import Command
 from chronosd.contrib.celery.settings import FLAGS, SETTINGS, Ignored, Setting, Unneeded, Variable, Works
 
 _UNNEEDED = "not needed here"
-_VARIABLES = {
+VARIABLES = {
     "C_FORCE_ROOT": _UNNEEDED,
     "REMAP_SIGTERM": "SIGTERM waits for running tasks; set `shutdown_timeout` below your grace period",
 }
+"""Those that only Celery's command reads."""
 _READ_ONCE = ("app", "exclude_queues", "loglevel", "max_memory_per_child", "pool", "queues")
 """The flags whose variables the file cannot keep."""
 
@@ -39,7 +40,7 @@ def notes(app: Celery, command: Command, workers: Sequence[Command]) -> Iterator
         yield word.partition("=")[0], "move it to the application's settings"
     for name in command.assigned:
         if name != "PYTHONPATH":
-            yield f"${name}", _VARIABLES.get(name, "set it in the daemon's environment")
+            yield f"${name}", VARIABLES.get(name, "set it in the daemon's environment")
     for program in command.others:
         yield program, "if you still need it, keep it in front of the daemon's command"
 

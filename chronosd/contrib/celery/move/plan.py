@@ -88,12 +88,18 @@ def _add_commands(
 
 
 def _conflicting_variables(commands: Sequence[Command]) -> list[str]:
-    values: dict[str, set[str]] = {}
-    for command in commands:
-        broker = {"CELERY_BROKER_URL": command.value("broker")} if "broker" in command.flags else {}
-        for name, value in {**command.assigned, **broker}.items():
-            values.setdefault(name, set()).add(value)
-    return [name for name in values if len(values[name]) > 1]
+    """A worker that leaves a variable unset differs too. Beat has no use for most of a worker's variables."""
+    own = [_own_variables(command) for command in commands]
+    values: dict[str, set[str | None]] = {name: set() for variables in own for name in variables}
+    for command, variables in zip(commands, own, strict=True):
+        for name in values if command.role == "worker" else variables:
+            values[name].add(variables.get(name, command.env.get(name)))
+    return [name for name in values if len(values[name]) > 1 and name not in advice.VARIABLES]
+
+
+def _own_variables(command: Command) -> dict[str, str]:
+    broker = {"CELERY_BROKER_URL": command.value("broker")} if "broker" in command.flags else {}
+    return {**command.assigned, **broker}
 
 
 def _log_level(workers: Sequence[Command]) -> str:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePath
 
+import yaml
+
 from chronosd.errors import ChronosError
 
 VARIABLE = re.compile(r"\$(?:(?P<bare>[A-Za-z_]\w*)|\{(?P<name>[A-Za-z_]\w*)(?::?[-=](?P<default>[^}]*))?\})")
 ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
 
-_LABEL = re.compile(r"^\s*(?:ExecStart\s*=\s*[-+!:]*|command\s*=|CMD\s|[\w-]+:)\s*")
+_LABEL = re.compile(r"^\s*(?:ExecStart\s*=\s*[-+!:]*|command\s*=|CMD\s|ENTRYPOINT\s|[\w-]+:)\s*")
 _SUBSTITUTION = re.compile(r"\$\([^)]*\)+|`[^`]*`")
 _DESCRIPTOR = re.compile(r"(?<=\s)\d(?=>)")
 _COMMENT = re.compile(r"\s#\s[^'\"]*$")
@@ -41,9 +42,12 @@ def simple_commands(line: str) -> Iterator[list[str]]:
 
 
 def _tokens(line: str) -> list[str]:
-    if line.startswith("["):  # Docker's form
-        with suppress(ValueError):
-            return [str(word) for word in json.loads(line)]
+    if line.startswith(("[", '"', "'")):  # as in a Dockerfile or a Compose file
+        with suppress(yaml.YAMLError):
+            value = yaml.load(line, yaml.BaseLoader)  # every word stays text
+            if isinstance(value, list):
+                return [str(word) for word in value]
+            line = str(value)
     line = _DESCRIPTOR.sub("", _SUBSTITUTION.sub("$(...)", _COMMENT.sub("", line)))
     lexer = shlex.shlex(line, posix=True, punctuation_chars=_OPERATORS)
     lexer.whitespace, lexer.whitespace_split, lexer.commenters = " \t\r", True, ""
