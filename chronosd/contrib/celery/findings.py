@@ -19,6 +19,7 @@ from chronosd.contrib.celery.beat import findings as beat
 from chronosd.contrib.celery.routes import is_built_in, queue_of, rate_limits
 from chronosd.contrib.celery.transport import Transport, dropped_commands
 from chronosd.handlers.kind import Declaration
+from chronosd.handlers.outcome import describe
 from chronosd.wording import counted, first_names
 
 if TYPE_CHECKING:
@@ -53,12 +54,7 @@ def problems(app: Celery, config: Config) -> Iterator[str]:
 
 def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
     """What the application expects, and does not get."""
-    with app.connection_for_write() as connection:  # does not connect
-        if not _is_ours(connection.transport_cls):
-            yield (
-                "new tasks and retries go to Celery's broker; set broker_transport ="
-                ' "chronosd.contrib.celery:Transport", and use no "+" in the scheme of broker_url'
-            )
+    yield from _of_transport(app)
     routes = {task.name: queue_of(app, task) for task in app.tasks.values()}
     yield from _of_queues(app, config)
     yield from _of_threads(app, config, routes)
@@ -67,6 +63,21 @@ def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iter
     yield from beat.warnings(app, config)
     yield from _of_control_commands(app)
     yield from _of_native_handlers(app, config, native)
+
+
+def _of_transport(app: Celery) -> Iterator[str]:
+    advice = (
+        'set broker_transport = "chronosd.contrib.celery:Transport", and use no "+" in the scheme of'
+        " broker_url"
+    )
+    try:
+        with app.connection_for_write() as connection:  # imports the transport, but does not connect
+            is_ours = _is_ours(connection.transport_cls)
+    except (ImportError, AttributeError, KeyError) as error:
+        yield f"no task can be sent, because the transport cannot be imported ({describe(error)}); {advice}"
+    else:
+        if not is_ours:
+            yield f"new tasks and retries go to Celery's broker; {advice}"
 
 
 def _is_ours(transport: object) -> bool:

@@ -201,11 +201,14 @@ def test_a_burst_has_no_beat_and_a_reload_can_switch_it_off(hosts_with):
 @pytest.mark.parametrize(
     ("more", "code", "text"),
     [
+        ("", 0, "all daemons whose application is named 'shop'"),
         ("import redbeat", 0, "redbeat.RedBeatScheduler"),
         ("app.conf.beat_scheduler = 'absent:Scheduler'", 78, "cannot be used: ModuleNotFoundError"),
     ],
 )
-def test_check_names_a_scheduler_that_is_not_chosen_or_is_missing(hosts_with, more, code, text):
+def test_check_names_who_shares_beat_and_a_scheduler_that_is_not_chosen_or_is_missing(
+    hosts_with, more, code, text
+):
     with hosts_with(more) as hosts:
         ended = hosts.daemons[0].run_command("check", "--json")
         assert (ended.returncode, text in ended.stdout) == (code, True), ended.stdout

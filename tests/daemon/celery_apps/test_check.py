@@ -139,3 +139,14 @@ def test_the_fixtures_run_native_handlers_beside_the_key(project, fixture):
     words = ("-m", "pytest", "-q", "-p", "chronosd.contrib.pytest_plugin")
     ended = fork_server.run(*words, cwd=one.directory, env=env, timeout_s=120)
     assert "1 passed" in ended.stdout, ended.stdout + ended.stderr
+
+
+def test_a_transport_that_cannot_be_imported_gets_a_warning(project):
+    (warning,) = messages(project(settings={"broker_transport": "absent:Transport"}))
+    assert "No module named 'absent'" in warning
+    assert "set broker_transport" in warning
+
+
+def test_an_import_that_ends_the_process_is_a_problem_of_the_key_celery(project):
+    ended = project(more="import os; os._exit(3)").run_command("check")
+    assert ": celery: the import process terminated" in ended.stderr
