@@ -9,7 +9,9 @@ from __future__ import annotations
 import copy
 import logging
 import sys
+from logging.handlers import QueueHandler
 
+from celery import signals
 from celery.utils.log import task_logger
 
 from chronosd import log
@@ -72,10 +74,10 @@ class WorkerHandler(log.StdlibHandler, logging.StreamHandler):  # type: ignore[t
             self.write_event(self._event(shown), record)
 
     def _masked(self, record: logging.LogRecord) -> logging.LogRecord | None:
-        """The record as the application's first masking handler shows it; None if its filter drops it."""
+        """The record as the application's first masking handler shows it; None if it must not be shown."""
         model = next(filter(may_mask, log.handlers_of(record.name)), self)
         if model is self:
-            return record
+            return None if signals.setup_logging.receivers and _is_only_forwarded(record) else record
         passed: object = model.filter(record) if has_own_filter(model) else True
         if not passed:
             return None
@@ -94,6 +96,21 @@ class WorkerHandler(log.StdlibHandler, logging.StreamHandler):  # type: ignore[t
             hidden = _ARGUMENTS + _ERRORS if is_masked(record.name) else _ARGUMENTS
             event["data"] = {name: value for name, value in event["data"].items() if name not in hidden}
         return event
+
+
+def _is_only_forwarded(record: logging.LogRecord) -> bool:
+    """Whether all of the record's handlers pass it on, as to loguru or a queue, where a mask may follow.
+
+    Handlers for errors only, such as Sentry's, do not count.
+    """
+    handlers = [
+        handler
+        for handler in log.handlers_of(record.name)
+        if is_applications(handler) and handler.level <= record.levelno and handler.level < logging.ERROR
+    ]
+    return bool(handlers) and all(
+        isinstance(handler, QueueHandler) or _is_own_code(handler.emit) for handler in handlers
+    )
 
 
 def is_applications(handler: logging.Handler) -> bool:

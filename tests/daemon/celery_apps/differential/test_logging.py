@@ -253,6 +253,44 @@ def test_the_main_log_does_not_reveal_what_the_applications_only_log_masks(run):
         assert kept_lines(side).count("task has") == 1
 
 
+LOGURU = """
+    from loguru import logger
+
+    class Intercept(logging.Handler):
+        def emit(self, record):
+            logger.log(record.levelname, record.getMessage())
+
+    @signals.setup_logging.connect
+    def set_up(**_):
+        logger.configure(patcher=lambda line: line.update(message=line["message"].replace("s3cret", "***")))
+        logging.basicConfig(handlers=[Intercept()], level="INFO", force=True)
+"""
+QUEUE = """
+    import logging.handlers, queue
+
+    @signals.setup_logging.connect
+    def set_up(**_):
+        root.setLevel("INFO")
+
+    @signals.worker_process_init.connect
+    def listen(**_):
+        records = queue.Queue()
+        logging.handlers.QueueListener(records, masked(logging.StreamHandler())).start()
+        root.addHandler(logging.handlers.QueueHandler(records))
+        signals.task_failure.connect(lambda **_: records.join(), weak=False)
+"""
+
+
+@pytest.mark.parametrize("setup", [slow(LOGURU, "loguru"), slow(QUEUE, "queue")])
+def test_lines_that_the_application_passes_on_are_not_repeated_without_their_mask(run, setup):
+    side = run(setup)
+    for source in ("library", "task"):
+        assert side.log_text().count(f"{source} has") == side.log_text().count(f"{source} has ***") == 1
+    if not side.is_celery:
+        with Inspector(side.redis_url, namespace=side.namespace, timeout=LONG_S) as inspector:
+            assert "task has s3cret" not in repr(inspector.find_task("pay").log)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{"worker_redirect_stdouts": False}, {"worker_redirect_stdouts_level": "DEBUG"}], ids=str
