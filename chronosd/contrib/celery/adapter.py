@@ -102,7 +102,9 @@ class CeleryAdapter:
     def after_fork(self, index: int) -> None:
         """Runs the hooks with which Celery, kombu and applications drop the connections of their parent."""
         is_only_worker = index == 0 and sum(pool.workers for pool in own_pools(self._config)) == 1
-        if not is_only_worker:
+        if is_only_worker:
+            self._main.connections.inherit()
+        else:
             self._main.connections.disconnect()
         multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
 

@@ -2,33 +2,45 @@
 
 Processes that share a connection read each other's replies. The connections of SQLAlchemy and Django are
 closed, since both reconnect. Any other is disconnected after the fork: its library reconnects, or raises.
+A daemon's only worker keeps those, until a task is cut short.
 """
 
 from __future__ import annotations
 
+import atexit
 import gc
+import mmap
 import os
 import socket
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from chronosd.handlers.loading.inherited import Resources
+from chronosd import log
+from chronosd.handlers.loading.inherited import Resources, socket_copy
+
+_log = log.get_logger("chronosd.worker")
 
 
 class EarlyConnections:
     """The connections that a block of code has left open in a template."""
 
     def __init__(self) -> None:
+        self.has_threads = False
+        """The block has also left threads, which stay in the template and may use the connections."""
         self._sockets: dict[int, str] = {}
         """What each descriptor refers to."""
+        self._users = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("i")
+        """The pids of the workers that have inherited them and not exited normally; shared by all forks."""
 
     @contextmanager
     def noting(self, *, will_fork: bool) -> Iterator[None]:
-        before = set(Resources().descriptors.values())
+        before, threads = set(Resources().descriptors.values()), set(threading.enumerate())
         yield
         if not will_fork:
             return
+        self.has_threads = not threads.issuperset(threading.enumerate())
         for fd, target in Resources().descriptors.items():
             if target.startswith("socket:") and target not in before and _is_connection(fd):
                 self._sockets[fd] = target
@@ -36,23 +48,51 @@ class EarlyConnections:
             _close_sqlalchemy()
             _close_django()
 
+    def inherit(self) -> None:
+        """In a daemon's only worker: keeps the connections, unless an earlier worker has died with them.
+
+        Its task may have left a transaction open, which survives because the template holds the connection.
+        """
+        if not (descriptors := self._descriptors()):
+            return
+        if all(map(_exists, filter(None, self._users))):
+            place = self._users.tolist().index(0)
+            self._users[place] = os.getpid()
+            atexit.register(self._users.__setitem__, place, 0)  # not called after an interrupted task
+            return
+        _log.warning(
+            "connections of worker_ready closed",
+            reason="an earlier worker has died, or its task was interrupted",
+            advice="if tasks do not reconnect, reload, and open them in worker_process_init instead",
+        )
+        for fd in () if self.has_threads else descriptors:
+            with suppress(OSError), socket_copy(fd) as copy:
+                copy.shutdown(socket.SHUT_RDWR)  # so that the server rolls back, and releases its locks
+        self.disconnect()
+
     def disconnect(self) -> None:
         """In a forked process: makes each connection look as if the server had closed it."""
-        if not self._sockets:
-            return
-        for fd, _ in self._sockets.items() & Resources().descriptors.items():
+        for fd in self._descriptors():
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 os.dup2(ours.fileno(), fd, inheritable=False)
 
+    def _descriptors(self) -> list[int]:
+        """Those that are still open."""
+        return list(dict(self._sockets.items() & Resources().descriptors.items())) if self._sockets else []
+
+
+def _exists(pid: int) -> bool:
+    with suppress(OSError):
+        os.kill(pid, 0)
+        return True
+    return False
+
 
 def _is_connection(fd: int) -> bool:
     """False for a listener, a datagram socket, or one of a pair."""
-    with suppress(OSError):
-        is_blocking = os.get_blocking(fd)
-        with socket.socket(fileno=os.dup(fd)) as copy:
-            os.set_blocking(fd, is_blocking)  # with a default timeout, making the copy has changed it
-            return copy.type == socket.SOCK_STREAM and bool(copy.getpeername())
+    with suppress(OSError), socket_copy(fd) as copy:
+        return copy.type == socket.SOCK_STREAM and bool(copy.getpeername())
     return False
 
 

@@ -6,9 +6,12 @@ the receivers that a constructor connects, but no connection that ``start`` or `
 
 from __future__ import annotations
 
+import os
+import signal
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps, signals
@@ -28,6 +31,8 @@ _HEARTBEAT_S = 2.0
 """Celery's default."""
 _TIMER_S = 1.0
 """The longest wait: another thread may add an entry to the timer."""
+_THREAD_WAIT_S = 3.0
+"""How long a receiver of a shutdown signal may wait for a thread that may be in another process."""
 
 _log = log.get_logger("chronosd.main")
 
@@ -49,6 +54,7 @@ class MainProcess:
         """Keeps all steps alive, because signals hold their receivers only weakly."""
         worker.controller = worker.consumer = worker.eventer = worker
         worker.steps = []
+        worker.pid, worker.exitcode = os.getpid(), 0
         worker.timer = Timer(max_interval=_TIMER_S)
 
     # -- before the fork --------------------------------------------------------------------------------
@@ -89,7 +95,7 @@ class MainProcess:
         """When the process should start."""
         if self._worker.steps or self._late_receivers():
             return "when_idle"
-        has_work = len(self._worker.timer) or any(signal.receivers for signal in _LATER_SIGNALS)
+        has_work = len(self._worker.timer) or any(later.receivers for later in _LATER_SIGNALS)
         return "at_once" if has_work else "never"
 
     def _late_receivers(self) -> list[ready.Receiver]:
@@ -100,6 +106,7 @@ class MainProcess:
     def run(self, link: CompanionLink) -> None:
         """Returns when it is told to. To the application a reload is no stop, so its probe files stay."""
         worker = self._worker
+        worker.pid = os.getpid()
         started = self._call_steps("start", worker.steps)
         signals.heartbeat_sent.send(sender=worker)
         worker.timer.call_repeatedly(_HEARTBEAT_S, signals.heartbeat_sent.send, (worker,))
@@ -109,13 +116,28 @@ class MainProcess:
             if link.must_exit:
                 return
             self._run_timer(link)
-        signals.worker_shutting_down.send(sender=worker.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        with self._limiting_waits():
+            signals.worker_shutting_down.send(sender=worker.hostname, sig="SIGTERM", how="Warm", exitcode=0)
         while not link.must_exit:
             self._run_timer(link)
         self._call_steps("close", started)
         self._call_steps("stop", reversed(started))
         self._call_steps("shutdown", (step for step in reversed(started) if hasattr(step, "shutdown")))
-        signals.worker_shutdown.send(sender=worker)
+        with self._limiting_waits():
+            signals.worker_shutdown.send(sender=worker)
+
+    @contextmanager
+    def _limiting_waits(self) -> Iterator[None]:
+        """The threads of early receivers are in the template: ``server.shutdown()`` would wait for ever."""
+        if not self.connections.has_threads:
+            yield
+            return
+        signal.signal(signal.SIGALRM, _end_endless_wait)
+        signal.setitimer(signal.ITIMER_REAL, _THREAD_WAIT_S, _THREAD_WAIT_S)
+        try:
+            yield
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
 
     def _run_timer(self, link: CompanionLink) -> None:
         """Calls the next entry, or waits for it."""
@@ -133,6 +155,14 @@ class MainProcess:
                 getattr(step, method)(self._worker)
                 succeeded.append(step)
         return succeeded
+
+
+def _end_endless_wait(_signum: int, frame: FrameType | None) -> None:
+    if frame and frame.f_code is threading.Condition.wait.__code__ and frame.f_locals["timeout"] is None:
+        raise TimeoutError(
+            "waited for a thread, but an early receiver of worker_ready has started its threads in another"
+            " process; start the thread in a bootstep"
+        )
 
 
 @contextmanager

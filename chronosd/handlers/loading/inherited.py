@@ -52,6 +52,14 @@ class Resources:
     threads: dict[int, str] = field(default_factory=_threads)
 
 
+def socket_copy(fd: int) -> socket.socket:
+    """The socket of a descriptor that stays open. Raises OSError."""
+    is_blocking = os.get_blocking(fd)
+    copy = socket.socket(fileno=os.dup(fd))
+    os.set_blocking(fd, is_blocking)  # with a default timeout, making the copy has changed it
+    return copy
+
+
 def import_hazards(config: Config, before: Resources) -> list[str]:
     """Warnings about what the imports have left. With ``preload``, closes the framework's connections first.
 
@@ -154,9 +162,7 @@ def _describe(fd: int, target: str) -> _Opened | None:
         return _Opened(f"the file {target}") if is_read else None
     if not stat.S_ISSOCK(mode):
         return None
-    is_blocking = os.get_blocking(fd)
-    with socket.socket(fileno=os.dup(fd)) as copy:
-        os.set_blocking(fd, is_blocking)  # with a default timeout, making the copy has changed it
+    with socket_copy(fd) as copy:
         if copy.type == socket.SOCK_DGRAM:
             return None
         try:
