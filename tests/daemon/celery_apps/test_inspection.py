@@ -2,13 +2,17 @@
 
 import signal
 import socket
+import time
 from collections import Counter
+from itertools import count
 
 import pytest
 
 from chronosd import State
 from chronosd.broker.embedded.server import EmbeddedServer
+from chronosd.broker.keys import Namespace
 from tests.support.manual.documents import acl_rules
+from tests.support.servers.cluster import Cluster
 from tests.support.servers.monitor import Monitor
 from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
@@ -152,6 +156,19 @@ def test_on_a_cluster(project, cluster, redis_url):
     assert (
         project(redis_url=cluster.url, backend_url=redis_url, workers=1).start().script(EVERYTHING) == ANSWERS
     )
+
+
+@pytest.mark.slow
+def test_a_daemon_whose_record_is_on_a_dead_node_is_an_error_and_not_missing(project, tmp_path, redis_url):
+    with Cluster(tmp_path, extra_args=["--cluster-require-full-coverage", "no"]) as cluster:
+        one = project(redis_url=cluster.url, backend_url=redis_url, workers=1)
+        keys = Namespace(one.namespace, is_cluster=True)
+        index, probed = cluster.primary_of(keys.daemons), cluster.primary_of(keys.queues)
+        dead = next(node for node in reversed(cluster.primaries) if node not in (index, probed))
+        name = next(name for n in count() if cluster.primary_of(keys.daemon(name := f"h:{n}:0")) == dead)
+        index.redis.zadd(keys.daemons, {f"{name} 30000": time.time() + 3600})
+        dead.server.kill()
+        assert one.script("found = error_of(app.control.ping)").startswith("OperationalError")
 
 
 @pytest.mark.slow
