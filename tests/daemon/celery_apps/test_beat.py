@@ -202,6 +202,7 @@ def test_a_burst_has_no_beat_and_a_reload_can_switch_it_off(hosts_with):
     ("more", "code", "text"),
     [
         ("", 0, "all daemons whose application is named 'shop'"),
+        ("app.main = None", 0, "all daemons whose application has no name"),
         ("import redbeat", 0, "redbeat.RedBeatScheduler"),
         ("app.conf.beat_scheduler = 'absent:Scheduler'", 78, "cannot be used: ModuleNotFoundError"),
     ],

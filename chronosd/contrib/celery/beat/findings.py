@@ -42,10 +42,8 @@ def warnings(app: Celery, config: Config) -> Iterator[str]:
 def meaning(app: Celery, config: Config) -> Iterator[str]:
     """Who sends the periodic tasks, if there seem to be any."""
     if config.beat:
-        yield (
-            f"of all daemons whose application is named {app.main!r}, one at a time runs beat, with"
-            f" {app.conf.beat_scheduler}"
-        )
+        name = f"is named {app.main!r}" if app.main else "has no name"
+        yield f"of all daemons whose application {name}, one runs beat, with {app.conf.beat_scheduler}"
     elif app.conf.beat_schedule or _SCHEDULERS.keys() & sys.modules.keys():
         yield "periodic tasks need `beat: true` or a separate `celery beat`"
 
