@@ -1,8 +1,8 @@
 """Keeps workers from sharing the connections that ``worker_ready`` opens before the fork: see ``ready``.
 
-Processes that share a connection read each other's replies. The connections of SQLAlchemy and Django are
-closed, since both reconnect. Any other is disconnected after the fork: its library reconnects, or raises.
-A daemon's only worker keeps those, until a task is cut short.
+Processes that share a connection read each other's replies. SQLAlchemy's connections are closed, since it
+reconnects, and the template closes Django's in any case. Any other is disconnected after the fork: its
+library reconnects, or raises. A daemon's only worker keeps those, until a task is cut short.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ class EarlyConnections:
                 self._sockets[fd] = target
         if self._sockets:
             _close_sqlalchemy()
-            _close_django()
 
     def inherit(self) -> None:
         """In a daemon's only worker: keeps the connections, unless an earlier worker has died with them.
@@ -105,12 +104,3 @@ def _close_sqlalchemy() -> None:
         for engine in engines:
             if engine.name != "sqlite":  # its database may be in memory
                 engine.dispose()
-
-
-def _close_django() -> None:
-    database = sys.modules.get("django.db")
-    if database is not None and sys.modules["django.conf"].settings.configured:
-        for connection in database.connections.all():
-            connection.close()
-            if hasattr(connection, "close_pool"):
-                connection.close_pool()
