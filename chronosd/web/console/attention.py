@@ -18,7 +18,7 @@ from chronosd.wording import counted, shortened
 
 _OF_SETTINGS = {"chronos-go", "consumers-left", "far-future"}
 """Warnings that are the same every day."""
-_QUOTING_ERRORS = {"beat-failed", "behind", "outbox-failed"}
+_QUOTING_ERRORS = {"beat-failed", "behind", "main-process-failed", "outbox-failed"}
 """Findings that name no task or kind, but may quote an error of the application."""
 _STEP_S = 60
 """The start of the last 24 hours is rounded to this, so that the page does not change with every request."""

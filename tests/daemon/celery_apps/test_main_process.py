@@ -110,6 +110,19 @@ def test_a_receiver_that_exits_prevents_the_start(daemon):
 
 
 @pytest.mark.slow
+def test_doctor_reports_a_successor_that_fails_until_one_is_ready(daemon):
+    with daemon("os.path.exists('expired') and sys.exit('no licence')") as one:
+        first = ready_main(one.start())
+        (one.directory / "expired").touch()
+        one.redeploy()
+        wait_until(lambda: one.ask("status")["main_process"]["error"])
+        assert "no licence" in one.run_command("doctor").stdout
+        (one.directory / "expired").unlink()
+        ready_main(one, other_than=first)
+        assert "no licence" not in one.run_command("doctor").stdout
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGQUIT])
 def test_a_hanging_receiver_does_not_prevent_a_stop(daemon, signum):
     with daemon("wait_for_file('never')", kill_grace="1s") as one:
