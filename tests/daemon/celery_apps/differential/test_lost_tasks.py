@@ -18,7 +18,6 @@ def record(self, *_):
 """
 
 
-@slow(in_gate=True)
 def test_a_task_runs_to_its_end_when_its_host_loses_the_broker(deploy, proxy, redis_url):
     leases = {"recover_min_idle": "2s", "heartbeat_interval": "200ms", "recover_interval": "200ms"}
     cut_off = deploy(HOLDS, redis_url=proxy.url, backend_url=redis_url, **leases).start()
