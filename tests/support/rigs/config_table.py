@@ -183,6 +183,7 @@ KEYS: dict[str, Key] = {
     "janitor.interval": duration("1m", "0"),
     "janitor.archived_retention": duration("90d"),
     "janitor.max_archived": Key("0", ("many", "null", "1.5", *TEXTLESS), ("-1",), ("1000000001",)),
+    "janitor.max_memory": size("0", (), ("2000TiB",)),
     "janitor.max_completed": Key("10000", ("many", "null", "1.5", *TEXTLESS), ("-1",), ("1000000001",)),
     "http.listen": text("127.0.0.1:9980", "null", "localhost", "':'", "h:70000", "h:x", "'http://h:80'"),
     "http.console": flag("null"),
