@@ -17,6 +17,7 @@ import orjson
 
 from chronosd.errors import MessageError
 from chronosd.task import State
+from chronosd.values.opaque import library_retries
 from chronosd.values.payload import go_escapes
 
 DEFAULT_MAX_RETRY: Final = 25
@@ -78,6 +79,11 @@ class Message:
     """The JSON of the result."""
     workflow: dict[str, Any] = field(default_factory=dict)
     """Chain and group fields as they were read; empty for a task of its own."""
+
+    @property
+    def all_retries(self) -> int:
+        """``retried``, and the retries that an adapter's library has made."""
+        return self.retried + library_retries(self.payload)
 
 
 def decode(raw: bytes | int) -> Message:

@@ -58,7 +58,8 @@ def _sleeper(listed: ListedTask, fields: Mapping[str, bytes]) -> Sleeper:
     msg = encode(Message(listed.id, listed.kind, listed.queue, b"{}"), State.RETRY)
     scores = {State.RETRY: listed.at or 0.0}
     task = TaskDetails.of(listed.queue, listed.id, {**fields, Field.MSG: msg}, scores, None)
-    return Sleeper(_in_words(task), waiting_since(task, fields), ends_at(task))
+    waits_for = "its next poll" if listed.is_adapted else _in_words(task)
+    return Sleeper(waits_for, waiting_since(task, fields), ends_at(task))
 
 
 def waiting_since(task: TaskDetails, fields: Mapping[str, bytes]) -> float | None:

@@ -2,16 +2,22 @@
 
 It is the last key of the payload, and only an adapter reads it. The other keys describe the call for people.
 Listings and notifications leave it out, because it has the arguments that the application wants hidden.
+
+If the library has retried the task, the first key of the payload says how often. The message's own count,
+``retried``, stays at zero: an adapter takes it for the number of lost workers.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 OPAQUE = "chronosd:opaque"
+RETRIES = "chronosd:retries"
 
 _KEY = f',"{OPAQUE}":'
 """No JSON string contains it, because the quotes would be escaped."""
+_COUNT = re.compile(rf'\{{"{RETRIES}":(\d{{1,18}}),'.encode())
 
 
 def has_opaque(payload: bytes) -> bool:
@@ -19,13 +25,20 @@ def has_opaque(payload: bytes) -> bool:
     return _KEY.encode() in payload
 
 
+def library_retries(payload: bytes) -> int:
+    """How often the library has retried the task. The beginning of the encoded arguments suffices."""
+    found = _COUNT.match(payload)
+    return int(found[1]) if found else 0
+
+
 def without_opaque(args: Any) -> Any:
     """Decoded arguments, as they are shown."""
     if isinstance(args, dict) and OPAQUE in args:
-        return {name: value for name, value in args.items() if name != OPAQUE}
+        return {name: value for name, value in args.items() if name not in (OPAQUE, RETRIES)}
     return args
 
 
 def before_opaque(start: str) -> str:
     """The beginning of encoded arguments, as it is shown."""
-    return start.partition(_KEY)[0]
+    shown = start.partition(_KEY)[0]
+    return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

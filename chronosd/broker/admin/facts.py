@@ -43,7 +43,7 @@ from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import MessageError
 from chronosd.headers import decode as decode_headers
 from chronosd.task import State
-from chronosd.values.opaque import before_opaque, without_opaque
+from chronosd.values.opaque import before_opaque, has_opaque, library_retries, without_opaque
 from chronosd.values.payload import decode_args
 from chronosd.wording import json_text
 
@@ -101,7 +101,7 @@ class ListedTask:
     problem: str = ""
     """Why it cannot be shown in full, or cannot run; empty if there is no problem."""
     is_sleeping: bool = False
-    """It waits in the state retry because of `Task.sleep`, and not after an error."""
+    """It waits in the state retry because of `Task.sleep` or Celery's polling, and not after an error."""
     args_start: str = ""
     """In a brief listing: the beginning of long arguments, as JSON. Otherwise empty."""
     in_workflow: bool = False
@@ -113,6 +113,8 @@ class ListedTask:
     decision: Decision | None = None
     """Why a bulk rerun leaves this dead letter out: ``cancelled``, ``handled``, ``diverged`` or
     ``compensated``."""
+    is_adapted: bool = False
+    """It is a Celery task: ``retried`` includes Celery's retries, which ``max_retry`` does not limit."""
 
     @property
     def args_text(self) -> str:
@@ -473,7 +475,8 @@ def described(task: ListedTask, msg: Raw | None) -> ListedTask:
         task,
         kind=message.kind,
         args=args,
-        retried=message.retried,
+        retried=message.all_retries,
+        is_adapted=has_opaque(message.payload),
         max_retry=message.max_retry,
         last_err=message.last_err,
         is_sleeping=task.state is State.RETRY and not message.last_err,
@@ -515,10 +518,17 @@ def _of_parts(task: ListedTask, head: bytes, payload: bytes, length: int, tail: 
     if not is_cut:
         return found
     try:
-        start = a2b_base64(payload, strict_mode=True).decode("utf-8", "ignore")
+        start = a2b_base64(payload, strict_mode=True)
     except ValueError:
         return None
-    return replace(found, args=None, args_start=before_opaque(start))
+    retries = library_retries(start)
+    return replace(
+        found,
+        args=None,
+        args_start=before_opaque(start.decode("utf-8", "ignore")),
+        retried=found.retried + retries,
+        is_adapted=retries > 0 or has_opaque(start),
+    )
 
 
 def seconds(value: Any, per_second: int) -> float | None:

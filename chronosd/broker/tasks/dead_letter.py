@@ -39,6 +39,7 @@ from chronosd.broker.tasks.finish import (
 from chronosd.broker.tasks.options import NO_OPTIONS, Declared, TaskOptions
 from chronosd.errors import MessageError
 from chronosd.task import State
+from chronosd.values.opaque import library_retries, without_opaque
 from chronosd.values.payload import decode_args, go_escapes
 from chronosd.wording import printable
 
@@ -177,7 +178,7 @@ class DeadLetters:
             "kind": printable(kind),
             "queue": queue.name,
             "error": printable(error),
-            "retried": retried,
+            "retried": retried + library_retries(payload),
             "crashes": crashes,
             "died_at": round(time.time(), 3),
             "args": _embedded(payload),
@@ -195,9 +196,7 @@ class DeadLetters:
 
 def _embedded(payload: bytes) -> orjson.Fragment | None:
     """The arguments of a dead letter, unless they would keep its description from being read."""
-    from pydantic_core import from_json  # clients import this module, and few need these two
-
-    from chronosd.values.opaque import without_opaque
+    from pydantic_core import from_json  # clients import this module, and few need it
 
     if len(payload) > MAX_ARGS_BYTES:
         return None

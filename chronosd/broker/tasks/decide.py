@@ -239,7 +239,7 @@ def _charge(
 
 def attempt_number(row: PendingEntry, message: Message) -> int:
     """The number of the attempt that has ended, from 1."""
-    return message.retried + number(row.free_starts) + 1
+    return message.all_retries + number(row.free_starts) + 1
 
 
 def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:

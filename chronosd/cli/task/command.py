@@ -234,12 +234,13 @@ def _cells(listed: ListedTask, options: Sequence[str]) -> dict[str, object]:
         error = f"({listed.decision}) {error}"
     if listed.is_sleeping and not error and not sys.stdout.isatty():
         error = "(sleeping)"  # scripts look for it
+    limit = "" if listed.is_adapted else f"/{listed.max_retry}"
     return {
         "QUEUE": listed.queue,
         "ID": pastable(listed.id),
         "KIND": listed.kind or "-",
         "STATE": "waiting" if listed.is_sleeping else listed.state.label,
-        "RETRIED": f"{listed.retried}/{listed.max_retry}" if listed.kind else "-",
+        "RETRIED": f"{listed.retried}{limit}" if listed.kind else "-",
         _WHEN[listed.state]: _from_now(listed.at),
         "ENQUEUED": _from_now(listed.enqueued_at),
         "STARTED": _from_now(listed.started_at),

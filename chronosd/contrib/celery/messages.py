@@ -3,7 +3,7 @@
     {"args": "(2, 3)", "kwargs": "{}", "chronosd:opaque": "the message, in kombu's JSON"}
 
 The first two are Celery's ``argsrepr`` and ``kwargsrepr``. The producer never decodes the body, so no
-serializer, signature or number is changed on the way.
+serializer, signature or number is changed on the way. See also :mod:`chronosd.values.opaque`.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from kombu.utils import json
 
 from chronosd.broker.tasks.options import check_name
 from chronosd.errors import InvalidTask
-from chronosd.values.opaque import OPAQUE
+from chronosd.values.opaque import OPAQUE, RETRIES
 
 
-def payload_of(message: Mapping[str, Any]) -> dict[str, str]:
+def payload_of(message: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments of the task for a message of kombu's virtual channel, whose body is base64."""
     headers = message["headers"]
-    return {
+    call = {
         "args": _valid_text(headers.get("argsrepr", "(...)")),
         "kwargs": _valid_text(headers.get("kwargsrepr", "{...}")),
         OPAQUE: json.dumps(message),
     }
+    retries = headers.get("retries")
+    return {RETRIES: retries, **call} if type(retries) is int and 0 < retries < 10**18 else call
 
 
 def _valid_text(shown: object) -> str:
@@ -52,7 +54,8 @@ def message_of(payload: Mapping[str, str], accept: Collection[str], *, is_redeli
 def task_ids(celery_id: str) -> tuple[str, ...]:
     """The ids to try for a message, in order; none if a task cannot have Celery's id.
 
-    Celery's ids are not unique: a retry or a replacement is sent while its predecessor is still active.
+    Celery's ids are not unique: a retry or a replacement is sent while its predecessor is still active. A
+    retry then takes over that task, and its id: see :mod:`chronosd.contrib.celery.retries`.
     """
     try:
         check_name("task_id", f"{celery_id}+2")

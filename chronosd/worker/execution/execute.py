@@ -51,6 +51,7 @@ from chronosd.handlers.outcome import (
     Outcome,
     Postponed,
     Rejected,
+    Reported,
     Sleeping,
     Succeeded,
     describe,
@@ -345,6 +346,8 @@ class Executor:
     def _of_value(self, run: Run, value: Any) -> Outcome:
         """The outcome of a returned value. A value that is neither kept nor passed on need not be JSON; only
         the first such value of each kind is encoded, to warn if it is not."""
+        if run.adapted and isinstance(value, Reported):
+            return value
         message = run.message
         # an awaitable means a missing await, for which `_of_result` rejects the task
         if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
@@ -403,7 +406,7 @@ class Executor:
             self._unstarted(run)
             return
         # A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels.
-        stands = isinstance(outcome, Succeeded | Sleeping) or outcome is CLEANS_UP
+        stands = isinstance(outcome, Succeeded | Sleeping | Reported) or outcome is CLEANS_UP
         if not stands and run.cancelled is Cancelled.REQUEST and not (run.adapted and run.adapted.stopped):
             outcome = CANCELLED  # even if the handler asked for a retry
         self._finished(run, None if run.dropped else outcome)

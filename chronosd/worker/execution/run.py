@@ -112,7 +112,7 @@ class Run:
     @property
     def attempt(self) -> int:
         """The attempt's number, from 1."""
-        return self.message.retried + self.free_starts + 1
+        return self.message.all_retries + self.free_starts + 1
 
     @property
     def cancelled_by(self) -> Cancelled | None:
