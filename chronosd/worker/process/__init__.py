@@ -8,7 +8,7 @@
     preload       prepares a template process, and resets the workers that it forks
     lifecycle     the lifespan, the gate and the drain
     orders        the supervisor's orders to a worker
-    directory     warns if a task changes the working directory
+    shared_state  warns if a task changes the working directory, or draws with pyplot
     relay         enqueues the tasks in the application's outbox
     publication   publishes the worker's kinds for producers
     exit_hooks    ends the process as the interpreter would

@@ -1,0 +1,95 @@
+"""Warns if a task uses state that all tasks of a worker share: the working directory, or pyplot's figures."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection
+
+from chronosd import log
+from chronosd.worker.execution.run import Run
+
+_log = log.get_logger("chronosd.worker")
+
+_MAX_KINDS = 10
+
+
+class SharedStateCheck:
+    """Runs at an interval, so it costs a task nothing, and misses a change that is undone in between."""
+
+    def __init__(self) -> None:
+        self._check_directory = _DirectoryCheck()
+        self._check_pyplot = _PyplotCheck()
+
+    def __call__(self, running: Collection[Run]) -> None:
+        """Logs each warning at most once."""
+        self._check_directory()
+        self._check_pyplot(running)
+
+
+class _DirectoryCheck:
+    """Compares the working directory with the one at its creation."""
+
+    def __init__(self) -> None:
+        self._path = _path()
+        self._identity = _identity()
+        self._has_warned = False
+
+    def __call__(self) -> None:
+        """A deployment that renames or deletes the directory changes only its path."""
+        if self._has_warned or (path := _path()) == self._path:
+            return
+        self._path = path
+        if _identity() != self._identity:  # only now: on a network file system, stat may block the loop
+            self._has_warned = True
+            _log.warning(
+                "working directory changed for all tasks of this worker",
+                directory=path or "(deleted)",
+                advice="use absolute paths or cwd= instead of chdir, or a pool with concurrency: 1",
+            )
+
+
+def _path() -> str:
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+def _identity() -> tuple[int, int] | None:
+    try:
+        status = os.stat(".")
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+class _PyplotCheck:
+    """Looks for a new open figure while sync handlers run.
+
+    An import proves nothing: pandas and seaborn import pyplot even if they draw on the caller's own figure.
+    """
+
+    def __init__(self) -> None:
+        self._figures = _open_figures()
+        self._has_warned = False
+
+    def __call__(self, running: Collection[Run]) -> None:
+        if self._has_warned:
+            return
+        known, self._figures = self._figures, _open_figures()
+        if self._figures - known and (kinds := {run.message.kind for run in running if run.thread}):
+            self._has_warned = True
+            _log.warning(
+                "a task draws with pyplot, which is not thread-safe: concurrent tasks can mix their charts",
+                running=sorted(kinds)[:_MAX_KINDS],
+                advice="use matplotlib.figure.Figure, a lock, or a pool with concurrency: 1",
+            )
+
+
+def _open_figures() -> set[int]:
+    pyplot = sys.modules.get("matplotlib.pyplot")
+    try:
+        return set() if pyplot is None else set(pyplot.get_fignums())
+    except Exception:  # a thread is still importing the module, or the application has replaced it
+        return set()
