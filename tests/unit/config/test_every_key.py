@@ -99,6 +99,7 @@ def test_the_manual_has_every_key_with_its_default() -> None:
         "handlers: {'email:welcome': 'myapp.tasks:welcome'}\n"
         "schedules: {nightly: {kind: 'report:build', cron: '0 3 * * *'}}\n"
         "on_dead_letter: {kind: 'alert:dead'}\n"
+        "history: {}\n"
         "http: {listen: '127.0.0.1:9980', proxy: {user_header: X-Forwarded-User}}\n"
     )
     examples = {"low": "mail", "job": "email:welcome", "tick": "nightly"}
