@@ -25,6 +25,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach Redis, or Redis refuses writes"
           description: "No new tasks start. `chronosd status` says why. The daemon continues by itself when Redis works again."
 
+      - alert: ChronosRedisFilling
+        expr: max by (job) (chronos_redis_memory_ratio) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Redis uses {{ $value | humanizePercentage }} of its memory"
+          description: "A full server refuses new tasks. `chronosd doctor` has the remedies."
+
       - alert: ChronosSupervisorStuck
         expr: chronos_loop_age_seconds{loop="supervisor"} > 10
         for: 30s
@@ -40,6 +48,19 @@ groups:
         annotations:
           summary: "The loop {{ $labels.loop }} of {{ $labels.instance }} makes no progress"
           description: Delayed tasks may not start, or another host may recover tasks that still run here. The log says why.
+
+      - alert: ChronosTasksFailing
+        # It does not wait for dead letters: by default, a task is retried for days.
+        expr: |
+          sum by (job, queue, kind) (increase(chronos_tasks_processed_total{outcome=~"retried|crashed|archived|discarded"}[10m])) >= 5
+          unless
+          sum by (job, queue, kind) (increase(chronos_tasks_processed_total{outcome=~"retried|crashed|archived|discarded"}[10m]))
+            <= sum by (job, queue, kind) (increase(chronos_tasks_processed_total{outcome="succeeded"}[10m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most attempts of kind {{ $labels.kind }} in queue {{ $labels.queue }} fail"
+          description: "`chronosd task errors {{ $labels.queue }}` shows the errors, and the commands that run the retries now."
 
       - alert: ChronosDeadLetters
         # Silent while parents have handled all new failures of the queue, which is known within a minute.
@@ -195,7 +216,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }} has too many dead letters; the oldest were deleted"
-          description: Run or delete the dead letters sooner, or raise janitor.max_archived.
+          description: Run or delete the dead letters sooner, or raise janitor.max_archived or janitor.max_memory.
 
       - alert: ChronosBeatDown
         expr: chronos_beat_up == 0

@@ -119,6 +119,7 @@ OUTBOX_REFUSED = "chronos_outbox_refused_rows"
 OUTBOX_UP = "chronos_outbox_up"
 BEAT_UP = "chronos_beat_up"
 REDIS_UP = "chronos_redis_up"
+REDIS_MEMORY = "chronos_redis_memory_ratio"
 
 FAMILIES: Sequence[Family] = (
     Family(PROCESSED, "counter", ("queue", "kind", "outcome"), "Finished attempts, by outcome."),
@@ -166,7 +167,7 @@ FAMILIES: Sequence[Family] = (
         TRIMMED,
         "counter",
         ("queue", "state"),
-        "Archived and completed tasks deleted because there were too many.",
+        "Archived and completed tasks deleted because they were too many or too large.",
     ),
     Family(
         DEAD_LETTERS,
@@ -181,5 +182,8 @@ FAMILIES: Sequence[Family] = (
     Family(OUTBOX_UP, "gauge", (), "1 if the last check of the outbox succeeded, within five minutes."),
     Family(BEAT_UP, "gauge", (), "1 if Celery's beat has a leader, and does not fail in this daemon."),
     Family(REDIS_UP, "gauge", (), "1 while Redis responds and accepts writes."),
+    Family(
+        REDIS_MEMORY, "gauge", (), "Used share of the fullest server's maxmemory, or of its machine's memory."
+    ),
 )
 """In the order in which they are served."""

@@ -62,8 +62,10 @@ class Janitor:
         self._trim_every_s = limits.interval
         self._clock = clock
         self._trim_at = self._log_at = clock()
+        self._deleted = 0
+        """All tasks deleted for a limit."""
         self._unlogged: dict[tuple[str, str], int] = {}
-        """Tasks deleted for a count limit since the last log line, by queue and state."""
+        """Tasks deleted for a limit since the last log line, by queue and state."""
         self._sets: list[_Set] = []
         for queue in queues:
             self._sets.append((queue, State.ARCHIVED, limits.archived_retention or None, limits.max_archived))
@@ -101,6 +103,13 @@ class Janitor:
             self._trim_at = began_at + self._trim_every_s
         return PassResult(has_progress, 0.0 if sets else None, errors)
 
+    def trim_archived(self, queue: QueueKeys, keep: int, errors: dict[str, BrokerError]) -> Operation[bool]:
+        """Deletes a batch of the oldest dead letters beyond ``keep`` (not 0); False if it found none."""
+        before = self._deleted
+        yield from self._trim([(queue, State.ARCHIVED, None, keep)], errors)
+        self._log_trimmed()
+        return self._deleted > before
+
     def _trim(
         self, sets: Sequence[_Set], errors: dict[str, BrokerError]
     ) -> Operation[tuple[bool, list[_Set]]]:
@@ -119,6 +128,7 @@ class Janitor:
                     errors[queue.name] = error
                     continue
             if over:
+                self._deleted += over
                 self._totals.add(TRIMMED, queue.name, state.label, n=over)
                 key = (queue.name, state.label)
                 self._unlogged[key] = self._unlogged.get(key, 0) + over
@@ -129,8 +139,8 @@ class Janitor:
         return any(not isinstance(reply, BrokerError) for reply in replies), unfinished
 
     def _log_trimmed(self) -> None:
-        """Logs what was deleted for a count limit, which an operator may still have wanted; at most once in
-        an interval, for it may go on and on."""
+        """Logs what was deleted for a count or memory limit, which an operator may still have wanted; at most
+        once in an interval, for it may go on and on."""
         if self._unlogged and self._clock() >= self._log_at:
             self._log_at = self._clock() + self._trim_every_s
             for (name, label), count in self._unlogged.items():

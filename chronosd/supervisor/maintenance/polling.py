@@ -81,7 +81,9 @@ class PollingLease:
     def apply(self, config: Config) -> None:
         """From the next pass on, this configuration decides with which daemons the lease is shared."""
         self._queues = sorted(config.queues)
-        settings = (self._queues, config.forward_interval, config.janitor.model_dump(), self._is_in_process)
+        # without max_memory, the lease is also shared with daemons of 0.7, which do not know that key
+        janitor = config.janitor.model_dump(exclude=None if config.janitor.max_memory else {"max_memory"})
+        settings = (self._queues, config.forward_interval, janitor, self._is_in_process)
         digest = hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
         self.key = self._namespace.queue(self._queues[0]).poller(digest)
 

@@ -172,6 +172,11 @@ class Sleep:
         """Whether a queue sleeps, and has no task in any state."""
         return name in self._asleep and self._asleep[name].work.is_empty
 
+    def node_of(self, queue: QueueKeys) -> SyncRunner | None:
+        """The runner of the primary that has a queue; None if that is not known."""
+        runner = self._current_runner()
+        return None if runner is None else runner.node_of(queue.stream)
+
     def note_clock(self, server_ahead_s: float) -> None:
         """After a jump of the server's clock, work is due at other instants than it was."""
         if abs(server_ahead_s - self._server_ahead_s) > _JUMP_S:

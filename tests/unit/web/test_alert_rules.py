@@ -30,6 +30,9 @@ UP = {"chronos_redis_up": "1x400"}
 ARCHIVED = "chronos_tasks_processed_total queue=q kind=k outcome=archived"
 EXPIRED = "chronos_tasks_processed_total queue=q kind=k outcome=expired"
 SUCCEEDED = "chronos_tasks_processed_total queue=q kind=k outcome=succeeded"
+RETRIED = "chronos_tasks_processed_total queue=q kind=k outcome=retried"
+CRASHED = "chronos_tasks_processed_total queue=q kind=k outcome=crashed"
+POSTPONED = "chronos_tasks_processed_total queue=q kind=k outcome=postponed"
 DEAD = "chronos_queue_tasks queue=q state=archived"
 TRIMMED = "chronos_tasks_trimmed_total queue=q state="
 LETTERS = "chronos_dead_letters_total queue=q decision="
@@ -70,6 +73,7 @@ CASES = {
         ),
     ],
     "ChronosRedisDown": [steps("chronos_redis_up", 1, 0, 1, "instance=a")],
+    "ChronosRedisFilling": [steps("chronos_redis_memory_ratio", 0.75, 0.85, 1, "")],
     "ChronosSupervisorStuck": [
         steps("chronos_loop_age_seconds loop=supervisor", 1, 15, 1, "instance=a loop=supervisor")
     ],
@@ -79,6 +83,22 @@ CASES = {
             for loop in ("heartbeat", "forwarder", "queue_setup")
         ),
         Case("a loop that runs rarely", {"chronos_loop_age_seconds loop=janitor": "90x20"}, (20,)),
+    ],
+    "ChronosTasksFailing": [
+        Case(
+            "an outage from minute 20 to 40, beside a busier kind",
+            {
+                SUCCEEDED: "0+10x20 200x19 210+10x20",
+                RETRIED: "0x20 30+30x19 600x20",
+                SUCCEEDED.replace("kind=k", "kind=other"): "0+900x60",
+            },
+            *((20, 50), (26, 40), OF_KIND),
+        ),
+        Case("a kind that has never succeeded", {RETRIED: "_x10 10+10x20"}, (10,), (14,), OF_KIND),
+        Case("timeouts end workers", {CRASHED: "0x9 2+2x20", SUCCEEDED: "9x30"}, (9,), (15,), OF_KIND),
+        Case("a fifth fails", {RETRIED: "0+20x30", SUCCEEDED: "0+80x30"}, (30,)),
+        Case("one task fails a few times", {RETRIED: "0x9 1 2 3x20", SUCCEEDED: "0x30"}, (12, 15, 20)),
+        Case("tasks poll", {POSTPONED: "0+50x30", SUCCEEDED: "0+1x30"}, (30,)),
     ],
     "ChronosDeadLetters": [
         Case("a kind that has run before", {**UP, ARCHIVED: "0x29 1x30"}, (29, 41), (31, 38), OF_KIND),

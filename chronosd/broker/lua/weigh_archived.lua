@@ -1,0 +1,21 @@
+-- Purpose  Estimates the memory of a queue's dead letters, from an evenly spaced sample.
+-- KEYS     1 archived (zset)
+-- ARGV     1 task key prefix  2 the most tasks to read
+-- Returns  {the number of dead letters, their bytes}
+-- Note     MEMORY USAGE would need another permission. The estimate omits the allocator's rounding, so it is low.
+local set, prefix = KEYS[1], ARGV[1]
+local OVERHEAD = 150 -- of a key and a member of the set, beyond their names
+local count = redis.call('ZCARD', set)
+local samples, bytes = math.min(count, tonumber(ARGV[2])), 0
+if samples == 0 then return { 0, 0 } end
+
+for i = 1, samples do
+  local rank = math.floor((i - 0.5) * count / samples)
+  local id = redis.call('ZRANGE', set, rank, rank)[1]
+  local key = prefix .. id
+  bytes = bytes + OVERHEAD + #key + #id
+  for _, field in ipairs(redis.pcall('HKEYS', key)) do -- an error, for a key of another type, has no items
+    bytes = bytes + #field + redis.call('HSTRLEN', key, field)
+  end
+end
+return { count, math.floor(bytes / samples * count) }

@@ -1,0 +1,173 @@
+"""Warns while the server fills up, and applies ``janitor.max_memory``.
+
+Above that limit the oldest dead letters are deleted, but only where they are the cause:
+
+- If the server would exceed the limit even without them, all are kept.
+- They may always use a quarter of the limit. Otherwise a growing backlog would displace them one by one, and
+  fill the server all the same.
+
+On a cluster this applies to each node. Dead letters of queues that this daemon does not serve count as other
+data.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+
+from chronosd.broker.commands import Operation, send_each
+from chronosd.broker.keys import QueueKeys
+from chronosd.broker.tasks import sweep
+from chronosd.errors import BrokerError
+from chronosd.log import get_logger
+from chronosd.supervisor.maintenance.janitor import Janitor
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
+from chronosd.supervisor.maintenance.polling import STANDBY_S, IsStandby, no_standby
+from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
+
+log = get_logger("chronosd.supervisor")
+
+_LEVELS = (0.5, 0.8, 0.95)
+"""The shares of the server's capacity that are logged."""
+_FALL = 0.1
+"""A level is logged again only after the share has fallen this far below it."""
+_ALERT_SHARE = 0.8
+_RARELY_S = 60.0
+_LOG_AGAIN_S = 3600.0
+
+_KEPT_SHARE = 0.25
+_STEP_SHARE = 0.05
+"""The most that one pass deletes of a queue's dead letters: another daemon may be deleting too."""
+_SAMPLES, _MIN_SAMPLES = 200, 3
+"""How many dead letters are weighed on a node, and at least in each of its queues."""
+
+
+@dataclass(slots=True)
+class MemoryState:
+    """What is known of the server's memory. It outlasts a reload."""
+
+    share: float | None = None
+    """The used share of the fullest server's capacity; None if that is unknown."""
+    logged_levels: set[float] = field(default_factory=set)
+    logged_at: dict[str, float] = field(default_factory=dict)
+    """By message; monotonic."""
+
+
+class ServerMemory:
+    """One pass reads the memory of each server that has a queue, if any queue has changed.
+
+    Without changes it reads only while the supplied alert fires, once a minute, so that the alert can end.
+
+    Args:
+        limit: ``janitor.max_memory`` in bytes; 0 for none.
+        node_of: identifies the server of a queue; None if that is not known yet.
+    """
+
+    name = "server_memory"
+    action = "check the server's memory"
+    interval_s = 1.0
+
+    def __init__(
+        self,
+        queues: Sequence[QueueKeys],
+        limit: int,
+        janitor: Janitor,
+        state: MemoryState,
+        *,
+        node_of: Callable[[QueueKeys], Hashable],
+        is_unchanged: Sleeps = never,
+        is_standby: IsStandby = no_standby,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._queues = queues
+        self._limit = limit
+        self._janitor = janitor
+        self._state = state
+        self._node_of = node_of
+        self._is_unchanged = is_unchanged
+        self._is_standby = is_standby
+        self._clock = clock
+        self._read_at = -math.inf
+        self._is_forbidden = False
+
+    def run_once(self) -> Operation[PassResult]:
+        now = self._clock()
+        if not self._is_due(now):
+            return PassResult(next_in_s=idle_s(now))
+        nodes = self._by_node()
+        replies = yield [sweep.read_memory(queues[0]) for queues in nodes]
+        self._read_at = now
+        errors: dict[str, BrokerError] = {}
+        readings = list(succeeded(nodes, replies, errors, lambda queues: queues[0].name))
+        self._note([memory for _, memory in readings])
+        has_deleted = False
+        for queues, memory in readings:
+            if memory is not None and memory.used > self._limit > 0:
+                has_deleted |= yield from self._free(queues, memory.used, errors)
+        if has_deleted:
+            self._read_at = -math.inf
+        return PassResult(bool(readings), 0.0 if has_deleted else None, errors)
+
+    def _is_due(self, now: float) -> bool:
+        age_s = now - self._read_at
+        if all(self._is_unchanged(queue.name, self._read_at) for queue in self._queues):
+            return (self._state.share or 0.0) >= _ALERT_SHARE and age_s >= _RARELY_S
+        if self._is_forbidden:
+            return age_s >= _RARELY_S
+        return age_s >= STANDBY_S or not self._is_standby()
+
+    def _by_node(self) -> list[list[QueueKeys]]:
+        nodes: dict[Hashable, list[QueueKeys]] = {}
+        for queue in self._queues:
+            nodes.setdefault(self._node_of(queue) or queue.name, []).append(queue)
+        return list(nodes.values())
+
+    def _note(self, readings: Sequence[sweep.Memory | None]) -> None:
+        """Keeps the share for the gauge, and logs each level that it reaches."""
+        state = self._state
+        self._is_forbidden = bool(readings) and not any(readings)
+        if self._is_forbidden and self._limit:
+            self._warn("janitor.max_memory has no effect, because the server forbids INFO")
+        shares = [memory.used / memory.capacity for memory in readings if memory and memory.capacity]
+        state.share = share = max(shares, default=None)
+        if share is None:
+            return
+        reached = {level for level in _LEVELS if share >= level}
+        if reached - state.logged_levels:
+            log.warning(
+                "the server's memory is filling up; a full server refuses new tasks",
+                used=f"{share:.0%}",
+                advice="raise maxmemory or delete tasks; if they are dead letters, set janitor.max_memory",
+            )
+        state.logged_levels = reached | {level for level in state.logged_levels if share > level - _FALL}
+
+    def _free(
+        self, queues: Sequence[QueueKeys], used: int, errors: dict[str, BrokerError]
+    ) -> Operation[bool]:
+        """Deletes some dead letters of the node's queue in which they use the most memory, if that helps."""
+        samples = max(_SAMPLES // len(queues), _MIN_SAMPLES)
+        replies = yield from send_each([sweep.weigh_archived(queue, samples) for queue in queues])
+        weights = dict(succeeded(queues, replies, errors, lambda queue: queue.name))
+        total = sum(weight.size for weight in weights.values())
+        excess, spare = used - self._limit, total - _KEPT_SHARE * self._limit
+        deletable = [queue for queue, weight in weights.items() if weight.tasks > 1]
+        if excess > total or spare <= 0 or not deletable:
+            self._warn(
+                "other data takes the server beyond janitor.max_memory, so dead letters are kept",
+                used_bytes=used,
+                dead_letter_bytes=total,
+            )
+            return False
+        self._warn("the server is beyond janitor.max_memory, so the oldest dead letters are deleted")
+        queue = max(deletable, key=lambda queue: weights[queue].size)
+        tasks, size = weights[queue]
+        share = min(min(excess, spare) / size, _STEP_SHARE)
+        return (yield from self._janitor.trim_archived(queue, tasks - math.ceil(share * tasks), errors))
+
+    def _warn(self, message: str, **fields: object) -> None:
+        now = self._clock()
+        if now - self._state.logged_at.get(message, -math.inf) >= _LOG_AGAIN_S:
+            self._state.logged_at[message] = now
+            log.warning(message, **fields)
