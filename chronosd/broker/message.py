@@ -182,13 +182,13 @@ def encode_new(
 
     ``is_uuid`` says that the id is one, so that nothing in it has to be escaped.
     """
-    head, middle, tail = _frame(kind, queue, max_retry, no_archive, retention, int(state))
+    head, middle, tail = frame_of_new(kind, queue, max_retry, no_archive, retention, int(state))
     id_text = id_.encode() if is_uuid else go_escapes(orjson.dumps(id_))[1:-1]
     return b"".join((head, id_text, middle, b2a_base64(payload, newline=False), tail))
 
 
 @lru_cache(maxsize=1024)
-def _frame(
+def frame_of_new(
     kind: str, queue: str, max_retry: int, no_archive: bool, retention: int, state: int
 ) -> tuple[bytes, bytes, bytes]:
     """The text before the id, between id and payload, and after the payload. ``state`` is a State's value,

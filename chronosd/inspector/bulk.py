@@ -304,11 +304,14 @@ def purge(
     states: Iterable[State],
     matching: Matching,
     then: Afterwards,
+    *,
+    revoke: bool = False,
 ) -> Iterator[Page]:
     """Deletes the tasks of a queue that are in the given states.
 
     Args:
         then: the tasks that follow where a group ends with one of its members.
+        revoke: see `delete_tasks`.
 
     Raises BrokerError.
     """
@@ -316,7 +319,7 @@ def purge(
     for state in states:
         page = Page()
         while True:
-            page = runner.drive(_purge_page(queue, state, page.next, start, matching, then))
+            page = runner.drive(_purge_page(queue, state, page.next, start, matching, then, revoke=revoke))
             yield page
             if not page.next:
                 break
@@ -456,7 +459,14 @@ def _run_page(
 
 
 def _purge_page(
-    queue: QueueKeys, state: State, after: str, start: Snapshot, matching: Matching, then: Afterwards
+    queue: QueueKeys,
+    state: State,
+    after: str,
+    start: Snapshot,
+    matching: Matching,
+    then: Afterwards,
+    *,
+    revoke: bool,
 ) -> Operation[Page]:
     """Deletes the matching tasks of a page, except those that were enqueued after ``start``."""
     rows, is_last, end = yield from _read(queue, state, after, start, matching)
@@ -466,9 +476,8 @@ def _purge_page(
         chosen = [row for row in chosen if is_adapted(row.raw) == matching.adapted]
     follow = yield from after_deletion(queue, {row.task.id: (row.raw, state) for row in chosen}, then)
     to_delete = [ToDelete(row.task.id, row.task.entry, state, follow[row.task.id]) for row in chosen]
-    words = (
-        (yield from send(delete_tasks(queue, to_delete, key=str(matching.key or "")))) if to_delete else []
-    )
+    deletion = delete_tasks(queue, to_delete, key=str(matching.key or ""), revoke=revoke)
+    words = (yield from send(deletion)) if to_delete else []
     page.moved = [row.task for row, word in zip(chosen, words, strict=True) if word == "deleted"]
     gone = [row for row, word in zip(chosen, words, strict=True) if word not in ("active", "changed")]
     page.next = "" if is_last else end or _next(after, rows, gone)

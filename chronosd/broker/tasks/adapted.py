@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
-from time import monotonic, time_ns
+from time import monotonic, time, time_ns
 from typing import Any, NamedTuple
 
 from chronosd.broker.commands import (
@@ -27,10 +27,13 @@ from chronosd.broker.commands import (
 )
 from chronosd.broker.keys import GROUP, Field, Namespace, QueueKeys
 from chronosd.broker.tasks.once import insist
-from chronosd.task import State
+from chronosd.task import WAITING_SETS, State
 
 REVOKED_S = 30 * 86400
-"""How long a revocation lasts."""
+"""How long a revocation lasts; for a delayed task, from when it is due."""
+
+_LAST_S = 1e12
+"""Later than any date; a score may be infinite."""
 
 DELIVERED_SIGNALS = ("SIGINT", "SIGUSR1")
 """The signals that a revocation can carry to a running task."""
@@ -113,6 +116,26 @@ def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operat
     """Stores the revocations, with the name of a signal for the running tasks. Raises BrokerError."""
     value = f"{signal} {time_ns()}" if signal else "1"  # each call delivers its signal
     yield from send_all([redis_command("SET", namespace.revoked(id_), value, "EX", REVOKED_S) for id_ in ids])
+
+
+def outlast(namespace: Namespace, id_: str, due_at: float) -> Command[Any]:
+    """Makes the revocation of an id, if there is one, last beyond the unix time at which its task is due."""
+    return redis_command("EXPIREAT", namespace.revoked(id_), int(min(due_at, _LAST_S)) + REVOKED_S)
+
+
+def outlast_delays(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
+    """Applies `outlast` to the delayed tasks among ``task_ids``: see `find_running`. Raises BrokerError."""
+    places = [
+        (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
+    ]
+    replies: list[Any] = yield from send_all(
+        [redis_command("ZMSCORE", queue.set_of(state), *task_ids[id_]) for id_, queue, state in places]
+    )
+    latest: dict[str, float] = {}
+    for (id_, _, _), scores in zip(places, replies, strict=True):
+        for due_at in map(float, filter(None, scores)):
+            latest[id_] = max(due_at, latest.get(id_, time()))
+    yield from send_all([outlast(queues[0].namespace, id_, due_at) for id_, due_at in latest.items()])
 
 
 def read_revocation(namespace: Namespace, id_: str) -> Command[str]:

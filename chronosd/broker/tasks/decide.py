@@ -195,9 +195,8 @@ def decide(
                 discarded(entry, task_id, message, CANCELLED, withdrawal), "cancelled", message
             )
         fields = _attempt(queue, row, message, death, "cancelled", CANCELLED)
-        cancelled = Archived(
-            entry, task_id, replace(message, last_err=CANCELLED), fields, withdrawal=withdrawal
-        )
+        stored = replace(message, last_err=CANCELLED)
+        cancelled = Archived(entry, task_id, stored, fields, withdrawal=withdrawal, is_unreported=True)
         return RecoveryDecision(cancelled, "cancelled", message)
     return _charge(queue, row, task_id, message, death, policy)
 

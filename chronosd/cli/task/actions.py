@@ -399,6 +399,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     is_flag=True,
     help="Keep the tasks that wait in a sleep, for a subtask or for a signal.",
 )
+@click.option("--revoke", is_flag=True, help="Tell Celery that its deleted tasks were revoked.")
 @yes_option
 @server_options
 @json_option
@@ -410,6 +411,7 @@ def purge(
     key: str | None,
     kind: str | None,
     keep_sleeping: bool,
+    revoke: bool,
     yes: bool,
     server: Server,
     as_json: bool,
@@ -421,6 +423,9 @@ def purge(
     the callback of its group is archived unless the group has allow_failures.
 
     The tasks are counted first, and only those are deleted: tasks that arrive in the meantime are kept.
+
+    As with `celery purge`, the results of deleted Celery tasks do not change. With --revoke they become
+    REVOKED, but their memory is only freed once a worker has reported that.
 
     \b
     Examples:
@@ -460,7 +465,7 @@ def purge(
             _warn(counts.workflow_warning)
         if not confirmed("delete", _described(counts, chosen, queue, which), yes):
             return RUNTIME
-        done = selection.delete(inspector, counts.snapshots, report)
+        done = selection.delete(inspector, counts.snapshots, report, revoke=revoke)
     progress.end()
     if as_json:
         result = {"queue": queue, "deleted": done.moved, "states": done.states, "sleeping": sleeping}

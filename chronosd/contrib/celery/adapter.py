@@ -15,8 +15,19 @@ from celery.utils.nodenames import default_nodename
 from kombu.serialization import prepare_accept_content
 
 from chronosd import log
+from chronosd.broker.tasks.notices import NOTICE_KIND
 from chronosd.config.pools import pool_of, pools_of
-from chronosd.contrib.celery import attempt, body, findings, logs, outages, prints, reprs, task_signals
+from chronosd.contrib.celery import (
+    attempt,
+    body,
+    findings,
+    logs,
+    notices,
+    outages,
+    prints,
+    reprs,
+    task_signals,
+)
 from chronosd.contrib.celery.main_process import MainProcess
 from chronosd.contrib.celery.ready import own_pools
 from chronosd.contrib.celery.routes import is_built_in
@@ -62,7 +73,8 @@ class CeleryAdapter:
         trace.setup_worker_optimizations(self.app, self.hostname)  # also makes it the app of all threads
         self._imported = set(self.app.tasks)
         tasks = sorted(self.app.tasks.values(), key=lambda task: (is_built_in(task), task.name))
-        return [self._declare(task) for task in tasks if not findings.has_own_strategy(task)]
+        declared = [self._declare(task) for task in tasks if not findings.has_own_strategy(task)]
+        return [*declared, self._declare_notices()]
 
     def _declare(self, task: Any) -> Declaration:
         default_limit = None if "timeout" in self._config.model_fields_set else _NO_LIMIT
@@ -73,6 +85,14 @@ class CeleryAdapter:
         handler.__module__, handler.__qualname__ = task.__module__, type(task).__name__
         declaration = handler.declaration = Declaration(
             kind, handler, task.__module__, is_adapted=True, is_built_in=is_built_in(task)
+        )
+        return declaration
+
+    def _declare_notices(self) -> Declaration:
+        handler: Any = partial(notices.run, self._worker, self.app)
+        handler.__module__, handler.__qualname__ = notices.__name__, notices.run.__name__
+        declaration = handler.declaration = Declaration(
+            Kind(NOTICE_KIND), handler, notices.__name__, is_adapted=True, is_built_in=True
         )
         return declaration
 

@@ -6,6 +6,7 @@
 --#include unique
 --#include orphans
 --#include other_node
+--#include unreported
 --#include workflow_record
 local HELD = 31536000 -- seconds for which a group waits for a dead letter to be run again
 
@@ -40,6 +41,7 @@ local function end_task(prefix, id, archived, reason)
   local lock = lock_of(msg, prefix)
   if lock then unlock(lock, id, prefix) end
   carry(key) -- for the follow-ups of this end
+  if reason == 'cancelled' then note_unreported(prefix, msg) end
   if has_discard(msg) then
     orphan_children(key)
     redis.call('DEL', key)

@@ -1,0 +1,26 @@
+-- Part of other scripts. Keeps the payload of an adapter's task that ends without the knowledge of its library, until a
+-- daemon has it reported: see tasks/notices.py.
+local NOTICE_KIND = 'celery.chronosd_revoked'
+local UNREPORTED_S = 86400
+-- `,"chronosd:opaque":` in base64, for each of the three offsets at which it can begin
+local OPAQUE_KEYS = { 'LCJjaHJvbm9zZDpvcGFx', 'ImNocm9ub3NkOm9wYXF1', 'Y2hyb25vc2Q6b3BhcXVl' }
+
+-- The base64 of a message's arguments; nil if it has none.
+local function payload_of(msg)
+  return string.match(msg, '"payload":"([^"]*)"')
+end
+
+local function is_adapted(payload)
+  for _, text in ipairs(OPAQUE_KEYS) do
+    if string.find(payload, text, 1, true) then return true end
+  end
+  return false
+end
+
+-- Call it after another write: a full server then accepts these.
+local function note_unreported(prefix, msg)
+  local payload = payload_of(msg)
+  if not payload or not is_adapted(payload) or string.find(msg, '"kind":"' .. NOTICE_KIND .. '"', 1, true) then return end
+  local unreported = string.sub(prefix, 1, -3) .. 'unreported'
+  if type(redis.pcall('RPUSH', unreported, payload)) == 'number' then redis.call('EXPIRE', unreported, UNREPORTED_S) end
+end

@@ -1,0 +1,77 @@
+"""Makes Celery's retry the next attempt of the same task.
+
+The retry is enqueued like any message, so it is safe once ``retry`` has returned, even if the worker is then
+killed. The script that ends the attempt merges it into the attempt's task: see lua/retry.lua. Without that
+merge, it runs as a task of its own, at most `HOLD_S` late.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from celery.exceptions import Retry
+
+from chronosd.handlers.outcome import QueuedRetry, Reported, describe, safe_str, stack_of
+from chronosd.values.payload import encode_json
+
+HOLD_S = 5.0
+"""Until it is merged, a retry waits at least this long. Otherwise another worker could take it first."""
+
+
+@dataclass(slots=True)
+class RetryWatch:
+    """Recognizes the first retry that an attempt sends."""
+
+    queue: str
+    headers: Mapping[str, Any]
+    """Those of the attempt's message."""
+    has_retried: bool = False
+    handled: BaseException | None = None
+    """The exception in whose handler the retry was sent."""
+    queued: QueuedRetry | None = None
+    """None if it went to another queue."""
+
+    def is_retry(self, headers: Mapping[str, Any]) -> bool:
+        """Whether a message with these headers is the retry."""
+        own = self.headers
+        is_same_call = headers["id"] == own["id"] and headers["task"] == own["task"]
+        return is_same_call and headers.get("retries") == (own.get("retries") or 0) + 1
+
+    def can_merge(self, queue: str, headers: Mapping[str, Any]) -> bool:
+        return self.queued is None and queue == self.queue and self.is_retry(headers)
+
+    def note_sent(self, headers: Mapping[str, Any]) -> None:
+        """Call it for each message that the attempt has enqueued."""
+        if not self.has_retried and self.is_retry(headers):
+            self.has_retried, self.handled = True, sys.exception()
+
+    def note_queued(self, task_id: str, payload: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+        """Call it for the message that `can_merge`, with its options from before `held`."""
+        self.queued = QueuedRetry(task_id, encode_json(payload, "args"), _due_at(options))
+
+    def outcome(self, raised: Retry | None) -> Reported:
+        """The outcome of an attempt that has retried. Without an error, the task is polling."""
+        error = self.handled if raised is None else raised.exc or raised.excs or self.handled
+        if isinstance(error, BaseException):
+            return Reported("retried", describe(error), stack_of(error), self.queued)
+        return Reported("retried", safe_str(error or ""), retry=self.queued)
+
+
+watch: ContextVar[RetryWatch | None] = ContextVar("chronosd_celery_retry", default=None)
+"""That of the running attempt."""
+
+
+def held(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """A retry's options for ``enqueue``, with a delay of at least `HOLD_S`."""
+    if _due_at(options) >= time.time() + HOLD_S:
+        return options
+    return {**options, "at": None, "delay": HOLD_S}
+
+
+def _due_at(options: Mapping[str, Any]) -> float:
+    return float(options["at"].timestamp()) if "at" in options else 0.0
