@@ -6,10 +6,11 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from celery import Celery, signals
-from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from kombu import Exchange, Queue
 
 from tests.support.apps.ledger import Ledger
@@ -88,6 +89,32 @@ def flaky(self, failures):
     if self.request.retries < failures:
         raise self.retry(countdown=0)
     return self.request.retries
+
+
+@app.task(bind=True, autoretry_for=(ConnectionError,), max_retries=2, default_retry_delay=3600)
+def calls_service(self, file):
+    note("start", self.request.id)
+    if not os.path.exists(file):
+        raise ConnectionError(f"refused {self.request.retries}")
+
+
+@app.task(bind=True, default_retry_delay=3600)
+def retries(self, how):
+    note("start", self.request.id)
+    if self.request.retries:
+        return None
+    if how in ("handles", "returns"):
+        try:
+            look_up("customer")
+        except KeyError:
+            self.retry(throw=how == "handles")
+        return None
+    if how in ("swallows", "dies"):
+        with suppress(Retry):
+            self.retry()
+        return os.kill(os.getpid(), signal.SIGKILL) if how == "dies" else None
+    options = {"names": {"exc": ValueError("named")}, "moves": {"queue": "feeds", "routing_key": "feed.rss"}}
+    raise self.retry(**options.get(how, {}))
 
 
 @app.task(bind=True)

@@ -2,8 +2,8 @@
 -- daemon has it reported: see tasks/notices.py.
 local NOTICE_KIND = 'celery.chronosd_revoked'
 local UNREPORTED_S = 86400
--- `,"chronosd:opaque":` in base64, for each of the three offsets at which it can begin
-local OPAQUE_KEYS = { 'LCJjaHJvbm9zZDpvcGFx', 'ImNocm9ub3NkOm9wYXF1', 'Y2hyb25vc2Q6b3BhcXVl' }
+-- `,"chronosd:opaque":"` in base64, for each of the three offsets at which it can begin
+local OPAQUE_KEYS = { 'LCJjaHJvbm9zZDpvcGFxdWUi', 'ImNocm9ub3NkOm9wYXF1ZSI6', 'Y2hyb25vc2Q6b3BhcXVlIjoi' }
 
 -- The base64 of a message's arguments; nil if it has none.
 local function payload_of(msg)
