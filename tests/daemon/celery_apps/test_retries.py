@@ -1,15 +1,16 @@
 """What operators see of Celery's retries, and what Celery learns of their commands."""
 
-import json
 import time
 
 import pytest
 
 from chronosd import Client, State
 from chronosd.broker.keys import Namespace
+from tests.support.interfaces.scrape import scrape, total
 from tests.support.waiting import wait_until
 
 DAY_S = 86400
+PROCESSED = "chronos_tasks_processed_total"
 
 
 def in_state(tasks, task_id, state, queue="celery"):
@@ -18,11 +19,6 @@ def in_state(tasks, task_id, state, queue="celery"):
         return task.state is state and task
 
     return wait_until(found, what=f"{task_id} to be {state.label}")
-
-
-def shown(running, task_id):
-    lines = running.run_command("task", "show", task_id).stdout.split("\n\n")[0].splitlines()
-    return {line[:20].strip(): line[20:].strip() for line in lines}
 
 
 def is_stored(tasks, task_id, queue="celery"):
@@ -87,8 +83,8 @@ def test_a_retry_outlives_a_kill_of_the_worker_that_sent_it(running, tasks):
     wait_until(lambda: running.ledger.starts()[task_id] == 2)
 
 
-def test_outcomes_are_counted_as_what_they_are(project, inspector):
-    one = project(workers=1).start()
+def test_outcomes_are_counted_as_what_they_are(project):
+    one = project(workers=1, http={"listen": "127.0.0.1:0"}).start()
     one.script("""
         app.control.revoke("revoked")
         add.apply_async((1, 1), task_id="revoked")
@@ -97,9 +93,10 @@ def test_outcomes_are_counted_as_what_they_are(project, inspector):
         retries.delay("handles")
         outcome(add.delay(1, 1))
     """)
-    wait_until(lambda: inspector.queue_stats("celery").active == 0)
-    print(json.dumps(one.ask("status")))
-    assert 0
+    where = wait_until(lambda: one.ask("status")["http"])
+    wait_until(lambda: total(scrape(where), PROCESSED) == 5)
+    outcomes = ("cancelled", "expired", "postponed", "retried", "succeeded")
+    assert [total(scrape(where), PROCESSED, outcome=outcome) for outcome in outcomes] == [1] * 5
 
 
 @pytest.mark.parametrize("words", [("cancel",), ("rm", "--yes")])
