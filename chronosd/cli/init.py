@@ -20,6 +20,13 @@ from chronosd.linux import IS_UNIX
 
 _HTTP = 'http: {listen: "127.0.0.1:0", console: true}'
 
+_HISTORY = """
+# A record of each ended task, for the console and `chronosd task ls --history`. Records take up to
+# max_size of the server's memory per queue, and contain arguments, results and errors: if those are
+# private, add `values: false`.
+history: {keep: 1d, max_size: 8MiB}
+"""
+
 _WINDOWS_STEPS = """\
     chronosd run
     python -c "from tasks import greet; greet.enqueue('world')"
@@ -91,7 +98,7 @@ def _move_from_celery(directory: Path, commands: Sequence[str], setup: str | Non
     document, setting = plan(commands, directory, setup)
     directory.mkdir(parents=True, exist_ok=True)
     with path.open("x", encoding="utf-8") as file:
-        file.write(document.text() + _console())
+        file.write(document.text() + _HISTORY + _console())
     click.echo(f"Created {path}.\n")
     if setting:
         click.echo(f"Add this line to the application's Celery settings:\n\n  {setting}\n")
@@ -125,6 +132,7 @@ def _create_starter(directory: Path) -> None:
 
 def _for_this_system(name: str, text: str) -> str:
     """Windows has no embedded server, no daemon with a console, and no ``run --reload``."""
+    text += _HISTORY if name == "chronos.yaml" else ""
     if IS_UNIX:
         return text + _console() if name == "chronos.yaml" else text
     if name == "README.md":

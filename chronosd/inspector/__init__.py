@@ -15,6 +15,7 @@ print. The engine never imports this package.
     reasons        groups dead letters by their errors
     waiting        explains why tasks wait
     sleepers       says what a sleeping task waits for, and since when
+    ended          searches the records of ended tasks, which the key `history` keeps
     history        reads the counts for the console's charts, including the current minute
     timeline       lists the steps, subtasks and waits of a task in their order
     signals        sends a value to one wait, and tells whether the task has rejected it

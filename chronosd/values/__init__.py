@@ -12,5 +12,6 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     readers           reads JSON as a declared type
     written_form      lets a type read its own JSON if pydantic writes it in another form
     differences       reports where and why two values differ
+    preview           shortens arguments and results to a text for people
     serializers       finds the fields that the application's serializers change on purpose
 """

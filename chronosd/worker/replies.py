@@ -22,6 +22,7 @@ from chronosd.worker.failures import SERVER
 from chronosd.worker.finish import cancel, count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
+from chronosd.worker.state.ended import EndedRecords
 from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import RunSteps, Storing
@@ -49,6 +50,8 @@ async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
     # One script of a queue may fail while the next succeeds (results cannot be stored, but fetches work). The
     # queue must stay in backoff then, or the failing command would be resent in a tight loop.
     pairs = list(zip(cycle.batches, replies, strict=False))
+    if worker.ended is not None:
+        pairs = [pair for pair in pairs if not _settles_records(worker.ended, *pair)]
     failed = {batch.queue for batch, reply in pairs if isinstance(reply, BrokerError)}
     for batch, reply in pairs:
         if isinstance(reply, BrokerError):
@@ -79,6 +82,15 @@ async def apply(worker: WorkerState, cycle: Cycle, replies: list[Any]) -> None:
         worker.executor.unverify()
     if unwritten:
         await log_unwritten(worker, unwritten)
+
+
+def _settles_records(ended: EndedRecords, batch: Batch, reply: Any) -> bool:
+    """Whether the batch has records that were stored or refused. A refusal must not hold up their queue."""
+    if not batch.has_records or isinstance(reply, BrokerUnavailable):
+        return False
+    if isinstance(reply, BrokerError):
+        ended.refused(batch.queue, reply)
+    return True
 
 
 def _steps_stored(worker: WorkerState, stored: Sequence[Storing], reply: NotStored, sent_at: float) -> None:
@@ -141,6 +153,8 @@ def _archive(worker: WorkerState, batch: Batch, retained: RetainReply) -> None:
             worker.entries.recount([(batch.queue, entry)], CountedOutcome.ARCHIVED)
             why = f"cannot enqueue the next tasks of its workflow: {archived[run.message.id]}"
             _log.error("task archived", **facts_of(run), error=why)
+            if worker.ended is not None:
+                worker.ended.add(run, CountedOutcome.ARCHIVED, why)
 
 
 def _callback_facts(worker: WorkerState, batch: Batch, task_id: str) -> dict[str, str]:
@@ -161,6 +175,8 @@ def _cancel(worker: WorkerState, batch: Batch, renewed: RequeueReply) -> None:
             counter = worker.tally.counter(run.queue, run.message.kind, CountedOutcome.CANCELLED)
             worker.board.finish(run.slot, counter)
             _log.warning("task cancelled", **facts_of(run), error=CANCELLED)
+            if worker.ended is not None:
+                worker.ended.add(run, CountedOutcome.CANCELLED, CANCELLED)
 
 
 def _take_fetched(

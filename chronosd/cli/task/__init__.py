@@ -4,6 +4,7 @@
 
     command        the group, with ``ls`` and ``show``
     actions        the commands that change tasks
+    ended          the history: ``ls --history`` and ``erase-history``
     errors         ``task errors``
     signal_value   the value of ``task signal``, from its argument or stdin
 """

@@ -1,6 +1,6 @@
 """``chronosd task``: lists tasks, or shows one task with its failed attempts and their stack.
 
-The commands that change tasks are in ``actions``.
+The commands that change tasks are in ``actions``, and the history of ended tasks is in ``ended``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from chronosd.cli.task.actions import cancel, rm, run, run_all, signal
+from chronosd.cli.task.ended import erase_history, history_options, list_history, show_history
 from chronosd.cli.task.errors import errors
 from chronosd.cli.toolkit.arguments import Named, check_queues, kind_option, limit_option, task_argument
 from chronosd.cli.toolkit.failure import RUNTIME, explain, say
@@ -34,7 +35,7 @@ from chronosd.cli.toolkit.output import (
 from chronosd.cli.workflow import print_reasons, print_workflow
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
-from chronosd.errors import BrokerError, TaskNotFound
+from chronosd.errors import AmbiguousTask, BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.task import State, state_named
 from chronosd.tracebacks import fold_libraries
@@ -59,7 +60,7 @@ def task() -> None:
     """Lists, runs, cancels and deletes tasks."""
 
 
-for _command in (errors, run, run_all, signal, cancel, rm):
+for _command in (errors, run, run_all, signal, cancel, rm, erase_history):
     task.add_command(_command)
 
 
@@ -74,6 +75,7 @@ for _command in (errors, run, run_all, signal, cancel, rm):
     default=None,
     help="List only, or leave out, the tasks that wait in a sleep, for a subtask or a signal.",
 )
+@history_options
 @click.option("--brief", is_flag=True, help="With --json: truncate long arguments.")
 @server_options
 @json_option
@@ -84,9 +86,11 @@ def ls(
     key: str | None,
     kind: str | None,
     waiting: bool | None,
+    history: bool,
     brief: bool,
     server: Server,
     as_json: bool,
+    **filters: str | None,
 ) -> None:
     """Lists the tasks of QUEUE that are in STATE; by default those of all queues, in all states.
 
@@ -99,6 +103,9 @@ def ls(
 
     With Django, the tasks of QUEUE.high, QUEUE and QUEUE.low are listed, in that order.
 
+    A successful task is deleted unless it has a retention. --history lists the records that the key `history`
+    keeps of ended tasks, newest first.
+
     \b
     Examples:
       chronosd task ls
@@ -107,9 +114,17 @@ def ls(
       chronosd task ls mail pending --key acme
       chronosd task ls mail retry --kind email:send --no-waiting
       chronosd task ls default pending --limit 1000 --json
+      chronosd task ls --history --search acme --since 2h
     """
     from chronosd.inspector import operations
 
+    if history:
+        if state is not None or waiting is not None:
+            raise click.UsageError("--history takes neither STATE nor --waiting; use --outcome")
+        list_history(server, queue, limit=limit, key=key, kind=kind, as_json=as_json, **filters)
+        return
+    if given := [name for name, value in filters.items() if value is not None]:
+        raise click.UsageError(f"--{given[0]} requires --history")
     with server.inspector() as inspector:
         if (
             state is None
@@ -144,6 +159,11 @@ def ls(
     _print_tasks(tasks, sleepers, wanted, with_queues=queue is None, only_waiting=bool(waiting))
     if is_more and sys.stdout.isatty():
         note(f"more tasks exist; pass --limit {10 * limit}, or count them with `{command('queue ls')}`")
+    elif not tasks and wanted in (None, State.COMPLETED) and sys.stdout.isatty():
+        note(
+            "a successful task is deleted unless it has a retention; with the key `history`,"
+            f" `{command('task ls', history=True)}` lists it"
+        )
 
 
 @task.command("show", short_help="Show everything stored about a task.")
@@ -153,9 +173,9 @@ def ls(
 def show(named: Named, server: Server, as_json: bool) -> None:
     """Shows everything stored about a task, and why it waits.
 
-    Without QUEUE, all queues are searched for ID. The command fails if no task has this ID. If ID belongs to
-    a chain or group, the error shows that workflow. On a terminal, calls in libraries are folded; a pipe and
-    --json show them.
+    Without QUEUE, all queues are searched for ID. The command fails if no task with this ID is stored. The
+    error then shows the task's records in the history, and its chain or group. On a terminal, calls in
+    libraries are folded; a pipe and --json show them.
 
     \b
     Examples:
@@ -170,6 +190,8 @@ def show(named: Named, server: Server, as_json: bool) -> None:
         except TaskNotFound as error:
             # Scripts take exit code 1 and an empty stdout for "this task is not stored".
             code = say([f"chronosd: {explain(error)}"], RUNTIME)
+            if not isinstance(error, AmbiguousTask):
+                show_history(server, inspector, *named)
             with suppress(TaskNotFound, BrokerError), redirect_stdout(sys.stderr):
                 workflow = inspector.workflow(named[0])
                 if not any(task.is_stored and task.id == named[0] for task in workflow.tasks):  # elsewhere

@@ -69,7 +69,7 @@ def parse_expires(text: str) -> datetime | float:
     return at if isinstance(at, datetime) else datetime.fromtimestamp(at, UTC)
 
 
-def since_seconds(text: str, now: Callable[[], float]) -> float:
+def since_seconds(text: str, now: Callable[[], float], option: str = "--since") -> float:
     """The value of ``--since``, a time or a duration before ``now``, in unix seconds. Raises InvalidTask."""
     seconds = _duration_s(text.strip().removesuffix(" ago"))
     if seconds is not None:
@@ -77,7 +77,7 @@ def since_seconds(text: str, now: Callable[[], float]) -> float:
     try:
         at = _instant(text.strip(), _SINCE_FORMATS)
     except ValueError as error:
-        raise InvalidTask(f"--since {error} (got {text!r})") from None
+        raise InvalidTask(f"{option} {error} (got {text!r})") from None
     return at.timestamp() if isinstance(at, datetime) else at
 
 
@@ -195,9 +195,9 @@ since_option = click.option(
 )
 
 
-def parse_since(inspector: Inspector, text: str | None) -> float | None:
+def parse_since(inspector: Inspector, text: str | None, option: str = "--since") -> float | None:
     """The value of ``--since`` in unix seconds by the server's clock. Raises InvalidTask."""
-    return None if text is None else since_seconds(text, inspector.server_time)
+    return None if text is None else since_seconds(text, inspector.server_time, option)
 
 
 def duration(_ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:

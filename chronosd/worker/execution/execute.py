@@ -61,6 +61,7 @@ from chronosd.handlers.outcome import (
 )
 from chronosd.ipc.board import MAX_THREADS, Board, Cell
 from chronosd.task import Task, running_task
+from chronosd.values import preview
 from chronosd.worker.execution import attempt_log, cancellation, termination
 from chronosd.worker.execution.default_pool import DefaultPool
 from chronosd.worker.execution.error_outcomes import outcome_of_error
@@ -147,6 +148,7 @@ class Executor:
         self.max_payload = 0
         """The clients' ``max_payload``, which also raises the size limit of results."""
         self._keeps_logs = False
+        self._previews_results = False
         self._is_verbose = log.enabled("debug")
         self.running: set[Run] = set()
         self.expiry_log = ExpiryLog()
@@ -160,6 +162,10 @@ class Executor:
         self._keeps_logs = True
         attempt_log.watch_logging()
         attempt_log.watch_structlog()
+
+    def preview_results(self) -> None:
+        """Sets `Run.result_text` from now on."""
+        self._previews_results = True
 
     def unverify(self) -> None:
         """Requires all unstarted runs to be verified again, since other workers may have taken them over."""
@@ -353,7 +359,11 @@ class Executor:
         if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
             outcome = self._of_result(run, value)
             report_if_final(run, outcome)
+            if self._previews_results and isinstance(outcome, Succeeded) and outcome.result:
+                run.result_text = preview.of_json(outcome.result)
             return outcome
+        if self._previews_results:
+            run.result_text = preview.of_value(value)
         if message.kind not in self._checked_kinds:
             self._checked_kinds.add(message.kind)
             outcome = self._of_result(run, value)

@@ -43,6 +43,9 @@ class AdaptedRun:
     """Replaces the outcome of the exception that the adapter raises."""
     stopped: tuple[Stop, str, str] | None = None
     """The last fields of `StoppedTask`, if another worker has to report it. It has no outcome then."""
+    ending: tuple[str, str, str] | None = None
+    """For the history, if the task has run and leaves no dead letter: the library's id for it, its outcome,
+    and its result or error as text."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -103,6 +106,8 @@ class Run:
     log_count: int = 0
     saved_log_count: int = 0
     """``log_count`` when its lines were last stored while it was running."""
+    result_text: str = ""
+    """Its handler's result, shortened, if the history needs it."""
 
     @property
     def key(self) -> tuple[int, bytes]:

@@ -10,6 +10,7 @@ A task passes through the first five in this order::
     capacity    counts as running
     writes      has ended, and its transition waits for the next cycle
 
+    ended       the records for the history, until the next cycle
     isolation   a task that has crashed workers runs alone
     marks       which runs Redis has yet to mark as running
     controls    the limits and indexes of the queues

@@ -27,6 +27,7 @@ from chronosd.worker.state.buffer import Buffer
 from chronosd.worker.state.capacity import Capacity
 from chronosd.worker.state.connections import Connections
 from chronosd.worker.state.controls import QueueControls
+from chronosd.worker.state.ended import EndedRecords
 from chronosd.worker.state.entries import Entries, EntryKey
 from chronosd.worker.state.inbox import Inbox
 from chronosd.worker.state.isolation import Isolation
@@ -92,7 +93,10 @@ class WorkerState:
             self.queues, self.wake, is_confirmed=self.confirm is not None, max_payload=self.max_payload
         )
         dead_letters = DeadLetters.of(config, declared_options(config))
-        self.writes = PendingWrites(self.queues, dead_letters, self.step_writer)
+        self.ended = None if config.history is None else EndedRecords(config.history, self.queues, board)
+        self.notes_successes = bool(self.success_level or self.ended)
+        """Whether a success is logged or recorded: one test keeps both off the path of a plain success."""
+        self.writes = PendingWrites(self.queues, dead_letters, self.step_writer, self.ended)
 
         self.controls = QueueControls(config, board.queues, now)
         self.picker = Picker.of(config, board.queues, set(range(len(self.queues))) - self.controls.unlimited)

@@ -1,4 +1,4 @@
-"""A worker's pending writes to Redis: the transitions of ended tasks, and the steps of running ones."""
+"""A worker's pending writes to Redis: the transitions and records of ended tasks, and the steps of others."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.finish import Requeued, Transition
 from chronosd.errors import BrokerError, BrokerUnavailable
+from chronosd.worker.state.ended import EndedRecords
 from chronosd.worker.state.entries import EntryKey
 from chronosd.worker.steps import StepWriter, Storing
 
@@ -28,6 +29,8 @@ class Batch:
     steps: Sequence[Storing] = ()
     resent: bool = False
     """Redis may have executed it before, so a missing entry does not mean a lost lease."""
+    has_records: bool = False
+    """It adds to the history, and is dropped if Redis refuses it."""
 
     def failed(self, error: BrokerError) -> None:
         """Redis has refused it, perhaps half-way, or did not answer."""
@@ -38,8 +41,13 @@ class PendingWrites:
     """Collects writes until a cycle takes them as batches, and takes back the batches that have failed."""
 
     def __init__(
-        self, queues: Sequence[QueueKeys], dead_letters: DeadLetters | None, step_writer: StepWriter
+        self,
+        queues: Sequence[QueueKeys],
+        dead_letters: DeadLetters | None,
+        step_writer: StepWriter,
+        ended: EndedRecords | None = None,
     ) -> None:
+        self._ended = ended
         self._step_writer = step_writer
         self.completions = [Completions(queue, dead_letters) for queue in queues]
         """By queue, the transitions of the tasks that have ended since the last cycle."""
@@ -68,6 +76,7 @@ class PendingWrites:
             any(batch.queue not in in_backoff for batch in self.unsent)
             or any(len(ended) and queue not in in_backoff for queue, ended in enumerate(self.completions))
             or self._step_writer.has_to_send(in_backoff)
+            or (self._ended is not None and any(queue not in in_backoff for queue in self._ended.lines))
         )
 
     def entry_keys(self) -> Iterator[EntryKey]:
@@ -79,6 +88,8 @@ class PendingWrites:
     def take(self, in_backoff: Collection[int]) -> list[Batch]:
         """The batches of the next cycle. The writes of queues in backoff stay here."""
         batches, self.unsent = self.unsent, []
+        if self._ended is not None:  # first, so that a task is gone only once it has a record
+            batches += [Batch(*made, has_records=True) for made in self._ended.take()]
         if in_backoff:
             self.unsent = [batch for batch in batches if batch.queue in in_backoff]
             batches = [batch for batch in batches if batch.queue not in in_backoff]

@@ -57,6 +57,8 @@ task show later
 task signal later go
 task run later
 task errors
+task ls --history
+task erase-history --yes
 task run-all old
 task run-all --all-queues --state retry
 task cancel running

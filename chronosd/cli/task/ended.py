@@ -1,0 +1,167 @@
+"""The history of ended tasks: its part of ``task ls`` and ``task show``, and ``task erase-history``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from chronosd.cli.toolkit.arguments import check_queues, confirmed, parse_since, yes_option
+from chronosd.cli.toolkit.failure import explain
+from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
+from chronosd.cli.toolkit.output import instant, note, pastable, print_fields, print_json, print_table, shown
+from chronosd.config.durations import span
+from chronosd.errors import BrokerError
+from chronosd.inspector.levels import levels_of
+from chronosd.wording import counted, first_names, shortened
+
+if TYPE_CHECKING:
+    from chronosd.inspector.inspector import EndedTask, Inspector
+
+_BRIEF = 60
+_SHOWN = 10
+"""The most records of one id: a task may run again, and ids may be reused."""
+
+
+def history_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds ``--history``, and the filters that only it has."""
+    times = "a duration such as 2h, or a time such as 2026-03-01T09:00:00Z"
+    options = [
+        click.option("--history", is_flag=True, help="List the records of ended tasks instead."),
+        click.option(
+            "--search",
+            metavar="TEXT",
+            help="With --history: only records with TEXT in their id, kind, key, arguments, result or error.",
+        ),
+        click.option(
+            "--outcome", metavar="OUTCOME", help="With --history: only this outcome, such as succeeded."
+        ),
+        click.option(
+            "--since", metavar="TIME", help=f"With --history: only tasks ended since TIME: {times}."
+        ),
+        click.option("--until", metavar="TIME", help="With --history: only tasks ended until TIME."),
+    ]
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+def list_history(
+    server: Server, queue: str | None, *, limit: int, as_json: bool, **filters: str | None
+) -> None:
+    """Prints the records that match the options of ``task ls``. An empty answer is explained on stderr."""
+    from chronosd.inspector.ended import OUTCOMES, coverage
+
+    if filters["outcome"] not in (None, *OUTCOMES):
+        raise click.UsageError(f"--outcome must be one of {', '.join(OUTCOMES)} (got {filters['outcome']!r})")
+    with server.inspector() as inspector:
+        found = inspector.ended_tasks(
+            None if queue is None else levels_of(server.config, queue),
+            kind=filters["kind"],
+            key=filters["key"],
+            outcome=filters["outcome"],
+            text=filters["search"],
+            since=parse_since(inspector, filters["since"]),
+            until=parse_since(inspector, filters["until"], "--until"),
+            limit=limit,
+        )
+        if queue is not None and not found.tasks:
+            check_queues(server, inspector, [queue])
+    if as_json:
+        print_json([asdict(task) for task in found.tasks])
+    else:
+        _print_table(found.tasks, with_queues=queue is None)
+    if not found.tasks or sys.stdout.isatty():
+        more = f" For more, pass --limit {10 * limit}." if found.next else ""
+        note(coverage(found, server.config, instant, has_text=bool(filters["search"])) + more)
+
+
+def _print_table(tasks: Sequence[EndedTask], *, with_queues: bool) -> None:
+    columns = ["ENDED", *["QUEUE"] * with_queues, "ID", "KIND", "OUTCOME", "TOOK", "ATTEMPTS"]
+    details = ["ARGUMENTS", "RESULT"]
+    rows = [
+        [
+            instant(task.ended_at),
+            *[task.queue] * with_queues,
+            pastable(task.id),
+            task.kind,
+            task.outcome,
+            _run_time(task),
+            task.attempt,
+            shortened(task.args, _BRIEF) or "-",
+            shortened(task.result or task.error, _BRIEF) or "-",
+        ]
+        for task in tasks
+    ]
+    print_table([*columns, *details], rows, right=["TOOK", "ATTEMPTS"], details=details)
+
+
+def _run_time(task: EndedTask) -> str | None:
+    return None if task.took_s is None else span(task.took_s)
+
+
+def show_history(server: Server, inspector: Inspector, task_id: str, queue: str | None) -> None:
+    """Prints the records of a task that is not stored on stderr, or else what a lack of them means."""
+    from chronosd.inspector.ended import coverage
+
+    queues = None if queue is None else levels_of(server.config, queue)
+    try:
+        found = inspector.ended_tasks(queues, task_id=task_id, limit=_SHOWN)
+    except BrokerError as error:
+        note(f"The history could not be read: {explain(error)}")
+        return
+    if not found.tasks:
+        note(coverage(found, server.config, instant))
+    with redirect_stdout(sys.stderr):
+        for task in found.tasks:
+            click.echo("\nFrom the history")
+            print_fields(_fields(task))
+
+
+def _fields(task: EndedTask) -> list[tuple[str, object]]:
+    return [
+        ("id", pastable(task.id)),
+        ("queue", task.queue),
+        ("kind", task.kind),
+        ("key", task.key),
+        ("arguments", task.args),
+        ("outcome", task.outcome),
+        ("result", task.result),
+        ("error", task.error),
+        ("ended", instant(task.ended_at)),
+        ("run time", _run_time(task)),
+        ("attempts", task.attempt),
+        ("ran on", task.worker),
+    ]
+
+
+@click.command("erase-history", short_help="Delete the records of ended tasks.")
+@click.argument("queues", metavar="[QUEUE]...", nargs=-1, shell_complete=complete_queues)
+@yes_option
+@server_options
+@json_option
+def erase_history(queues: tuple[str, ...], yes: bool, server: Server, as_json: bool) -> None:
+    """Deletes the records of ended tasks in each QUEUE; by default in all queues.
+
+    No task is deleted. Workers with the key `history` continue to add records.
+
+    \b
+    Examples:
+      chronosd task erase-history
+      chronosd task erase-history mail --yes
+    """
+    with server.inspector() as inspector:
+        check_queues(server, inspector, queues, changes=True)
+        what = f"the history of {shown(first_names(queues, 5)) if queues else 'all queues'}"
+        if not confirmed("erase", what, yes):
+            raise click.Abort
+        levels = [level for queue in queues for level in levels_of(server.config, queue)]
+        erased = inspector.erase_ended_tasks(levels if queues else None)
+    if as_json:
+        print_json({"erased": erased})
+    else:
+        click.echo(f"erased the history of {counted(len(erased), 'queue')}")

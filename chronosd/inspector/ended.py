@@ -1,0 +1,261 @@
+"""Searches the history of ended tasks, and explains what a search has covered.
+
+There is no index. The entries of all queues are read newest first, and only the lines that contain the wanted
+texts are decoded.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+import orjson
+
+from chronosd.broker.admin.ended import EndedTask, Entry, decode, read_beginning, read_entries
+from chronosd.broker.commands import Operation, redis_command, send_all
+from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.config.durations import span
+from chronosd.wording import first_names, printable
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+
+OUTCOMES = ("succeeded", "archived", "discarded", "cancelled", "expired", "failed", "ignored")
+"""The last two are those of an adapter's tasks that leave no dead letter."""
+
+_ENTRIES = 256
+"""How many entries one round trip reads, of all queues together."""
+_MIN_ENTRIES = 4
+_NAMED = 3
+"""How many queues an explanation names."""
+_PLACE = re.compile(r"(\d{1,20})-(\d{1,20}):(\d{1,9}):(\d{1,15}):(\d{1,15}):(.+)", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class EndedTasks:
+    """Records of ended tasks, newest first, and how much of the history was searched for them."""
+
+    tasks: tuple[EndedTask, ...]
+    next: str
+    """Pass it as ``after`` to continue; empty if the search is complete."""
+    seen: int
+    """How many records were searched, including those of earlier pages."""
+    without_values: int
+    """How many of those have no arguments, results or errors, because of ``values: false``."""
+    reached_at: float | None
+    """The unix time back to which it has searched; None if it has searched all records."""
+    begins_at: Mapping[str, float | None]
+    """By queue, the unix time of its oldest record; None if it has no records."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """The conditions of a search: see `Inspector.ended_tasks`."""
+
+    id: str | None
+    kind: str | None
+    key: str | None
+    outcome: str | None
+    text: str | None
+    since: float | None
+    until: float | None
+
+    def __post_init__(self) -> None:
+        if self.outcome not in (None, *OUTCOMES):
+            raise ValueError(f"outcome: expected one of {', '.join(OUTCOMES)}, got {self.outcome!r}")
+
+    def needles(self) -> list[str]:
+        """What the case-folded line of a matching record contains."""
+        texts = (self.text, self.id, self.key, self.kind, self.outcome)
+        return [orjson.dumps(printable(text)).decode()[1:-1].casefold() for text in texts if text]
+
+    def matches(self, task: EndedTask) -> bool:
+        """Whether a record meets all conditions."""
+        texts = (task.id, task.kind, task.key, task.args, task.result, task.error)
+        return (
+            self.id in (None, task.id)
+            and self.kind in (None, task.kind)
+            and self.key in (None, task.key)
+            and self.outcome in (None, task.outcome)
+            and (self.since is None or task.ended_at >= self.since)
+            and (self.until is None or task.ended_at <= self.until)
+            and (not self.text or any(self.text.casefold() in text.casefold() for text in texts))
+        )
+
+
+class _Place(NamedTuple):
+    """Where a search continues: in this entry, with the first ``lines`` of its lines."""
+
+    entry: tuple[int, int, str]
+    lines: int
+
+
+class _Search:
+    """Collects the matching records of entries that it is given newest first."""
+
+    def __init__(self, wanted: Wanted, after: str, limit: int) -> None:
+        self._wanted, self._needles, self._limit = wanted, wanted.needles(), limit
+        self.tasks: dict[EndedTask, None] = {}
+        """Not a list, because a worker that has lost a reply sends its records twice."""
+        self.place: _Place | None = None
+        self.seen = self.without_values = 0
+        if after:
+            if not (found := _PLACE.fullmatch(after)):
+                raise ValueError(f"after: expected `next` of an earlier result, got {after[:100]!r}")
+            milliseconds, sequence, lines, self.seen, self.without_values = map(int, found.groups()[:5])
+            self.place = _Place((milliseconds, sequence, found[6]), lines)
+
+    @property
+    def after(self) -> str:
+        """The ``after`` that continues this search."""
+        assert self.place is not None
+        (milliseconds, sequence, queue), lines = self.place
+        return f"{milliseconds}-{sequence}:{lines}:{self.seen}:{self.without_values}:{queue}"
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.tasks) >= self._limit
+
+    def look_at(self, entry: Entry) -> None:
+        """Searches the lines of an entry that it has not seen, until it is full."""
+        lines = entry.records.split("\n")
+        if self.place is not None and entry[:3] >= self.place.entry:
+            if entry[:3] > self.place.entry:
+                return
+            del lines[self.place.lines :]
+        count = len(lines)
+        if not self._may_match(entry.records):
+            lines.clear()
+        while lines and not self.is_full:
+            line = lines.pop()
+            if self._may_match(line) and (task := decode(entry.queue, line)) and self._wanted.matches(task):
+                self.tasks[task] = None
+        self.seen += count - len(lines)
+        self.without_values += 0 if entry.has_values else count - len(lines)
+        self.place = _Place(entry[:3], len(lines))
+
+    def _may_match(self, lines: str) -> bool:
+        return all(map(lines.casefold().__contains__, self._needles))
+
+
+class _Merge:
+    """Reads the entries of several queues as one sequence, newest first."""
+
+    def __init__(self, queues: Sequence[QueueKeys], place: _Place | None) -> None:
+        start = "+" if place is None else f"{place.entry[0]}-{place.entry[1]}"
+        self._starts = {queue.name: (queue, start) for queue in queues}
+        """The queues that have unread entries."""
+        self._held: list[Entry] = []
+        """Read, but an unread entry of another queue may be newer."""
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self._starts)
+
+    def read(self) -> Operation[list[Entry]]:
+        """The next entries, after one round trip."""
+        count, held = max(_ENTRIES // len(self._starts), _MIN_ENTRIES), {entry.queue for entry in self._held}
+        due = [(queue, start) for queue, start in self._starts.values() if queue.name not in held]
+        pages = yield from send_all([read_entries(queue, start, count) for queue, start in due])
+        for (queue, _), page in zip(due, pages, strict=True):
+            self._held += page
+            if len(page) < count:
+                del self._starts[queue.name]
+            else:
+                self._starts[queue.name] = queue, f"({page[-1].milliseconds}-{page[-1].sequence}"
+        entries = sorted(self._held, reverse=True)
+        last_of = {entry.queue: number for number, entry in enumerate(entries)}
+        ready = min((last_of[name] + 1 for name in self._starts), default=len(entries))
+        self._held = entries[ready:]
+        return entries[:ready]
+
+
+def search_ended(
+    queues: Sequence[QueueKeys], wanted: Wanted, *, after: str, limit: int, within_s: float
+) -> Operation[EndedTasks]:
+    """See `Inspector.ended_tasks`. Raises BrokerError and ValueError."""
+    if limit < 1:
+        raise ValueError(f"limit: must be at least 1 (got {limit})")
+    search, deadline = _Search(wanted, after, limit), time.monotonic() + within_s
+    times = yield from send_all([read_beginning(queue) for queue in queues])
+    begins_at = {queue.name: at for queue, at in zip(queues, times, strict=True)}
+
+    def result(following: str, reached_at: float | None) -> EndedTasks:
+        tasks = tuple(sorted(search.tasks, key=lambda task: -task.ended_at))
+        return EndedTasks(tasks, following, search.seen, search.without_values, reached_at, begins_at)
+
+    start = search.place
+    merge = _Merge([queue for queue in queues if begins_at[queue.name] is not None], start)
+    while merge.has_more:
+        for entry in (yield from merge.read()):
+            if wanted.since is not None and entry.milliseconds + 1 < wanted.since * 1000:
+                return result("", wanted.since)  # a record is stored after its task has ended
+            search.look_at(entry)
+            if search.is_full and search.place is not None and search.place.lines:
+                return result(search.after, entry.milliseconds / 1000)
+        if search.place not in (None, start) and merge.has_more and time.monotonic() >= deadline:
+            return result(search.after, entry.milliseconds / 1000)
+    return result("", None)
+
+
+def still_stored(namespace: Namespace, tasks: Sequence[EndedTask]) -> Operation[set[tuple[str, str]]]:
+    """The queue and id of each record under whose id a task is stored, such as its dead letter."""
+    probes = [
+        redis_command("EXISTS", namespace.queue(task.queue).task(task.id), parse=bool) for task in tasks
+    ]
+    exist = yield from send_all(probes)
+    return {(task.queue, task.id) for task, is_there in zip(tasks, exist, strict=True) if is_there}
+
+
+def coverage(
+    found: EndedTasks, config: Config | None, time_text: Callable[[float], object], *, has_text: bool = False
+) -> str:
+    """Sentences that say what a search has covered, so that nobody takes a missing record for proof.
+
+    Args:
+        config: None if it is unknown. Other hosts may have other settings in any case.
+        has_text: whether the search was for a text.
+    """
+    return " ".join(_sentences(found, config, time_text, has_text))
+
+
+def _sentences(
+    found: EndedTasks, config: Config | None, time_text: Callable[[float], object], has_text: bool
+) -> Iterator[str]:
+    begins_at = {queue: at for queue, at in found.begins_at.items() if at is not None}
+    if not begins_at:
+        yield f"The history has no records. {_why_empty(config)}"
+        return
+    searched = f"Searched {found.seen:,} record{'' if found.seen == 1 else 's'}"
+    newest_first = sorted(begins_at.items(), key=lambda item: -item[1])
+    reached_at = found.reached_at
+    limits = [f"{time_text(at)} in {queue}" for queue, at in newest_first if at > (reached_at or 0)]
+    if len(limits) > _NAMED:
+        limits[_NAMED:] = ["earlier times in the other queues"]
+    elif reached_at is not None and len(limits) < len(begins_at):
+        limits.append(f"{time_text(reached_at)}{' in the other queues' if limits else ''}")
+    yield f"{searched}, back to {'; '.join(limits)}."
+    if empty := sorted(found.begins_at.keys() - begins_at.keys()):
+        yield f"There are no records for {first_names(empty, _NAMED)}."
+    if config is not None and config.history is None:
+        yield f"{config.path.name} has no key `history`, so its workers add no records."
+    if has_text and found.without_values:
+        yield f"Because of `values: false`, {found.without_values:,} have no arguments, result or error."
+    if not found.tasks and not found.next:
+        shortened = "long arguments and results are shortened, and " if has_text else ""
+        yield f"A missing record does not prove that a task has not run: {shortened}some tasks leave none."
+
+
+def _why_empty(config: Config | None) -> str:
+    deleted = "A successful task is deleted unless it has a retention"
+    if config is None:
+        return f"{deleted}. It leaves a record only if its daemon has the key `history: {{keep: 1d}}`."
+    if config.history is None:
+        return f"{deleted}. To keep a record of each task, add `history: {{keep: 1d}}` to {config.path.name}."
+    return (
+        f"{deleted}. Workers that were started with the key `history` record it for"
+        f" {span(config.history.keep)}, but a missing record does not prove that a task has not run."
+    )

@@ -1,0 +1,92 @@
+"""Short texts of arguments and results, for people.
+
+No code of the application runs, because a ``repr`` may query a database or reveal a secret: an object that is
+not a plain value appears as the name of its type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from chronosd.errors import MessageError
+from chronosd.values.opaque import OPAQUE, without_opaque
+from chronosd.values.payload import decode_args
+
+MAX_BYTES = 500
+
+_LIMITS = ((MAX_BYTES, MAX_BYTES), (200, 10), (60, 3), (24, 1))
+"""The characters of a string and the items of a list, tried in turn until the text fits. Cutting only its end
+would let the body of a mail hide the recipient."""
+_OPAQUE = OPAQUE.encode()
+_CONSTANTS = {None: "null", True: "true", False: "false"}
+_SCALARS = frozenset((int, float, Decimal, UUID, date, datetime))
+_LISTS = frozenset((list, tuple, set, frozenset))
+
+
+def of_text(text: str) -> str:
+    """The beginning of a text: at most `MAX_BYTES` of valid UTF-8."""
+    raw = text[: MAX_BYTES + 1].encode(errors="replace")
+    return raw.decode() if len(raw) <= MAX_BYTES else raw[: MAX_BYTES - 3].decode(errors="ignore") + "…"
+
+
+def of_json(raw: bytes) -> str:
+    """`of_value` for encoded arguments or an encoded result, without the opaque argument."""
+    if len(raw) <= MAX_BYTES and raw.find(b"\\") < 0 and raw.find(_OPAQUE) < 0:
+        return raw.decode(errors="replace")
+    try:
+        return of_value(without_opaque(decode_args(raw)))
+    except MessageError:
+        return "<not JSON>"
+
+
+def of_value(value: Any) -> str:
+    """A text like JSON, but without escapes, of at most `MAX_BYTES`. It reads only what it shows."""
+    for characters, items in _LIMITS:
+        text = _beginning(_parts(value, characters, items))
+        if (shown := of_text(text)) == text:
+            break
+    return shown
+
+
+def _beginning(parts: Iterator[str]) -> str:
+    text = ""
+    with suppress(Exception):  # a huge integer, deep nesting, or a change by another thread
+        for part in parts:
+            text += part
+            if len(text) > MAX_BYTES:
+                break
+        return text.encode(errors="replace").decode()
+    return f"{text}…"
+
+
+def _parts(value: Any, characters: int, items: int) -> Iterator[str]:
+    kind = type(value)
+    if kind is str:
+        half = characters // 2
+        yield f'"{value}"' if len(value) <= characters else f'"{value[:half]}…{value[-half:]}"'
+    elif kind is dict:
+        yield "{"
+        for number, (name, item) in enumerate(value.items()):
+            yield "," if number else ""
+            yield from _parts(name, MAX_BYTES, items)
+            yield ":"
+            yield from _parts(item, characters, items)
+        yield "}"
+    elif kind in _LISTS:
+        yield "["
+        for number, item in enumerate(value):
+            yield "," if number else ""
+            if number == items:
+                yield "…"
+                break
+            yield from _parts(item, characters, items)
+        yield "]"
+    elif value is None or kind is bool:
+        yield _CONSTANTS[value]
+    else:
+        yield str(value) if kind in _SCALARS else f"<{kind.__name__}>"

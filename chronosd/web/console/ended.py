@@ -1,0 +1,73 @@
+"""The page History: the records of ended tasks, with filters. The page Find also lists some of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+from urllib.parse import urlencode
+
+from starlette.requests import Request
+
+from chronosd.inspector.ended import OUTCOMES, coverage, still_stored
+from chronosd.inspector.inspector import EndedTasks, Inspector
+from chronosd.inspector.levels import levels_of
+from chronosd.web.console.listing import number_in
+from chronosd.web.console.sources import Sources
+from chronosd.web.filters import clock
+
+_FILTERS = ("queue", "kind", "outcome", "text", "since", "until", "id")
+_SHOWN = 50
+_MAX_S = 0.5
+"""How long one request searches. console.js follows the link that continues."""
+
+
+async def collect(sources: Sources, request: Request) -> dict[str, Any]:
+    """Fifty records that match the filters; with ``id``, the records of one task in full."""
+    asked = request.query_params
+    chosen = {name: asked.get(name, "") if name == "id" else asked.get(name, "").strip() for name in _FILTERS}
+    filters = {name: value for name, value in chosen.items() if value}
+    earlier = number_in(asked, "found")
+    shown = await search(sources, filters, asked.get("after", ""), _SHOWN - earlier % _SHOWN)
+    found: EndedTasks = shown["records"]
+    count = earlier + len(found.tasks)
+    return {
+        **shown,
+        "chosen": chosen,
+        "is_filtered": bool(filters),
+        "queues": sorted({row.queue for row in await sources.require_queues()} | {chosen["queue"]} - {""}),
+        "kinds": sorted({task.kind for task in found.tasks} | sources.config.handlers.keys()),
+        "outcomes": OUTCOMES,
+        "found": count,
+        "is_full": bool(found.tasks) and count % _SHOWN == 0,
+        "first": f"?{urlencode(filters)}" if "after" in asked else "",
+        "next": found.next and f"?{urlencode({**filters, 'after': found.next, 'found': count})}",
+    }
+
+
+async def search(sources: Sources, filters: Mapping[str, str], after: str, limit: int) -> dict[str, Any]:
+    """Searches for a moment, and returns what ``records.html`` shows. Raises BrokerError and ValueError."""
+    since, until = (_seconds(filters.get(name)) for name in ("since", "until"))
+
+    def read(inspector: Inspector) -> tuple[EndedTasks, set[tuple[str, str]]]:
+        found = inspector.ended_tasks(
+            levels_of(sources.config, filters["queue"]) if "queue" in filters else None,
+            task_id=filters.get("id"),
+            kind=filters.get("kind"),
+            outcome=filters.get("outcome"),
+            text=filters.get("text"),
+            since=since,
+            until=until,
+            after=after,
+            limit=limit,
+            within_s=_MAX_S,
+        )
+        return found, inspector.core.drive(still_stored(inspector.core.namespace, found.tasks))
+
+    (found, stored), now = await sources.ask(read), sources.now()
+    covered = coverage(found, sources.config, lambda at: clock(at, now), has_text="text" in filters)
+    return {"records": found, "stored": stored, "coverage": covered}
+
+
+def _seconds(local_time: str | None) -> float | None:
+    return None if local_time is None else datetime.fromisoformat(local_time).timestamp()

@@ -1,0 +1,89 @@
+"""The records of ended tasks that the next cycle adds to the history; only with the key ``history``."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from chronosd import log
+from chronosd.broker.admin.ended import add_ended, encode
+from chronosd.broker.commands import Command
+from chronosd.broker.keys import QueueKeys
+from chronosd.config.passwords import mask
+from chronosd.config.schema import HistoryConfig
+from chronosd.errors import BrokerError
+from chronosd.ipc.board import Board, Cell
+from chronosd.ipc.metrics import CountedOutcome
+from chronosd.values import preview
+from chronosd.worker.execution.run import Run
+
+_SERVER_CLOCK = int(Cell.SERVER_CLOCK)
+_WARN_INTERVAL_S = 60.0
+
+_log = log.get_logger("chronosd.worker")
+
+
+class EndedRecords:
+    """Collects records until a cycle takes them. No task depends on them, so Redis may refuse them."""
+
+    def __init__(self, config: HistoryConfig, queues: Sequence[QueueKeys], board: Board) -> None:
+        self._config, self._queues, self._board = config, queues, board
+        self._worker = board.consumer
+        self._warn_at = 0.0
+        self.lines: defaultdict[int, list[bytes]] = defaultdict(list)
+        """By queue."""
+
+    def add_success(self, run: Run) -> None:
+        """Records that a run has just succeeded.
+
+        An adapter's run also succeeds if it has only sent a message, or found its work done. That leaves no
+        record, which would claim that the task has run.
+        """
+        if not run.handler.is_adapted:
+            self._add(run, run.message.id, "succeeded", run.result_text)
+        elif run.adapted is not None and run.adapted.ending is not None:
+            self._add(run, *run.adapted.ending)
+
+    def add(self, run: Run, counted: CountedOutcome, error: str) -> None:
+        """Records that a run has just ended its task in another way."""
+        self._add(run, run.message.id, counted.label, error)
+
+    def _add(self, run: Run, task_id: str, outcome: str, result_or_error: str) -> None:
+        message, now_ns, args, ending = run.message, time.monotonic_ns(), "", ""
+        if self._config.values:
+            args = preview.of_json(message.payload)
+            ending = result_or_error if outcome == "succeeded" else _shown_error(run, result_or_error)
+        ahead_ns = self._board.cells[_SERVER_CLOCK]
+        record = (
+            task_id,
+            message.kind,
+            outcome,
+            (now_ns + ahead_ns if ahead_ns else time.time_ns()) // 1_000_000 / 1000,
+            (now_ns - run.started_ns) // 10_000 / 100_000 if run.started_ns else None,
+            run.attempt,
+            self._worker,
+            run.task_key or "",
+            args,
+            ending,
+        )
+        self.lines[run.queue].append(encode(record))
+
+    def take(self) -> Iterator[tuple[int, Command[None]]]:
+        """Removes all records, and yields the commands that store them, each with its queue."""
+        while self.lines:
+            queue, lines = self.lines.popitem()
+            for command in add_ended(self._queues[queue], self._config, lines):
+                yield queue, command
+
+    def refused(self, queue: int, error: BrokerError) -> None:
+        """Warns that records were dropped, at most once a minute: a full server refuses every cycle's."""
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + _WARN_INTERVAL_S
+            _log.warning("history not stored", queue=self._queues[queue].name, error=str(error))
+
+
+def _shown_error(run: Run, error: str) -> str:
+    if run.handler.is_adapted and log.masks_adapted_errors():
+        error = error.partition(":")[0]  # only the type, as in the log
+    return preview.of_text(mask(error))
