@@ -116,6 +116,13 @@ def test_celery_learns_of_a_cancelled_or_deleted_task(running, tasks, words):
     wait_until(lambda: running.ledger.starts()[retry] == 2)
 
 
+def test_celery_learns_of_a_purge_with_revoke(running):
+    task_id = running.script("found = total.apply_async(countdown=3600).id")
+    purge = ("queue", "purge", "celery", "--kind", "shop.total", "--state", "scheduled", "--revoke", "--yes")
+    assert running.run_command(*purge).returncode == 0
+    assert running.script(f"found = outcome(app.AsyncResult({task_id!r}))[0]") == "REVOKED"
+
+
 def test_a_task_that_no_worker_can_read_is_reported_too(running, tasks):
     ids = running.script("""
         unknown = app.send_task("shop.removed", countdown=3600)

@@ -10,9 +10,11 @@ import pytest
 import redis as redis_py
 
 from chronosd import Client, Inspector, State
+from chronosd.broker.commands import redis_command, send
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
+from chronosd.values.opaque import OPAQUE
 from tests.support.daemons.daemon import Daemon
 from tests.support.interfaces.browser import Tab, log_in
 from tests.support.processes import OF_THE_SESSION
@@ -232,6 +234,18 @@ def test_waiting_tasks_that_come_after_the_question_are_left_alone(
     press(page, "Delete 3 tasks")
     says(page, f"(?<!of )\\b3 tasks of {queue} deleted")
     assert {task.id for task in inspector.list_tasks(queue, state, limit=100).tasks} == later
+
+
+@pytest.mark.slow
+def test_deleting_all_keeps_what_celery_has_to_be_told(tab, shop, client):
+    client.enqueue("shop.add", {"args": "()", OPAQUE: "message"}, queue="celery-unserved")
+    page = tab()
+    log_in(page, shop, "queues/celery-unserved?state=pending")
+    press(page, "Delete all…")
+    press(page, "Delete 1 task")
+    says(page, "(?<!of )1 task of celery-unserved deleted")
+    queue = Namespace(shop.namespace).queue("celery-unserved")
+    assert client.core.drive(send(redis_command("LLEN", queue.unreported))) == 1
 
 
 @pytest.mark.slow
