@@ -117,7 +117,7 @@ def test_celery_learns_of_a_cancelled_or_deleted_task(running, tasks, words):
 
 
 def test_celery_learns_of_a_purge_with_revoke(running):
-    task_id = running.script("found = total.apply_async(countdown=3600).id")
+    task_id = running.script("found = total.apply_async([[]], countdown=3600).id")
     purge = ("queue", "purge", "celery", "--kind", "shop.total", "--state", "scheduled", "--revoke", "--yes")
     assert running.run_command(*purge).returncode == 0
     assert running.script(f"found = outcome(app.AsyncResult({task_id!r}))[0]") == "REVOKED"
