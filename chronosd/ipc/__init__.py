@@ -8,7 +8,8 @@
     costs           the CPU time and the memory that each kind needs, for ``concurrency: auto``
     reservations    the memory that each worker has set aside for its tasks
     shortage        whether a worker has long held tasks back for memory
-    row_locks       how a worker owns its row of the loads and the reservations
+    turn            which worker of a pool may run a last attempt after timeouts
+    row_locks       how a worker owns the turn, and its row of the loads and the reservations
     link            the connection between the supervisor and a worker
     messages        the orders and reports that it carries
     companion       its other end in a process that runs no tasks

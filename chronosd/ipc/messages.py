@@ -41,6 +41,12 @@ class Drain(TypedDict):
     """Seconds until running tasks are cancelled; None for no limit."""
 
 
+class SetAside(TypedDict):
+    """A successor has the worker's place. Drain after the run that is, or waits to be, alone."""
+
+    t: Literal["set_aside"]
+
+
 class SetConcurrency(TypedDict):
     """Run at most so many tasks from now on."""
 
@@ -115,6 +121,7 @@ WorkerOrder: TypeAlias = (
     | Quiet
     | Resume
     | Drain
+    | SetAside
     | SetConcurrency
     | SetPaused
     | SetAwake
@@ -195,6 +202,12 @@ class RecycleRequest(TypedDict):
     why: str
 
 
+class TurnTaken(TypedDict):
+    """The worker has taken its pool's turn: see :mod:`chronosd.ipc.turn`."""
+
+    t: Literal["turn"]
+
+
 class TaskInterrupted(TypedDict):
     """The worker exits, because it has interrupted an adapter's task."""
 
@@ -240,6 +253,7 @@ WorkerReport: TypeAlias = (
     | OutboxReport
     | Spent
     | RecycleRequest
+    | TurnTaken
     | TaskInterrupted
     | Drained
     | Exiting

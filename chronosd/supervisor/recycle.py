@@ -357,7 +357,7 @@ def wait_for_room(fleet: Fleet, task_lookup: TaskLookup, more: int) -> Generator
 
 def _has_room(fleet: Fleet, more: int) -> bool:
     wanted = max(more, len(fleet.places))
-    return len(fleet.places) + len(fleet.leaving) + more <= _PROCESSES_PER_WORKER * wanted
+    return len(fleet.places) + len(_limited(fleet)) + more <= _PROCESSES_PER_WORKER * wanted
 
 
 def _has_room_to_recycle(fleet: Fleet, pool: str) -> bool:
@@ -365,8 +365,13 @@ def _has_room_to_recycle(fleet: Fleet, pool: str) -> bool:
 
     This allows twice as many processes as workers, which leaves room for a reload.
     """
-    leaving = sum(pool_of(worker.spec.config).name == pool for worker in fleet.leaving)
+    leaving = sum(pool_of(worker.spec.config).name == pool for worker in _limited(fleet))
     return leaving < len(fleet.layout.places_of(pool))
+
+
+def _limited(fleet: Fleet) -> list[SupervisedWorker]:
+    """The replaced workers that count. A pool has one more for last attempts, perhaps for a whole outage."""
+    return [worker for worker in fleet.leaving if not worker.is_set_aside]
 
 
 def _describe_draining(fleet: Fleet, task_lookup: TaskLookup) -> str:

@@ -77,6 +77,10 @@ class Balancer:
         """For each sibling that can take a task, its load minus this worker's load."""
         return () if self._loads is None else [n - self._load for n in self._loads.siblings().values()]
 
+    def has_idle_sibling(self) -> bool:
+        """Whether a sibling has no task, and can take one."""
+        return self._loads is not None and 0 in self._loads.siblings().values()
+
     def report(self, queue: int, received: int, is_withheld: bool) -> None:
         """Notes the result of a fetch."""
         if received:

@@ -59,6 +59,8 @@ class Fetched(NamedTuple):
     """How often it was requeued uncharged after a worker's death."""
     timeout_s: float | None = None
     """The time limit that its enqueue call has set."""
+    has_overrun: bool = False
+    """Its last crash was a kill for its own timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,7 @@ def parse_delivery(reply: Any) -> Delivery:
             continue
         if task_id and task_id.isascii():
             # the common task, without the constructor's Python frame
-            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0, None)
+            fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0, None, False)
             tasks.append(tuple.__new__(Fetched, fields))
         else:
             task_id, msg = id_and_message(task_id, msg)
@@ -124,7 +126,7 @@ def parse_delivery(reply: Any) -> Delivery:
 
 
 def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]) -> Fetched:
-    key, slot, expires_at, crashes, unknown_since, free_starts, attached, requeues, timeout_ms = details
+    key, slot, expires_at, crashes, unknown_since, free_starts, attached, requeues, timeout_ms = details[:9]
     history = number(crashes), _float(unknown_since), number(free_starts)
     defaults = b""
     if attached and attached.count(b"\n") > 1:  # see lua/parts/trace.lua
@@ -133,7 +135,7 @@ def _with_details(entry: bytes, task_id: bytes, msg: Any, details: Sequence[Any]
     flow = FlowFacts(text(key) or None, expires_at, slot) if key or expires_at or slot else NO_FLOW
     name, msg = id_and_message(task_id, msg)
     last = text(defaults), number(requeues), stored_timeout_s(timeout_ms)
-    return Fetched(entry, name, msg, *history, trace, headers, flow, *last)
+    return Fetched(entry, name, msg, *history, trace, headers, flow, *last, has_overrun=len(details) > 9)
 
 
 def _float(value: Any) -> float:

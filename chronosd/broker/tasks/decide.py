@@ -215,14 +215,16 @@ def _charge(
     # chronos-go may have stored a new task under an old id: crashes beyond its retries are the old task's.
     fits = number(row.crashes) <= message.retried
     crashes = (number(row.crashes) if fits else 0) + 1
+    has_overrun = did in (OVERRAN, OVERRAN_AT_CPU_LIMIT)
     fields: dict[str, Any] = {
         Field.CRASHES: crashes,
+        Field.OVERRAN: crashes if has_overrun else "",
         Field.REQUEUES: "",
         **_attempt(queue, row, message, death, "crashed" if did else "interrupted", error),
     }
     # An adapter needs one more attempt, to tell its library of the loss.
     is_poison = crashes >= policy.max_crashes + has_opaque(message.payload)
-    is_final = did in (OVERRAN, OVERRAN_AT_CPU_LIMIT) and message.kind in policy.final_timeouts
+    is_final = has_overrun and message.kind in policy.final_timeouts
     if not is_poison and not is_final and message.retried < message.max_retry:
         charged = replace(message, retried=message.retried + 1, last_err=error)
         delay_s = 0.0 if crashes == 1 else policy.backoff(message.kind, charged.retried)

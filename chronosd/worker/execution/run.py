@@ -75,6 +75,8 @@ class Run:
     defaults: str = ""
     """See :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
+    has_overrun: bool = False
+    """Its last crash was a kill for its own timeout."""
     started_ns: int = 0
     """When its handler was entered; 0 before."""
     aio: asyncio.Task[None] | None = None

@@ -1,7 +1,15 @@
-"""A task that has crashed workers runs alone, so that no other task is charged for its next crash."""
+"""A task that has crashed workers runs alone, so that no other task is charged for its next crash.
+
+If its worker was killed for the task's timeout, the next attempt will probably take as long. It then needs
+its pool's turn, and the worker is replaced: see :mod:`chronosd.supervisor.processes.last_attempts`.
+"""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
+
+from chronosd.ipc.turn import Turn
 from chronosd.worker.execution.run import Run
 
 FIRST_WAIT_S = 5.0
@@ -9,6 +17,8 @@ FIRST_WAIT_S = 5.0
 
 MAX_REMEMBERED = 1000
 """The number of tasks whose last wait is remembered. The least recently postponed is dropped first."""
+
+WARN_EVERY_S = 60.0
 
 
 class IsolationWaits:
@@ -62,7 +72,32 @@ class Isolation:
         """A task with so many crashes runs alone."""
         self.run: Run | None = None
         self.waits = IsolationWaits()
+        self.turn: Turn | None = None
+        """None if the worker would not be replaced."""
+        self._leave: Callable[[], object] | None = None
         self._began_at = 0.0
+        self._warn_at = -math.inf
+
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether the worker has been replaced because of its isolated run."""
+        return self._leave is not None
+
+    def share(self, turn: Turn) -> None:
+        """From now on, last attempts after timeouts take turns with those in the pool's other workers."""
+        self.turn = turn
+
+    def set_aside(self, leave: Callable[[], object]) -> None:
+        """The worker has been replaced: its run waits without a limit, and ``leave`` is called after it."""
+        self._leave = leave
+        if self.run is None:
+            leave()
+
+    def should_warn(self, now: float) -> bool:
+        """Whether a wait for the turn is to be logged as a warning. A whole backlog may be waiting."""
+        if is_due := now >= self._warn_at:
+            self._warn_at = now + WARN_EVERY_S
+        return is_due
 
     def begin(self, run: Run, now: float) -> None:
         """The run begins to wait for the others to end."""
@@ -75,12 +110,18 @@ class Isolation:
     def give_up_if_overdue(self, now: float) -> tuple[float, float] | None:
         """Ends a wait that has run out. Returns the task's delay and how long it has waited, or None."""
         waited_s = now - self._began_at
-        if self.run is None or waited_s < self.waits.wait_s(self.run.message.id):
+        if self.run is None or self.is_set_aside or waited_s < self.waits.wait_s(self.run.message.id):
             return None
-        task_id, self.run = self.run.message.id, None
+        task_id = self.run.message.id
+        self.release(self.run)
         return self.waits.timed_out(task_id, now), waited_s
 
     def release(self, run: Run) -> None:
         """Ends the isolation if it is that of this run."""
-        if run is self.run:
-            self.run = None
+        if run is not self.run:
+            return
+        self.run = None
+        if self._leave is not None:
+            self._leave()  # the turn lasts until the process exits
+        elif self.turn is not None:
+            self.turn.release()

@@ -96,6 +96,7 @@ local function take_task(entry, id)
   if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] or task[14] then
     if task[10] then expiry = expiry_of(task[10]) end
     details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }
+    if task[3] and redis.call('HGET', key, 'overran') == task[3] then details[10] = 1 end
   end
   if task[8] and (task[5] or keeps_steps_after_go(key, msg, entry)) then
     msg = with_steps(key, msg)

@@ -14,7 +14,7 @@ from chronosd.broker.commands import BATCH, BATCH_BYTES
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, decide, finish, settle
 from chronosd.broker.tasks.consume import Fetched
-from chronosd.broker.tasks.decide import Action, Death, Policy
+from chronosd.broker.tasks.decide import OVERRAN, OVERRAN_AT_CPU_LIMIT, Action, Death, Policy
 from chronosd.broker.tasks.recover import Recovered
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
@@ -453,3 +453,14 @@ def test_an_owner_that_lives_after_all_cannot_end_the_new_run(bench: Bench) -> N
     found.check()
     assert found.active == {"a": "c2"}
     assert bench.done(anew) == []
+
+
+def test_a_fetch_tells_whether_the_last_crash_was_a_kill_for_the_timeout(bench: Bench) -> None:
+    policy = Policy(max_crashes=9, backoff=lambda kind, retried: 0.0)
+    run, found = bench.take("a"), []
+    for error in (OVERRAN, "crashed its worker", OVERRAN_AT_CPU_LIMIT):
+        death = Death("killed", "w1", culprits={(bench.queue.name, run.entry.decode()): error})
+        settled(bench, {run.entry: Action.CHARGE}, death=death, policy=policy)
+        (run,) = bench.fetch()
+        found.append(run.has_overrun)
+    assert found == [True, False, True]

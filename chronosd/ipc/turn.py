@@ -1,0 +1,63 @@
+"""A pool's turn for a last attempt after timeouts: a lock on a file beside the boards.
+
+The kernel releases the lock when its worker dies, and the workers of a reload find the same file. The file
+holds the monotonic nanoseconds at which the turn was taken. So does `Cell.TURN_SINCE` on the holder's board,
+from which the supervisor learns which worker to replace.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+import zlib
+from collections.abc import Callable
+
+from chronosd.ipc.board import Board, Cell
+from chronosd.ipc.row_locks import try_lock, unlock
+
+_BYTES = 8
+_PAUSE_NS = 20_000_000
+"""Turns of one worker with a shorter pause count as one: many brief ones occupy it like a long one."""
+
+
+class Turn:
+    """One worker's access to the turn, open until the process ends. Raises OSError.
+
+    Args:
+        on_taken: tells the supervisor to look at the board.
+    """
+
+    def __init__(self, board: Board, pool: str, on_taken: Callable[[], object]) -> None:
+        assert board.path is not None
+        path = board.path.with_name(f"{zlib.crc32(pool.encode()):08x}.turn")
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(self._fd, 0, _BYTES)  # so that a full disk cannot fail `take`
+        except OSError:
+            os.close(self._fd)
+            raise
+        self._cells = board.cells
+        self._on_taken = on_taken
+        self._since_ns = self._released_ns = 0
+
+    def take(self) -> bool:
+        """Takes the turn; False if another worker has it."""
+        if not try_lock(self._fd, 0):
+            return False
+        if (now_ns := time.monotonic_ns()) - self._released_ns > _PAUSE_NS:
+            self._since_ns = now_ns
+        self._cells[Cell.TURN_SINCE] = self._since_ns
+        os.pwrite(self._fd, self._since_ns.to_bytes(_BYTES), 0)
+        self._on_taken()
+        return True
+
+    def release(self) -> None:
+        """Frees the turn if this worker has it."""
+        if self._cells[Cell.TURN_SINCE]:
+            self._cells[Cell.TURN_SINCE], self._released_ns = 0, time.monotonic_ns()
+            unlock(self._fd, 0)
+
+    def age_s(self) -> float:
+        """How long ago the turn was last taken. For a moment after `take`, this is the previous turn."""
+        since_ns = int.from_bytes(os.pread(self._fd, _BYTES, 0))
+        return (time.monotonic_ns() - since_ns) / 1e9 if since_ns else 0.0

@@ -1,0 +1,115 @@
+"""Replaces the worker that is occupied by a last attempt after timeouts, so that its pool keeps its size.
+
+Such an attempt runs alone, and will probably hang for its whole timeout. Its worker holds the pool's turn
+(:mod:`chronosd.ipc.turn`) until it exits, so a pool has at most one additional process.
+
+The successor loads its handlers first. If the attempt has ended by then, or the successor cannot load, the
+worker keeps its place. A replaced worker is not drained, because its attempt may still be waiting for the
+worker's other tasks: it obeys ``quiet`` and pauses, and drains by itself after the attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+
+from chronosd.ipc.board import Cell
+from chronosd.log import get_logger
+from chronosd.supervisor.backoff import Backoff
+from chronosd.supervisor.processes.blame import Reason
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.places import WorkerPlace
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
+
+log = get_logger("chronosd.supervisor")
+
+_BRIEF_S = 0.1
+"""A shorter turn delays other tasks less than a new process would take to load."""
+_MIN_RETRY_S = 1.0
+
+
+class LastAttempts:
+    """A timer that is due whenever the fleet has changed. Instants are monotonic.
+
+    Args:
+        totals: counts the replaced workers, by reason.
+    """
+
+    def __init__(self, fleet: Fleet, totals: Counter[str]) -> None:
+        self._fleet = fleet
+        self._totals = totals
+        self._successors: dict[str, tuple[WorkerPlace, SupervisedWorker, SupervisedWorker]] = {}
+        """By pool: the place, its occupied worker, and the successor that is loading."""
+        self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)
+        self._retry_at: dict[str, float] = {}
+        self._seen_changes = 0
+        self._fork_at = math.inf
+
+    @property
+    def due_at(self) -> float:
+        """The next instant at which :meth:`tick` has something to do."""
+        return self._fork_at if self._seen_changes == self._fleet.changes else 0.0
+
+    def tick(self, now: float) -> None:
+        """Takes the next step in each pool."""
+        self._seen_changes, self._fork_at = self._fleet.changes, math.inf
+        if self._fleet.stopping:
+            return
+        self._drain_outdated()
+        for place, old, new in list(self._successors.values()):
+            self._hand_over(place, old, new, now)
+        for place in self._fleet.places:
+            pool, worker = place.pool.name, place.worker
+            if worker is None or not _is_occupied(worker) or pool in self._successors:
+                continue
+            since = worker.board.cells[Cell.TURN_SINCE] / 1e9
+            fork_at = max(since + _BRIEF_S, self._retry_at.get(pool, 0.0))
+            if fork_at <= now:
+                self._fork(place, worker, now)
+            else:
+                self._fork_at = min(self._fork_at, fork_at)
+
+    def _drain_outdated(self) -> None:
+        """After a reload or restart, an attempt that has not started is requeued for the new code."""
+        for worker in self._fleet.leaving:
+            if worker.is_set_aside and worker.phase is Phase.RUNNING and not self._is_current(worker):
+                worker.drain(Reason.LAST_ATTEMPT, None)
+
+    def _is_current(self, worker: SupervisedWorker) -> bool:
+        return worker.release is self._fleet.release and worker.revision == self._fleet.revision
+
+    def _fork(self, place: WorkerPlace, old: SupervisedWorker, now: float) -> None:
+        try:
+            self._successors[place.pool.name] = place, old, self._fleet.fork(place, now)
+        except OSError as error:
+            self._retry_later(place, f"cannot fork a worker: {error}", now)
+            return
+        log.info("replacing worker", worker=place.index, pid=old.child.pid, why="a last attempt runs alone")
+
+    def _hand_over(
+        self, place: WorkerPlace, old: SupervisedWorker, new: SupervisedWorker, now: float
+    ) -> None:
+        is_possible = place.worker is old and old.phase is Phase.RUNNING and self._is_current(new)
+        if new.exit is not None:
+            self._retry_later(place, new.why_not_ready()[1], now)
+        elif is_possible and new.phase is not Phase.READY:
+            return  # also if the attempt has ended: the next one may need the successor
+        elif is_possible and _is_occupied(old):
+            self._fleet.set_aside(place, new)
+            self._totals[Reason.LAST_ATTEMPT.name.lower()] += 1
+            self._backoffs.pop(place.pool.name, None)
+        else:
+            self._fleet.discard(new, Reason.SPARE)
+        del self._successors[place.pool.name]
+
+    def _retry_later(self, place: WorkerPlace, why: str, now: float) -> None:
+        delay_s = max(self._backoffs[place.pool.name].after_failure(), _MIN_RETRY_S)
+        log.error("cannot replace worker", worker=place.index, error=why, retry_in_s=round(delay_s, 2))
+        self._retry_at[place.pool.name] = now + delay_s
+        self._fork_at = min(self._fork_at, now + delay_s)
+
+
+def _is_occupied(worker: SupervisedWorker) -> bool:
+    """Whether it has its pool's turn. A spent worker gets its successor in a handover."""
+    is_fetching = worker.phase is Phase.RUNNING and not worker.killed and worker.last_tasks is None
+    return is_fetching and bool(worker.board.cells[Cell.TURN_SINCE])
