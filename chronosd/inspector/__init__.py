@@ -13,6 +13,7 @@ print. The engine never imports this package.
     bulk           counts, runs or deletes tasks of a queue
     selection      does the same across queues
     reasons        groups dead letters by their errors
+    retries        does the same for the tasks that will be retried
     waiting        explains why tasks wait
     sleepers       says what a sleeping task waits for, and since when
     ended          searches the records of ended tasks, which the key `history` keeps

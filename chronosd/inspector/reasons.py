@@ -450,6 +450,11 @@ def check_reason(name: str) -> None:
         raise InvalidTask(f"reason must be a name printed by `{command('task errors')}` (got {name!r})")
 
 
+def is_failing(task: ListedTask) -> bool:
+    """Whether an unfinished task has used a retry, and does not merely wait."""
+    return task.retried > 0 and bool(task.last_err) and not task.is_sleeping
+
+
 def has_reason(task: ListedTask, name: str) -> bool:
     """Whether a task has failed for the reason or the cause with this name."""
     return not task.is_sleeping and _pattern_of(task).has_name(name, task.kind)

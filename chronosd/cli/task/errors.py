@@ -1,4 +1,4 @@
-"""``chronosd task errors``: why tasks were archived, and the commands that run those of one reason again."""
+"""``chronosd task errors``: why tasks were archived or are retried, and the commands that run them again."""
 
 from __future__ import annotations
 
@@ -16,24 +16,29 @@ from chronosd.wording import counted
 if TYPE_CHECKING:
     from chronosd.inspector.inspector import Reason
     from chronosd.inspector.reasons import Cause
+    from chronosd.inspector.retries import FailingRetries
 
 _DAY_S = 86_400.0
 _MAX_LISTED = 20
 
 
-@click.command("errors", short_help="Group archived tasks by their error.")
+@click.command("errors", short_help="Group archived and retrying tasks by their error.")
 @click.argument("queue", required=False, shell_complete=complete_queues)
 @since_option
 @server_options
 @json_option
 def errors(queue: str | None, since: str | None, server: Server, as_json: bool) -> None:
-    """Shows why tasks were archived, in QUEUE or in all queues.
+    """Shows why tasks were archived or are being retried, in QUEUE or in all queues.
 
     Tasks with similar errors are counted together; `…` stands for the words that differ. Without QUEUE, an
     error that several queues or kinds share is listed once. Each error is followed by commands to show or
     rerun its newest task, and to rerun or delete all its tasks.
 
-    Only the newest 20,000 tasks are read. If there are more, the counts begin with "at least".
+    Tasks that have failed and will be retried come first, regardless of --since, with a command that runs
+    their retries now.
+
+    Only the newest 20,000 archived tasks are read, and the next 5,000 of each unfinished state. If there are
+    more, the counts begin with "at least".
 
     \b
     Examples:
@@ -42,6 +47,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     """
     from chronosd.inspector.operations import read_newest_dead_letters
     from chronosd.inspector.reasons import Cause, Reasons, causes_of
+    from chronosd.inspector.retries import read_failing_retries
 
     progress = Progress("read", is_quiet=as_json)
     with server.inspector() as inspector:
@@ -59,6 +65,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
             into={level: joined[name] for level, name in names.items()},
             on_read=progress.add,
         ).values()
+        retries = read_failing_retries(inspector, names)
         now = inspector.server_time()
     progress.end()
     reasons = sorted(
@@ -71,9 +78,15 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
         facts = {
             "reasons": [_facts(reason, now) for reason in reasons],
             "causes": list(map(_cause_facts, causes)),
+            "retries": [failing.facts for failing in retries],
         }
         print_json({"read": seen, "archived": total, "unread": unread, **facts})
         return
+    for failing in retries[:_MAX_LISTED]:
+        _print_retries(failing)
+    if rarer := retries[_MAX_LISTED:]:
+        tasks = counted(sum(failing.reason.count for failing in rarer), "retrying task")
+        click.echo(f"{counted(len(rarer), 'more reason')} with {tasks}; --json lists them\n")
     if queue is not None:
         causes = [Cause(reason.pattern, (reason,)) for reason in reasons]
     for cause in causes[:_MAX_LISTED]:
@@ -108,6 +121,16 @@ def _cause_facts(cause: Cause) -> dict[str, Any]:
         "queues": sorted({reason.queue for reason in cause.reasons}),
         "kinds": sorted({reason.kind for reason in cause.reasons}),
     }
+
+
+def _print_retries(failing: FailingRetries) -> None:
+    reason = failing.reason
+    click.echo(f"queue {reason.queue}, kind {shown(reason.kind) or '-'}: {failing.in_words}")
+    click.echo(f"  {shown(reason.error)}")
+    click.echo(f"  show one:  {command('task show', reason.queue, reason.sample)}")
+    if reason.name:
+        click.echo(f"  run now:   {command('task run-all', reason.queue, state='retry', reason=reason.name)}")
+    click.echo()
 
 
 def _print(cause: Cause, now: float, *, is_partial: bool) -> None:

@@ -63,6 +63,9 @@ def top(once: bool, interval: float, server: Server, pool: str | None, as_json: 
       RUNNING        run time so far; tasks that block an event loop come first
       DONE           progress, if the handler reports it
 
+    Lines that begin with "retrying" give the number, kind, queue and error of tasks that have failed and will
+    run again; `chronosd task errors` lists all of them.
+
     Rates and wait times cover the last ten seconds of the daemon on this host; task counts cover all hosts.
     If either the daemon or Redis does not answer, the other is still shown.
 
@@ -125,6 +128,7 @@ def _document(sample: Sample, rates: Rates) -> dict[str, Any]:
         "schedules": [asdict(one) for one in sample.schedules],
         "rates": per_s,
         "waits": {queue: {"p50_s": p50, "p99_s": p99} for queue, (p50, p99) in rates.waits.items()},
+        "retries": [failing.facts for failing in sample.retries],
     }
 
 

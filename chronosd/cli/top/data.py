@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from chronosd.errors import BrokerError, ChronosError
 from chronosd.inspector.doctor.daemon import Entry
 from chronosd.inspector.levels import without_empty_levels
+from chronosd.inspector.retries import FailingRetries, read_failing_retries
 from chronosd.ipc.control_client import ControlClient, DaemonStatus
 from chronosd.ipc.metrics import PROCESSED, quantile
 
@@ -25,6 +26,10 @@ _ANSWER_S = 2.0
 _MAX_NAMES = 2000
 _MAX_QUEUES = 500
 _MAX_TASKS = 20
+_RETRIES_EVERY_S = 5.0
+_RETRIES_QUEUES = 5
+_RETRIES_READ = 500
+"""Failing retries are sampled at that interval, in so many queues and among so many tasks of each state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,8 @@ class Sample:
     """Id and kind of the tasks that workers run, by stream entry, as far as known."""
     progress: Mapping[tuple[str, str], Progress] = field(default_factory=dict)
     """What their handlers have reported, by queue and task id."""
+    retries: Sequence[FailingRetries] = ()
+    """The errors of the tasks that are being retried, the most frequent first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +112,8 @@ class Collector:
         self._inspector = inspector
         self._config = config
         self._names: dict[Entry, tuple[str, str]] = {}
+        self._retries: Sequence[FailingRetries] = ()
+        self._retries_due_at = 0.0
 
     def take(self) -> Sample:
         """Takes a sample; if the daemon or Redis does not answer, it has the reason instead."""
@@ -116,9 +125,24 @@ class Collector:
             queues = without_empty_levels(self._config, self._inspector.stats_of({*names, *served}))
             schedules = self._inspector.schedules(self._config)
             progress = self._look_up(daemon)
+            self._read_retries(queues, daemon)
         except BrokerError as error:
             return Sample(time.monotonic(), daemon, why, redis_error=str(error), names=dict(self._names))
-        return Sample(time.monotonic(), daemon, why, queues, schedules, "", dict(self._names), progress)
+        known = dict(self._names)
+        return Sample(time.monotonic(), daemon, why, queues, schedules, "", known, progress, self._retries)
+
+    def _read_retries(self, queues: Sequence[QueueStats], daemon: DaemonStatus | None) -> None:
+        """Prefers the queues in which the daemon has counted failures: retries may also be waiting tasks."""
+        if time.monotonic() < self._retries_due_at:
+            return
+        failed: Counter[str] = Counter()
+        for (name, outcome), count in ({} if daemon is None else _ended(daemon)).items():
+            failed[name] += count if outcome in ("retried", "crashed") else 0
+        suspects = [one for one in queues if one.retry or (failed[one.queue] and (one.active or one.pending))]
+        suspects.sort(key=lambda one: (failed[one.queue] > 0, one.retry), reverse=True)
+        names = {one.queue: one.queue for one in suspects[:_RETRIES_QUEUES]}
+        self._retries = read_failing_retries(self._inspector, names, _RETRIES_READ) if names else ()
+        self._retries_due_at = time.monotonic() + _RETRIES_EVERY_S if names else 0.0
 
     def _ask(self) -> tuple[DaemonStatus | None, str]:
         if self._control is None:

@@ -199,6 +199,8 @@ class Problem:
             parts.append(f"{least}{dead:,} dead letter{'' if dead == 1 else 's'} in the last 24 hours")
         if failing:  # only the next retries of a queue are read
             parts.append(f"at least {counted(failing, 'task')} failing repeatedly")
+        if retrying := self.count_of("retrying"):
+            parts.append(f"at least {counted(retrying, 'task')} being retried")
         return " and ".join(parts)
 
     @property

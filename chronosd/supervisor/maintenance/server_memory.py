@@ -35,6 +35,8 @@ _FALL = 0.1
 """A level is logged again only after the share has fallen this far below it."""
 _ALERT_SHARE = 0.8
 _RARELY_S = 60.0
+_NEAR_S = 0.2
+"""The interval from half of the limit on: a burst of failures can fill the rest within a second."""
 _LOG_AGAIN_S = 3600.0
 
 _KEPT_SHARE = 0.25
@@ -108,7 +110,9 @@ class ServerMemory:
                 has_deleted |= yield from self._free(queues, memory.used, errors)
         if has_deleted:
             self._read_at = -math.inf
-        return PassResult(bool(readings), 0.0 if has_deleted else None, errors)
+            return PassResult(True, 0.0, errors)
+        is_near = any(memory and self._limit / 2 < memory.used <= self._limit for _, memory in readings)
+        return PassResult(bool(readings), _NEAR_S if is_near else None, errors)
 
     def _is_due(self, now: float) -> bool:
         age_s = now - self._read_at

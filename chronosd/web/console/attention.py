@@ -104,7 +104,9 @@ def items(
 def _still_holds(finding: Finding, stats: QueueStats | None) -> bool:
     if finding.code == "paused":
         return stats is not None and stats.paused
-    return finding.code != "failing" or stats is None or bool(stats.retry or stats.pending or stats.active)
+    if finding.code in ("failing", "retrying") and stats is not None:
+        return bool(stats.retry or stats.pending or stats.active)
+    return finding.code != "behind" or stats is None or stats.pending > 0
 
 
 def _is_remark(warning: Finding) -> bool:
@@ -189,7 +191,7 @@ def _of_finding(one: Finding, *, is_of_daemon: bool) -> Item:
         case "new-dead-letters" if one.count:
             problem = Problem((one,)).failures + ("" if one.pattern else " with other errors")
             return replace(item, problem=problem, remedy="", tone="red", href=_dead_letters_of(one.queue))
-        case "failing":
+        case "failing" | "retrying":
             problem = _sentence(Problem((one,)).failures)
             return replace(item, problem=problem, remedy="", href=f"{item.href}?state=retry")
         case "paused":

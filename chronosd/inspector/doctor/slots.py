@@ -1,0 +1,189 @@
+"""Names a kind that holds most of the slots for which other tasks wait, and the limit that frees them.
+
+If such a kind waits for a service that hangs, more workers or a higher limit only fill up too.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from chronosd.broker import server
+from chronosd.broker.admin.facts import ListedTask
+from chronosd.broker.admin.inspect import list_tasks
+from chronosd.broker.commands import BATCH, Operation, redis_command, send, text
+from chronosd.broker.keys import QueueKeys
+from chronosd.config.command_line import command
+from chronosd.config.durations import span
+from chronosd.errors import BrokerRefused
+from chronosd.inspector.doctor.finding import MAX_ERROR, Expected
+from chronosd.inspector.levels import named_queue_of, without_implied
+from chronosd.inspector.waiting import list_keys
+from chronosd.task import State
+from chronosd.wording import counted, shortened
+
+LONG_S = 60.0
+"""A task that has run for so long may hang, and one that has waited for so long is held up."""
+
+_MAX_ACTIVE = 5000
+"""How many active tasks of a queue are read."""
+_READ = 100
+"""How many other tasks are read at each end of a queue, and of its retries and dead letters."""
+_RECENT_S = 3600.0
+_TIMEOUT = re.compile(r"timed?.?out|time.?limit", re.IGNORECASE)
+"""In the errors of chronosd, Celery and common libraries."""
+_MIN_TIMEOUTS, _TIMEOUT_SHARE = 2, 0.1
+"""A kind times out if so many of its tasks have, and this share of the number that it has running."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """The active tasks of one kind in one queue."""
+
+    queue: QueueKeys
+    kind: str
+    tasks: Sequence[ListedTask]
+    running_s: float
+    """The median of their run times so far."""
+    timeout_error: str
+    """An example, if the kind's tasks time out; otherwise empty."""
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether more slots for this kind might only fill up too."""
+        return bool(self.timeout_error) or self.running_s > LONG_S
+
+    @property
+    def symptom(self) -> str:
+        """A clause that says why it may hang; empty if it does not."""
+        if self.timeout_error:
+            return f"; its tasks time out: {shortened(self.timeout_error, MAX_ERROR)}"
+        return f"; half of its tasks have been running for {span(self.running_s)}" if self.may_hang else ""
+
+
+class SlotCheck:
+    """Reads the active tasks of each pool once, however many of its queues are behind."""
+
+    def __init__(self, expected: Expected) -> None:
+        self._expected = expected
+        self._of_pools: dict[frozenset[str], tuple[Holder, int] | None] = {}
+
+    def main_kind(self, queue: QueueKeys, *, in_pool: bool) -> Operation[tuple[Holder, int] | None]:
+        """The kind with more than half of the active tasks of a queue or its pool, and their whole number."""
+        pools, configured = self._expected.pools, self._expected.queues or ()
+        names = frozenset([queue.name])
+        if in_pool and queue.name in configured:
+            names = frozenset(name for name in configured if pools.get(name) == pools.get(queue.name))
+        if names not in self._of_pools:
+            self._of_pools[names] = yield from _main_kind([queue.namespace.queue(name) for name in names])
+        return self._of_pools[names]
+
+    def limit_advice(self, holder: Holder) -> Operation[str]:
+        """How to leave half of the kind's slots to other tasks."""
+        queue, limit = holder.queue, len(holder.tasks) // 2
+        index = yield from send(list_keys(queue, [holder.kind]))
+        limits = index.limits if index else None
+        if index and limits and holder.kind in limits.per_kind:
+            own = index.keys[holder.kind].own_limit  # the command replaces it
+            settings = (own.settings if own else {}) | {"max_in_flight": limit}
+            lower = command("queue limit", queue.name, key=holder.kind, **settings)
+            return "to free slots for other tasks, lower the kind's limit: " + lower
+        if (limits and limits.per_key) or any(task.key for task in holder.tasks):  # per_kind ignores keys
+            setting = f"move the kind to a queue of its own with `max_in_flight: {limit}`"
+        else:
+            kind = json.dumps(holder.kind, ensure_ascii=False).replace("$", "$$")
+            config = self._expected.config
+            (name,) = without_implied(config, [queue.name]) or [named_queue_of(config, queue.name)]
+            setting = f"add `per_kind: {{{kind}: {{max_in_flight: {limit}}}}}` to queue {name}"
+        return f"to free slots for other tasks, {setting}, then: " + command("reload", wait=True)
+
+
+def holder_of(queue: QueueKeys, kind: str) -> Operation[Holder]:
+    """The active tasks of a kind. Raises BrokerError."""
+    return (yield from _holder(queue, kind, (yield from _active(queue))))
+
+
+def hang_advice(holder: Holder) -> str:
+    """Where to look for the cause."""
+    if holder.timeout_error:
+        return "fix what its tasks wait for; to see the errors: " + command("task errors", holder.queue.name)
+    return "to see whether its tasks hang: " + command("stacks")
+
+
+def held_slots(holder: Holder, total: int, waiting: QueueKeys) -> str:
+    """Says which kind holds the slots for which a queue waits."""
+    where = "" if holder.queue.name == waiting.name else f" of queue {holder.queue.name}"
+    held = f"{len(holder.tasks):,} of {counted(total, 'occupied slot')}"
+    return f"kind {holder.kind!r}{where} holds {held}{holder.symptom}"
+
+
+def holds_up_others(holder: Holder, waiting: QueueKeys) -> Operation[bool]:
+    """Whether a queue has pending tasks that a limit for the kind would let start."""
+    if holder.queue.name != waiting.name:
+        return True
+    return any(task.kind != holder.kind for task in (yield from _pending(waiting)))
+
+
+def _main_kind(queues: Sequence[QueueKeys]) -> Operation[tuple[Holder, int] | None]:
+    active: dict[str, list[ListedTask]] = {}
+    for queue in queues:
+        active[queue.name] = yield from _active(queue)
+    counts = Counter((task.queue, task.kind) for tasks in active.values() for task in tasks)
+    for (name, kind), count in counts.most_common(1):
+        if kind and count > max(counts.total() / 2, 1):
+            return (yield from _holder(queues[0].namespace.queue(name), kind, active[name])), counts.total()
+    return None
+
+
+def _holder(queue: QueueKeys, kind: str, active: Sequence[ListedTask]) -> Operation[Holder]:
+    tasks = [task for task in active if task.kind == kind]
+    now = yield from send(server.time())
+    starts = sorted(task.started_at or now for task in tasks) or [now]
+    others = [*(yield from _pending(queue)), *(yield from _page(queue, State.RETRY, "", _READ))]
+    others += yield from _recent_dead_letters(queue, now)
+    errors = {
+        task.id: task.last_err.partition("\n")[0]
+        for task in (*tasks, *others)
+        if task.kind == kind and not task.is_sleeping
+    }
+    timeouts = Counter(error for error in errors.values() if _TIMEOUT.search(error))
+    times_out = timeouts.total() >= max(_MIN_TIMEOUTS, _TIMEOUT_SHARE * min(len(tasks), _READ))
+    example = timeouts.most_common(1)[0][0] if times_out else ""
+    return Holder(queue, kind, tasks, now - starts[len(starts) // 2], example)
+
+
+def _active(queue: QueueKeys) -> Operation[list[ListedTask]]:
+    tasks: list[ListedTask] = []
+    while len(tasks) < _MAX_ACTIVE:
+        page = yield from _page(queue, State.ACTIVE, tasks[-1].entry if tasks else "", BATCH)
+        tasks += page
+        if len(page) < BATCH:
+            break
+    return tasks
+
+
+def _pending(queue: QueueKeys) -> Operation[list[ListedTask]]:
+    """The oldest and the newest tasks: a retry joins the end of its queue."""
+    (newest,) = yield [redis_command("XREVRANGE", queue.stream, "+", "-", "COUNT", _READ + 1)]
+    tasks = [*(yield from _page(queue, State.PENDING, "", _READ))]
+    if len(tasks) == _READ and isinstance(newest, list) and newest:
+        tasks += yield from _page(queue, State.PENDING, text(newest[-1][0]), _READ)
+    return tasks
+
+
+def _recent_dead_letters(queue: QueueKeys, now: float) -> Operation[list[ListedTask]]:
+    (count,) = yield [redis_command("ZCARD", queue.archived)]
+    if not isinstance(count, int):
+        return []
+    newest = yield from _page(queue, State.ARCHIVED, str(max(count - _READ, 0)), _READ)
+    return [task for task in newest if (task.at or 0.0) > now - _RECENT_S]
+
+
+def _page(queue: QueueKeys, state: State, after: str, limit: int) -> Operation[Sequence[ListedTask]]:
+    try:
+        return (yield from list_tasks(queue, state, after, limit, with_args=False)).tasks
+    except BrokerRefused:
+        return ()  # a key of another type, which is a finding of its own

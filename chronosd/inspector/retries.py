@@ -1,0 +1,91 @@
+"""Groups the tasks that have failed and will be retried by their error, as `reasons` does for dead letters.
+
+In an outage these tasks are in three states: they await a retry, are pending again, or hang in their next
+attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from chronosd.broker.admin.facts import ListedTask
+from chronosd.broker.commands import BATCH
+from chronosd.inspector.reasons import Reason, Reasons, is_failing
+from chronosd.task import State
+from chronosd.wording import counted
+
+if TYPE_CHECKING:
+    from chronosd.inspector.inspector import Inspector
+
+_STATES = (State.RETRY, State.ACTIVE, State.PENDING)
+_READ = 5000
+_MIN_READ = 100
+
+
+@dataclass(frozen=True, slots=True)
+class FailingRetries:
+    """The failing tasks of one queue and kind that have the same error."""
+
+    reason: Reason
+    is_partial: bool
+    """Whether the count is a lower bound, because the queue has further tasks."""
+
+    @property
+    def in_words(self) -> str:
+        """Such as ``3 tasks are being retried``."""
+        least = "at least " if self.is_partial else ""
+        return f"{least}{counted(self.reason.count, 'task', 'is')} being retried"
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """For the JSON of commands."""
+        reason = self.reason
+        return {
+            "queue": reason.queue,
+            "kind": reason.kind,
+            "error": reason.error,
+            "reason": reason.name,
+            "count": reason.count,
+            "is_estimate": self.is_partial,
+            "sample": reason.sample,
+        }
+
+
+def read_failing_retries(
+    inspector: Inspector, names: Mapping[str, str], most: int = _READ
+) -> list[FailingRetries]:
+    """The most frequent error first. Raises BrokerError.
+
+    Args:
+        names: the queues to read, each with the name under which its tasks are counted.
+        most: how many tasks of each state to read. The queues share that number, but each gets at least 100.
+    """
+    # a key of a wrong type counts as empty
+    queues = [row for row in inspector.stats_of(names) if row.retry or row.active or row.pending]
+    share = max(most // max(len(queues), 1), _MIN_READ)
+    joined = {name: Reasons(name) for name in names.values()}
+    partial: set[str] = set()
+    for row in queues:
+        failing: dict[str, ListedTask] = {}  # by id: a task may change its state between two pages
+        for state in _STATES:
+            if count := getattr(row, state.label):
+                failing |= _failing_in(inspector, row.queue, state, share)
+            if count > share:
+                partial.add(names[row.queue])
+        for task in failing.values():
+            joined[names[row.queue]].add(task)
+    found = [FailingRetries(one, name in partial) for name, part in joined.items() for one in part.all]
+    return sorted(found, key=lambda one: -one.reason.count)
+
+
+def _failing_in(inspector: Inspector, queue: str, state: State, most: int) -> dict[str, ListedTask]:
+    found: dict[str, ListedTask] = {}
+    after = ""
+    for read in range(0, most, BATCH):
+        page = inspector.list_tasks(queue, state, after, min(most - read, BATCH), brief=True)
+        found |= {task.id: replace(task, args=None) for task in page.tasks if is_failing(task)}
+        if not (after := page.next):
+            break
+    return found

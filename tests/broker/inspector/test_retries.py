@@ -1,0 +1,82 @@
+"""Tasks that have failed and will be retried, as `task errors`, `top` and `doctor` show them."""
+
+import json
+import shlex
+
+import pytest
+
+from chronosd.broker.tasks import finish
+from chronosd.broker.tasks.enqueue import register_queues
+from chronosd.broker.tasks.finish import Retried
+from chronosd.cli.main import main
+from chronosd.inspector.retries import read_failing_retries
+
+REFUSED = "OSError: connection to … refused"
+
+
+@pytest.fixture
+def call(bench, bench_url, capsys):
+    def run(*words):
+        assert main([*words, "--redis", bench_url, "--namespace", bench.namespace.prefix]) == 0
+        return capsys.readouterr().out
+
+    bench.group()
+    bench.run(register_queues(bench.namespace, ["q"]))
+    return run
+
+
+def failed(number, retried=1):
+    return {
+        "retried": retried,
+        "max_retry": 25,
+        "last_err": f"OSError: connection to 10.0.0.{number} refused",
+    }
+
+
+def await_retry(bench, task_id, **changes):
+    run = bench.take(task_id)
+    bench.run(
+        finish.retry(bench.queue, [Retried(run.entry, task_id, bench.message(task_id, **changes), 3600)])
+    )
+
+
+def test_task_errors_counts_failing_tasks_in_each_state_and_runs_their_retries(bench, call):
+    await_retry(bench, "a", **failed(1))
+    await_retry(bench, "b", **failed(2))
+    await_retry(bench, "postponed", last_err="RetryIn: busy")
+    await_retry(bench, "other", retried=1, last_err="KeyError: 'price'")
+    bench.take("active", **failed(3))
+    bench.add("pending", **failed(4))
+    bench.add("new")
+    found = json.loads(call("task", "errors", "--since", "1s", "--json"))
+    retries = [(one["kind"], one["error"], one["count"], one["is_estimate"]) for one in found.pop("retries")]
+    assert retries == [("mail:send", REFUSED, 4, False), ("mail:send", "KeyError: 'price'", 1, False)]
+    assert found == {"read": 0, "archived": 0, "unread": 0, "reasons": [], "causes": []}
+    lines = call("task", "errors", "q").splitlines()
+    assert lines[:2] == ["queue q, kind mail:send: 4 tasks are being retried", f"  {REFUSED}"]
+    assert main(shlex.split(lines[3].partition("chronosd ")[2])) == 0
+    assert sorted(bench.look().waiting) == ["a", "b", "new", "pending"]
+
+
+def test_a_count_beyond_the_tasks_that_are_read_is_a_lower_bound(bench, inspector):
+    bench.add(*(f"t{number}" for number in range(120)), **failed(1))
+    (failing,) = read_failing_retries(inspector, {"q": "q"}, most=100)
+    assert failing.in_words == "at least 100 tasks are being retried"
+
+
+def test_top_shows_them_without_a_daemon(bench, call):
+    await_retry(bench, "a", retried=1, last_err="OSError: \x1b[2Jrefused")
+    frame = call("top", "--once")
+    assert "retrying 1 mail:send in q: OSError:" in frame
+    assert "\x1b" not in frame
+
+
+@pytest.mark.parametrize(
+    ("tasks", "retried", "expected"), [(4, 1, []), (5, 1, [("retrying", False)]), (5, 3, [("failing", True)])]
+)
+def test_doctor_warns_of_many_first_failures(bench, call, inspector, tasks, retried, expected):
+    for number in range(tasks):
+        await_retry(bench, f"t{number}", **failed(number, retried))
+    found = [one for one in inspector.examine().findings if one.kinds == ("mail:send",)]
+    assert [(one.code, one.is_error) for one in found] == expected
+    assert all(REFUSED in one.problem for one in found)
