@@ -27,6 +27,12 @@ _HISTORY = """
 history: {keep: 1d, max_size: 8MiB}
 """
 
+_MAX_MEMORY = """
+# Failed tasks are kept as dead letters for 90 days, and a full server refuses new tasks. To delete the
+# oldest dead letters instead, set this limit to three quarters of the server's maxmemory.
+# janitor: {max_memory: 192MiB}
+"""
+
 _WINDOWS_STEPS = """\
     chronosd run
     python -c "from tasks import greet; greet.enqueue('world')"
@@ -98,7 +104,7 @@ def _move_from_celery(directory: Path, commands: Sequence[str], setup: str | Non
     document, setting = plan(commands, directory, setup)
     directory.mkdir(parents=True, exist_ok=True)
     with path.open("x", encoding="utf-8") as file:
-        file.write(document.text() + _HISTORY + _console())
+        file.write(document.text() + _MAX_MEMORY + _HISTORY + _console())
     click.echo(f"Created {path}.\n")
     if setting:
         click.echo(f"Add this line to the application's Celery settings:\n\n  {setting}\n")
