@@ -1,0 +1,133 @@
+#!/usr/bin/env python3
+"""Measures what the key `history` costs: bytes per record, the rate of empty tasks, and the time of a search.
+
+    python -m tests.bench.history [--tasks N] [--rounds N] [--concurrency N]
+
+Two daemons, with and without the key, each have one worker and a server. They take short turns, so that a
+change in the machine's speed affects both. The figures are medians. For the cost without the key, see
+tests.bench.bytecodes.
+
+Exit code 1 if a record takes 300 bytes, a full history over 1.2 times max_size, a search of it a second, or
+if the rate falls below 0.7 of the rate without the key.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from chronosd import Inspector
+from chronosd.broker.commands import redis_command
+from chronosd.cli.bench.lab import Lab
+from tests.bench.functions import measure
+
+HANDLERS = """
+import os
+from pathlib import Path
+from chronosd import handler
+from chronosd.cli.bench.handlers import VARIABLE, Tally
+
+starts = Tally(Path(os.environ[VARIABLE])).starts
+
+@handler("async empty")
+async def async_empty(i: int, language: str, urgent: bool) -> None:
+    starts[i] += 1
+
+@handler("sync empty")
+def sync_empty(i: int, language: str, urgent: bool) -> None:
+    starts[i] += 1
+
+@handler("billing.send_invoice")
+async def send_invoice(customer: str, number: int) -> str:
+    return f"sent {number}"
+"""
+MAX_SIZE = 8 << 20
+MAX_BYTES = 300
+MAX_OVERSHOOT = 1.2
+MAX_SEARCH_S = 1.0
+MIN_RATIO = 0.7
+TO_FILL = 50_000
+"""More tasks than `MAX_SIZE` holds."""
+
+Side = tuple[Lab, "subprocess.Popen[bytes]"]
+
+
+@contextmanager
+def side(concurrency: int, **keys: Any) -> Iterator[Side]:
+    """A server, and a daemon with these keys."""
+    with tempfile.TemporaryDirectory(prefix="chronosd-history-") as name, Lab(Path(name)) as lab:
+        (lab.folder / "measured.py").write_text(HANDLERS)
+        keys |= {"handlers": ["measured"], "pythonpath": [name]}
+        with lab.daemon(workers=1, concurrency=concurrency, **keys) as daemon:
+            send_invoices(lab, 1)
+            lab.wait_empty(daemon)  # the worker is up
+            yield lab, daemon
+
+
+def send_invoices(lab: Lab, count: int) -> None:
+    arguments = ({"customer": f"customer-{n}", "number": n} for n in range(count))
+    lab.client.enqueue_many(("billing.send_invoice", args) for args in arguments)
+
+
+def rate_ratio(sides: list[Side], kind: str, tasks: int, rounds: int) -> float:
+    """Prints the rates of a kind, and returns the ratio of the first side's rate to the second's."""
+    runs: list[list[tuple[float, float]]] = [[], []]
+    for turn in range(rounds):
+        for index in (0, 1) if turn % 2 else (1, 0):
+            lab, daemon = sides[index]
+            runs[index].append(measure(lab, daemon, kind, tasks))
+            lab.wait_empty(daemon)
+    (rate, cost_us), (other_rate, other_us) = (map(median, zip(*found, strict=True)) for found in runs)
+    ratio = median(on[0] / off[0] for on, off in zip(*runs, strict=True))
+    print(
+        f"{kind}: {ratio:.2f} of the rate without the key, {rate:,.0f} against {other_rate:,.0f} tasks/s,"
+        f" {cost_us:.1f} against {other_us:.1f} us of worker CPU per task"
+    )
+    return ratio
+
+
+def is_small_and_quick(label: str, concurrency: int) -> bool:
+    """Fills a history, and prints its size and the time of a search that reads all of it."""
+    with side(concurrency, history={"max_size": MAX_SIZE}) as (lab, daemon):
+        for _ in range(TO_FILL // 10_000):
+            send_invoices(lab, 10_000)
+            lab.wait_empty(daemon)
+        used: Any = lab.runner.run(redis_command("MEMORY", "USAGE", lab.queue.ended, "SAMPLES", 0))
+        entries: Any = lab.runner.run(redis_command("XLEN", lab.queue.ended))
+        inspector, times = Inspector.sharing(lab.client), []
+        for _ in range(5):
+            began = time.monotonic()
+            records = inspector.ended_tasks(text="nobody").seen
+            times.append(time.monotonic() - began)
+    print(
+        f"{label}: {records:,} records, {records / entries:.1f} per entry, {used / records:.0f} bytes each,"
+        f" {used / MAX_SIZE:.2f} of max_size; a search takes {median(times):.2f} s"
+    )
+    return used / records < MAX_BYTES and used <= MAX_OVERSHOOT * MAX_SIZE and median(times) < MAX_SEARCH_S
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--tasks", type=int, default=10_000)
+    parser.add_argument("--rounds", type=int, default=11)
+    parser.add_argument("--concurrency", type=int, default=64)
+    given = parser.parse_args()
+    with ExitStack() as stack:
+        sides = [stack.enter_context(side(given.concurrency, **keys)) for keys in ({"history": {}}, {})]
+        kinds = ("async empty", "sync empty")
+        results = [rate_ratio(sides, kind, given.tasks, given.rounds) >= MIN_RATIO for kind in kinds]
+    results.append(is_small_and_quick(f"concurrency {given.concurrency}", given.concurrency))
+    results.append(is_small_and_quick("concurrency 1", 1))
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

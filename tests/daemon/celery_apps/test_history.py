@@ -1,0 +1,64 @@
+"""The records of Celery's tasks."""
+
+from tests.support.waiting import wait_until
+
+MASKED = """
+import logging
+from celery import signals
+
+class Mask(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("hunter2", "***")
+
+@signals.after_setup_logger.connect
+def add_mask(logger, **_):
+    logger.handlers[0].setFormatter(Mask())
+"""
+
+
+def endings(inspector, count):
+    wait_until(lambda: len(inspector.ended_tasks().tasks) >= count, what=f"{count} records")
+    wait_until(lambda: not (stats := inspector.queue_stats("celery")).pending and not stats.active)
+    return sorted(
+        (task.kind, task.outcome, task.attempt, task.result or task.error)
+        for task in inspector.ended_tasks().tasks
+    )
+
+
+def test_a_record_has_celerys_id_outcome_result_and_retries(project, client, inspector, redis, ns):
+    one = project(history={"keep": "1d"}, workers=1).start()
+    replaced = one.script("""
+        flaky.delay(2)
+        expected_failure.delay()
+        ignored.delay()
+        echo.apply_async(("late",), expires=-1)
+        echo.apply_async(kwargs={"password": "hunter2"}, kwargsrepr="{'password': ...}")
+        found = replaced.delay(1).id
+    """)
+    client.enqueue("shop.total", {"args": [[1, 2]]}, queue="celery")  # its first task only sends the message
+    assert endings(inspector, 8) == [
+        ("shop.add", "succeeded", 1, "101"),
+        ("shop.echo", "expired", 1, ""),
+        ("shop.echo", "succeeded", 1, ""),
+        ("shop.expected_failure", "failed", 1, "ValueError: expected"),
+        ("shop.flaky", "succeeded", 3, "2"),
+        ("shop.ignored", "ignored", 1, "celery.exceptions.Ignore"),
+        ("shop.replaced", "ignored", 1, "celery.exceptions.Ignore: Replaced by new task"),
+        ("shop.total", "succeeded", 1, "3"),
+    ]
+    assert {task.kind for task in inspector.ended_tasks(task_id=replaced).tasks} == {
+        "shop.add",
+        "shop.replaced",
+    }
+    (hidden,) = inspector.ended_tasks(text="password").tasks
+    assert hidden.args == """{"args":"()","kwargs":"{'password': ...}"}"""
+    assert "opaque" not in str(redis.xrange(ns.queue("celery").ended))
+
+
+def test_with_a_mask_on_the_log_a_record_has_only_the_type_of_its_error(project, inspector):
+    one = project(history={"keep": "1d"}, workers=1, more=MASKED).start()
+    one.script("expected_failure.delay(), fail_unless.delay('never')")
+    assert endings(inspector, 2) == [
+        ("shop.expected_failure", "failed", 1, "ValueError"),
+        ("shop.fail_unless", "archived", 1, "KeyError"),
+    ]

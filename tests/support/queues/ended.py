@@ -1,0 +1,26 @@
+"""Writes records of ended tasks as a worker does."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from chronosd.broker.admin.ended import add_ended, encode
+from chronosd.broker.tasks.enqueue import register_queues
+from chronosd.config.schema import HistoryConfig
+from tests.support.queues.bench import Bench
+
+
+def record(task_id: str, **changes: Any) -> bytes:
+    """The line of a task that has just succeeded. ``ending`` is its result or error."""
+    facts = {"kind": "send", "outcome": "succeeded", "ended_at": time.time(), "took_s": 0.25, "attempt": 1}
+    facts |= {"worker": "web1-1", "key": "", "args": "", "ending": ""}
+    return encode((task_id, *(facts | changes).values()))
+
+
+def add(bench: Bench, lines: Iterable[bytes], **keys: Any) -> None:
+    """Adds the records of one cycle. ``keys`` are those of ``history``."""
+    bench.run(register_queues(bench.namespace, [bench.queue.name]))
+    for command in add_ended(bench.queue, HistoryConfig(**keys), lines):
+        bench.run(command)
