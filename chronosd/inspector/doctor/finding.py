@@ -200,7 +200,7 @@ class Problem:
         if failing:  # only the next retries of a queue are read
             parts.append(f"at least {counted(failing, 'task')} failing repeatedly")
         if retrying := self.count_of("retrying"):
-            parts.append(f"at least {counted(retrying, 'task')} being retried")
+            parts.append(f"at least {counted(retrying, 'other task' if failing else 'task')} being retried")
         return " and ".join(parts)
 
     @property

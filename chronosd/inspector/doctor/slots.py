@@ -12,8 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from chronosd.broker import server
+from chronosd.broker.admin.daemons import read_daemons
 from chronosd.broker.admin.facts import ListedTask
 from chronosd.broker.admin.inspect import list_tasks
+from chronosd.broker.admin.partial import if_reachable
 from chronosd.broker.commands import BATCH, Operation, redis_command, send, text
 from chronosd.broker.keys import QueueKeys
 from chronosd.config.command_line import command
@@ -83,7 +85,9 @@ class SlotCheck:
 
     def limit_advice(self, holder: Holder) -> Operation[str]:
         """How to leave half of the kind's slots to other tasks."""
-        queue, limit = holder.queue, len(holder.tasks) // 2
+        queue, held = holder.queue, len(holder.tasks)
+        # workers that are being replaced keep their tasks, so more tasks can be active than there are slots
+        limit = max(min(held, (yield from _capacity(queue)) or held) // 2, 1)
         index = yield from send(list_keys(queue, [holder.kind]))
         limits = index.limits if index else None
         if index and limits and holder.kind in limits.per_kind:
@@ -125,6 +129,15 @@ def holds_up_others(holder: Holder, waiting: QueueKeys) -> Operation[bool]:
     if holder.queue.name != waiting.name:
         return True
     return any(task.kind != holder.kind for task in (yield from _pending(waiting)))
+
+
+def _capacity(queue: QueueKeys) -> Operation[int]:
+    """The slots of all daemons for a queue; 0 if a daemon does not report its slots."""
+    daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
+    if not all(daemon.state for daemon in daemons):
+        return 0
+    pools = [pool for daemon in daemons for pool in daemon.pools or (daemon,)]
+    return sum(pool.concurrency * pool.target for pool in pools if queue.name in pool.queues)
 
 
 def _main_kind(queues: Sequence[QueueKeys]) -> Operation[tuple[Holder, int] | None]:

@@ -104,7 +104,8 @@ def items(
 def _still_holds(finding: Finding, stats: QueueStats | None) -> bool:
     if finding.code == "paused":
         return stats is not None and stats.paused
-    if finding.code in ("failing", "retrying") and stats is not None:
+    will_run = finding.code in ("failing", "retrying") or (finding.code == "poison" and finding.is_error)
+    if will_run and stats is not None:
         return bool(stats.retry or stats.pending or stats.active)
     return finding.code != "behind" or stats is None or stats.pending > 0
 

@@ -9,6 +9,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.broker.tasks.finish import Retried
 from chronosd.cli.main import main
+from chronosd.inspector.doctor.finding import problems
 from chronosd.inspector.retries import read_failing_retries
 
 REFUSED = "OSError: connection to … refused"
@@ -80,3 +81,10 @@ def test_doctor_warns_of_many_first_failures(bench, call, inspector, tasks, retr
     found = [one for one in inspector.examine().findings if one.kinds == ("mail:send",)]
     assert [(one.code, one.is_error) for one in found] == expected
     assert all(REFUSED in one.problem for one in found)
+
+
+def test_a_few_repeated_failures_do_not_hide_the_many_first_ones(bench, call, inspector):
+    for number in range(7):
+        await_retry(bench, f"t{number}", **failed(number, 1 if number > 1 else 3))
+    (problem,) = problems(one for one in inspector.examine().findings if one.kinds)
+    assert problem.failures == "at least 2 tasks failing repeatedly and at least 5 other tasks being retried"

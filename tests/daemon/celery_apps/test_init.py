@@ -88,6 +88,7 @@ def test_it_writes_one_file_and_overwrites_none(app):
         "queues": ["celery"],
         "http": {"listen": "127.0.0.1:0", "console": True},
     }
+    assert "\n# janitor: {max_memory: 192MiB}\n" in app.file.read_text()
     assert "nothing was written" in app.run("init", "--celery", f"{WORKER} -c 9").stderr
     assert yaml.safe_load(app.file.read_text()) == keys
 

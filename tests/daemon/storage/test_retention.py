@@ -18,6 +18,7 @@ from chronosd import Client
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.task import State
 from tests.support.daemons.daemon import MakeDaemon
+from tests.support.interfaces.scrape import address, scrape
 from tests.support.queues.queue_view import QueueView
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
@@ -88,3 +89,20 @@ def test_what_is_above_the_number_goes_at_once(daemon: MakeDaemon, client: Clien
     (told,) = one.log_records(event)
     assert told["level"] == "warning", "and it is said, once, for somebody may have wanted them"
     assert one.stop() == 0
+
+
+def test_max_memory_deletes_dead_letters_and_the_log_and_a_gauge_show_the_memory(
+    daemon, fresh_server, namespace
+):
+    config = {"janitor": {"max_memory": "12MiB"}, "http": {"listen": "127.0.0.1:0"}}
+    with (
+        connect(fresh_server.url) as redis,
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
+    ):
+        redis.config_set("maxmemory", "22mb")
+        client.enqueue_many([("wrong", {"text": "x" * 72_000}, {"max_retry": 0})] * 140)
+        one = daemon(redis_url=fresh_server.url, config=config).start()
+        wait_until(lambda: one.log_records("tasks deleted to stay within a limit"))
+        gauge = ("chronos_redis_memory_ratio", frozenset())
+        wait_until(lambda: 0.3 < scrape(address(one)).get(gauge, 0) < 0.56)
+    assert one.log_records("the server's memory is filling up; a full server refuses new tasks")

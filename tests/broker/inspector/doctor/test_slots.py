@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from chronosd.broker import server
+from chronosd.broker.admin.daemons import Daemon, publish_daemon
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import store_key_limits
 from chronosd.config.schema import Config
@@ -43,6 +44,8 @@ def behind(bench, other, inspector):
         for one in (bench, other):
             one.group()
         bench.run(server.announce(bench.namespace, "here-1", 30, ["q", "other"], limits={}))
+        key = bench.namespace.daemons  # a busy machine must not let the announcement lapse
+        bench.redis.zadd(key, dict.fromkeys(bench.redis.zrange(key, 0, -1), time.time() + 600))
         keys = {"queues": {"q": {}, "other": {}}, "handlers": {"k": {"import": "app:k"}}} | keys
         expected = replace(Expected.of(Config(**keys)), kinds=None)
         found = inspector.examine(expected=expected).findings
@@ -59,6 +62,14 @@ def test_a_kind_that_times_out_is_named_at_once_with_its_error_and_no_more_worke
     assert f"kind 'mail:send' holds 8 of 10 occupied slots; its tasks time out: {TIMEOUT}" in found.problem
     assert ADVICE in found.remedy
     assert found.commands == ("chronosd reload --wait", "chronosd task errors q")
+
+
+def test_the_tasks_of_leaving_workers_do_not_raise_the_limit(bench, behind):
+    daemon = Daemon("here-1", "running", queues=("q",), target=2, concurrency=4, at=time.time())
+    bench.run(publish_daemon(bench.namespace, daemon))
+    occupy(bench, 16, **TIMED_OUT)
+    enqueue(bench, 1, 10)
+    assert ADVICE in behind().remedy
 
 
 def test_timeouts_are_found_at_the_end_of_a_long_backlog(bench, behind):
