@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
 """How long a healthy task waits while sync tasks hang until they are killed.
 
-    python -m tests.bench.outage [--hung N] [--workers N] [--timeout S] [--seconds S] [--json] [CHECKOUT...]
+    python -m tests.bench.outage [--hung N] [--workers N] [--timeout S] [--seconds S] [--new-kind] [--json]
+                                 [CHECKOUT...]
 
-The daemon has default settings, except for the timeout and for retries without a backoff. The hung tasks
-reach their last attempts after two timeouts. Meanwhile an empty task is enqueued ten times a second, in the
-same queue. A task that has not started at the end counts with its wait so far.
+The daemon has default settings, except for the timeout and for retries without a backoff. A kind first works,
+and then hangs; its tasks reach their last attempts after two timeouts. Meanwhile an empty task is enqueued
+ten times a second, in the same queue. A task that has not started at the end counts with its wait so far.
+
+With ``--new-kind`` the kind has never worked, so ``concurrency: auto`` starts its first attempts slowly.
 
 Prints the longest wait without hung tasks, with them, and with them under each other checkout, such as one of
 0.7.0; each also as a ratio to the wait under this checkout. Exit code 1 if that wait is a second or more.
@@ -25,6 +28,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.toolkit.private_daemon import home
 from chronosd.client.client import Client
 from tests.support.daemons.daemon import Daemon
+from tests.support.waiting import wait_until
 
 HANDLERS = """
 import time
@@ -34,7 +38,8 @@ ledger = Ledger.of_environment()
 
 def hang(task):
     ledger.write("hang", task.id, task.attempt)
-    time.sleep(86400)
+    time.sleep(task.args["seconds"])
+    ledger.write("end", task.id)
 
 def healthy(task):
     ledger.write("start", task.id)
@@ -42,6 +47,7 @@ def healthy(task):
 LIMIT_S = 1.0
 _EVERY_S = 0.1
 _LAST_ATTEMPT = 3
+_WORKING = 200
 
 
 def measure(checkout: Path, hung: int, args: argparse.Namespace) -> dict[str, Any]:
@@ -62,8 +68,11 @@ def measure(checkout: Path, hung: int, args: argparse.Namespace) -> dict[str, An
         Daemon(Path(tmp), redis_url=server.url, namespace="outage", config=config, handlers=HANDLERS) as one,
     ):
         one.start(launcher=launcher)
+        if not args.new_kind:
+            client.enqueue_many([("hang", {"seconds": 0.05})] * _WORKING)
+            wait_until(lambda: len(one.ledger.ends()) == _WORKING, what="the tasks before the outage")
         for _ in range(hung):
-            client.enqueue("hang", {})
+            client.enqueue("hang", {"seconds": 86400})
         sent_ns, until = {}, time.monotonic() + (args.seconds if hung else args.timeout)
         while time.monotonic() < until:
             now_ns = time.monotonic_ns()
@@ -87,6 +96,7 @@ def main() -> int:
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--timeout", type=float, default=8.0)
     parser.add_argument("--seconds", type=float, default=75.0)
+    parser.add_argument("--new-kind", action="store_true")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     own = Path(home("chronosd"))
