@@ -14,7 +14,6 @@ from chronosd.broker.admin.facts import ListedTask
 from chronosd.broker.commands import BATCH
 from chronosd.inspector.reasons import Reason, Reasons, is_failing
 from chronosd.task import State
-from chronosd.wording import counted
 
 if TYPE_CHECKING:
     from chronosd.inspector.inspector import Inspector
@@ -31,12 +30,6 @@ class FailingRetries:
     reason: Reason
     is_partial: bool
     """Whether the count is a lower bound, because the queue has further tasks."""
-
-    @property
-    def in_words(self) -> str:
-        """Such as ``3 tasks are being retried``."""
-        least = "at least " if self.is_partial else ""
-        return f"{least}{counted(self.reason.count, 'task', 'is')} being retried"
 
     @property
     def facts(self) -> dict[str, Any]:

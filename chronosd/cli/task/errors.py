@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -34,8 +35,8 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     error that several queues or kinds share is listed once. Each error is followed by commands to show or
     rerun its newest task, and to rerun or delete all its tasks.
 
-    Tasks that have failed and will be retried come first, regardless of --since, with a command that runs
-    their retries now.
+    Tasks that have failed and will be retried follow, regardless of --since, with a command that runs their
+    retries now.
 
     Only the newest 20,000 archived tasks are read, and the next 5,000 of each unfinished state. If there are
     more, the counts begin with "at least".
@@ -82,11 +83,6 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
         }
         print_json({"read": seen, "archived": total, "unread": unread, **facts})
         return
-    for failing in retries[:_MAX_LISTED]:
-        _print_retries(failing)
-    if rarer := retries[_MAX_LISTED:]:
-        tasks = counted(sum(failing.reason.count for failing in rarer), "retrying task")
-        click.echo(f"{counted(len(rarer), 'more reason')} with {tasks}; --json lists them\n")
     if queue is not None:
         causes = [Cause(reason.pattern, (reason,)) for reason in reasons]
     for cause in causes[:_MAX_LISTED]:
@@ -94,6 +90,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     if more := causes[_MAX_LISTED:]:
         tasks = counted(sum(cause.count for cause in more), "task")
         click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
+    _print_retries(retries, is_merged=queue is None)
     left_out = f"; the counts omit {counted(unread, 'older task')}" if unread else ""
     note(f"read {seen} of {counted(total, 'archived task')}{left_out}")
 
@@ -123,24 +120,47 @@ def _cause_facts(cause: Cause) -> dict[str, Any]:
     }
 
 
-def _print_retries(failing: FailingRetries) -> None:
-    reason = failing.reason
-    click.echo(f"queue {reason.queue}, kind {shown(reason.kind) or '-'}: {failing.in_words}")
-    click.echo(f"  {shown(reason.error)}")
-    click.echo(f"  show one:  {command('task show', reason.queue, reason.sample)}")
-    if reason.name:
-        click.echo(f"  run now:   {command('task run-all', reason.queue, state='retry', reason=reason.name)}")
-    click.echo()
+def _print_retries(retries: Sequence[FailingRetries], *, is_merged: bool) -> None:
+    from chronosd.inspector.reasons import Cause, causes_of
+
+    reasons = [failing.reason for failing in retries]
+    partial = {failing.reason.queue for failing in retries if failing.is_partial}
+    causes = causes_of(reasons) if is_merged else [Cause(reason.pattern, (reason,)) for reason in reasons]
+    for cause in causes[:_MAX_LISTED]:
+        first = cause.reasons[0]
+        least = "at least " if any(reason.queue in partial for reason in cause.reasons) else ""
+        click.echo(f"{_subject(cause)}: {least}{counted(cause.count, 'task', 'is')} being retried")
+        click.echo(f"  {shown(cause.error)}")
+        click.echo(f"  show one:  {command('task show', first.queue, first.sample)}")
+        if cause.name:
+            click.echo(f"  run now:   {_bulk('task run-all', cause, state='retry')}")
+        click.echo()
+    if more := causes[_MAX_LISTED:]:
+        tasks = counted(sum(cause.count for cause in more), "retrying task")
+        click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
+
+
+def _subject(cause: Cause) -> str:
+    first = cause.reasons[0]
+    queues, kinds = {reason.queue for reason in cause.reasons}, {reason.kind for reason in cause.reasons}
+    where = f"queue {first.queue}" if len(queues) == 1 else counted(len(queues), "queue")
+    what = f"kind {shown(first.kind) or '-'}" if len(kinds) == 1 else counted(len(kinds), "kind")
+    return f"{where}, {what}"
+
+
+def _bulk(name: str, cause: Cause, **options: object) -> str:
+    """A command for all tasks of a cause."""
+    queues = {reason.queue for reason in cause.reasons}
+    queue = queues if len(queues) == 1 else ()
+    reason = cause.reasons[0].name if len(cause.reasons) == 1 else cause.name
+    return command(name, *queue, all_queues=not queue, **options, reason=reason)
 
 
 def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
     newest = max(cause.reasons, key=lambda reason: reason.times[-1])
-    queues, kinds = {reason.queue for reason in cause.reasons}, {reason.kind for reason in cause.reasons}
-    where = f"queue {newest.queue}" if len(queues) == 1 else counted(len(queues), "queue")
-    what = f"kind {shown(newest.kind) or '-'}" if len(kinds) == 1 else counted(len(kinds), "kind")
     recent = sum(reason.count_since(now - _DAY_S) for reason in cause.reasons)
     click.echo(
-        f"{where}, {what}: {'at least ' if is_partial else ''}{counted(cause.count, 'task')},"
+        f"{_subject(cause)}: {'at least ' if is_partial else ''}{counted(cause.count, 'task')},"
         f" {recent} in the last 24h, newest {relative(newest.times[-1], now)}"
     )
     click.echo(f"  {shown(cause.error)}")
@@ -154,12 +174,7 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
         failure = max(reversed(failures), key=lambda sample: sample.at)
         click.echo(f"  run one:   {command('task run', failure.queue, failure.id)}")
     if cause.name:
-        queue = queues if len(queues) == 1 else ()
-        selection = {
-            "all_queues": not queue,
-            "reason": newest.name if len(cause.reasons) == 1 else cause.name,
-        }
         if decisions < cause.count:
-            click.echo(f"  run all:   {command('task run-all', *queue, **selection)}")
-        click.echo(f"  delete:    {command('queue purge', *queue, **selection)}")
+            click.echo(f"  run all:   {_bulk('task run-all', cause)}")
+        click.echo(f"  delete:    {_bulk('queue purge', cause)}")
     click.echo()

@@ -77,6 +77,9 @@ def test_an_outage_is_listed_once_with_commands_that_work_as_printed(queues, cal
     assert said[7].startswith("queue a, kind mail:send: 1 task")
     assert call(*shlex.split(said[4].partition("chronosd ")[2])).out == "3 queues: 3 tasks now pending\n"
     assert pending(queues) == [["dead"]] * 3
+    retries = said.index("3 queues, 3 kinds: 3 tasks are being retried")
+    assert call(*shlex.split(said[retries + 3].partition("chronosd ")[2])).out.startswith("3 queues: 3 tasks")
+    assert pending(queues) == [["dead", "retry"]] * 3
 
 
 def test_one_command_runs_the_dead_letters_and_the_retries_of_a_cause(queues, call):

@@ -2,9 +2,12 @@
 
 import json
 import shlex
+import time
 
 import pytest
 
+from chronosd.broker import server
+from chronosd.broker.admin.daemons import Daemon, DaemonKind, publish_daemon
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.broker.tasks.finish import Retried
@@ -62,7 +65,7 @@ def test_task_errors_counts_failing_tasks_in_each_state_and_runs_their_retries(b
 def test_a_count_beyond_the_tasks_that_are_read_is_a_lower_bound(bench, inspector):
     bench.add(*(f"t{number}" for number in range(120)), **failed(1))
     (failing,) = read_failing_retries(inspector, {"q": "q"}, most=100)
-    assert failing.in_words == "at least 100 tasks are being retried"
+    assert (failing.reason.count, failing.is_partial) == (100, True)
 
 
 def test_top_shows_them_without_a_daemon(bench, call):
@@ -73,9 +76,15 @@ def test_top_shows_them_without_a_daemon(bench, call):
 
 
 @pytest.mark.parametrize(
-    ("tasks", "retried", "expected"), [(4, 1, []), (5, 1, [("retrying", False)]), (5, 3, [("failing", True)])]
+    ("tasks", "retried", "attempts", "expected"),
+    [(4, 1, 4, []), (5, 1, 100, []), (5, 1, 5, [("retrying", False)]), (5, 3, 100, [("failing", True)])],
 )
-def test_doctor_warns_of_many_first_failures(bench, call, inspector, tasks, retried, expected):
+def test_doctor_warns_of_first_failures_if_they_are_many_and_few_attempts_succeed(
+    bench, call, inspector, tasks, retried, attempts, expected
+):
+    kinds = (DaemonKind("q", "mail:send", attempts, tasks * retried),)
+    bench.run(server.announce(bench.namespace, "here-1", 30, ["q"], limits={}))
+    bench.run(publish_daemon(bench.namespace, Daemon("here-1", "running", at=time.time() + 600, kinds=kinds)))
     for number in range(tasks):
         await_retry(bench, f"t{number}", **failed(number, retried))
     found = [one for one in inspector.examine().findings if one.kinds == ("mail:send",)]

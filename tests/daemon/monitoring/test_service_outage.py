@@ -111,9 +111,9 @@ def run_retries_now(page):
 def assert_shown(deployment, page, error):
     """The commands and the console name the kind and its error on one line."""
     daemon, both = deployment.daemon, re.compile(f"(?=.*{KIND})(?=.*{error})")
-    for words in (["top", "--once"], ["doctor"]):
-        output = daemon.run_command(*words).stdout
-        assert both.search(output), output
+    assert both.search(frame := daemon.run_command("top", "--once").stdout), frame
+    # a daemon publishes its share of failed attempts every five seconds
+    wait_until(lambda: both.search(daemon.run_command("doctor").stdout), what=f"{error} in doctor's findings")
     (failing,) = json.loads(daemon.run_command("task", "errors", "--json").stdout)["retries"]
     assert (failing["kind"], failing["count"]) == (KIND, TASKS)
     assert error in failing["error"]
