@@ -163,7 +163,7 @@ def test_tasks_that_slow_each_other_down_take_turns_in_one_additional_worker(sta
     while waiting := ids - set(ledger.ends()):
         (running,) = rig.wait(lambda: waiting & set(ledger.starts()))
         rig.wait(lambda: rig.queue.ids(State.RETRY) == waiting - {running})  # noqa: B023
-        rig.wait(rig.leaving)
+        rig.wait(lambda: [one["pid"] for one in rig.leaving()] == rig.pids_of(running))  # noqa: B023
         assert len(rig.daemon.worker_pids()) == 3
         rig.touch(f"end-{running}")
         rig.wait(lambda: ledger.ends()[running])  # noqa: B023
