@@ -5,14 +5,10 @@
 --          4 '1' if the records have arguments and results, else '0'  5 the records, a line each
 -- Returns  nothing. XADD is the first write, so that a full server rejects the script.
 local key, age, size, cost = KEYS[1], tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
-local MAX_DELETED = 200 -- after a limit was lowered, later calls delete the rest
+local MAX_DELETED = 200 -- after the size was lowered, later calls delete the rest
 
 local function count(entry, place) -- an entry that another program has added counts as the oldest
   return entry and tonumber(entry[2][place]) or 0
-end
-
-local function milliseconds(id)
-  return tonumber(string.match(id, '^%d+'))
 end
 
 local from = count(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1], 4)
@@ -21,9 +17,9 @@ local added = redis.call(
   'values', ARGV[4], 'records', ARGV[5]
 )
 redis.call('PEXPIRE', key, ARGV[1])
-local lowest, oldest = from + cost - size, milliseconds(added) - age
+redis.call('XTRIM', key, 'MINID', string.format('%.0f', math.max(string.match(added, '^%d+') - age, 0)))
 for _ = 1, MAX_DELETED do
   local first = redis.call('XRANGE', key, '-', '+', 'COUNT', 1)[1]
-  if not first or (count(first, 2) >= lowest and milliseconds(first[1]) >= oldest) then break end
+  if not first or count(first, 2) >= from + cost - size then break end
   redis.call('XDEL', key, first[1])
 end

@@ -14,6 +14,7 @@ from chronosd.cli.toolkit.arguments import check_queues, confirmed, parse_since,
 from chronosd.cli.toolkit.failure import explain
 from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.toolkit.output import instant, note, pastable, print_fields, print_json, print_table, shown
+from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError
 from chronosd.inspector.levels import levels_of
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 _BRIEF = 60
 _SHOWN = 10
 """The most records of one id: a task may run again, and ids may be reused."""
+_SHOW_S = 3.0
+"""How long ``task show`` searches: scripts call it to learn that a task is gone."""
 
 
 def history_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -110,12 +113,13 @@ def show_history(server: Server, inspector: Inspector, task_id: str, queue: str 
 
     queues = None if queue is None else levels_of(server.config, queue)
     try:
-        found = inspector.ended_tasks(queues, task_id=task_id, limit=_SHOWN)
+        found = inspector.ended_tasks(queues, task_id=task_id, limit=_SHOWN, within_s=_SHOW_S)
     except BrokerError as error:
         note(f"The history could not be read: {explain(error)}")
         return
     if not found.tasks:
-        note(coverage(found, server.config, instant))
+        rest = command("task ls", history=True, search=task_id)
+        note(coverage(found, server.config, instant) + (f" To search all records: {rest}" if found.next else ""))
     with redirect_stdout(sys.stderr):
         for task in found.tasks:
             click.echo("\nFrom the history")

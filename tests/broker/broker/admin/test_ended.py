@@ -36,7 +36,7 @@ def test_the_oldest_records_are_deleted_first_also_after_the_size_was_lowered(be
 
 def test_old_records_are_deleted_and_the_key_expires_without_a_worker(bench, inspector):
     now_ms = bench.redis.time()[0] * 1000
-    for task_id, age_s in (("old", 3700), ("recent", 1800)):
+    for task_id, age_s in (*(("old", 4000 - n) for n in range(300)), ("recent", 1800)):
         fields = {"from": 0, "to": 0, "values": 1, "records": record(task_id)}
         bench.redis.xadd(bench.queue.ended, fields, id=f"{now_ms - age_s * 1000}-0")
     add(bench, [record("new")], keep="1h")

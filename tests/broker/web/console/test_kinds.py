@@ -63,6 +63,13 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     assert kind_rows(LiveHistory(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
 
 
+def test_a_row_links_to_the_records_of_its_kind(bench: Bench, bench_url: str) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    daemon.run("r&d", 0.2)
+    daemon.report()
+    assert 'href="./history?kind=r%26d"' in page(bench_url, bench.namespace.prefix, "/kinds")
+
+
 def test_the_reports_within_a_minute_do_not_each_name_further_kinds(
     bench: Bench, inspector: Inspector
 ) -> None:
