@@ -25,8 +25,10 @@ from statistics import median
 from typing import Any
 
 from chronosd import Inspector
+from chronosd.broker.admin.ended import add_ended, read_entries
 from chronosd.broker.commands import redis_command
 from chronosd.cli.bench.lab import Lab
+from chronosd.config.schema import HistoryConfig
 from tests.bench.functions import measure
 
 HANDLERS = """
@@ -54,8 +56,7 @@ MAX_BYTES = 300
 MAX_OVERSHOOT = 1.2
 MAX_SEARCH_S = 1.0
 MIN_RATIO = 0.7
-TO_FILL = 50_000
-"""More tasks than `MAX_SIZE` holds."""
+TO_FILL = 400_000
 
 Side = tuple[Lab, "subprocess.Popen[bytes]"]
 
@@ -94,24 +95,34 @@ def rate_ratio(sides: list[Side], kind: str, tasks: int, rounds: int) -> float:
     return ratio
 
 
-def is_small_and_quick(label: str, concurrency: int) -> bool:
-    """Fills a history, and prints its size and the time of a search that reads all of it."""
-    with side(concurrency, history={"max_size": MAX_SIZE}) as (lab, daemon):
-        for _ in range(TO_FILL // 10_000):
-            send_invoices(lab, 10_000)
-            lab.wait_empty(daemon)
-        used: Any = lab.runner.run(redis_command("MEMORY", "USAGE", lab.queue.ended, "SAMPLES", 0))
-        entries: Any = lab.runner.run(redis_command("XLEN", lab.queue.ended))
-        inspector, times = Inspector.sharing(lab.client), []
-        for _ in range(5):
-            began = time.monotonic()
-            records = inspector.ended_tasks(text="nobody").seen
-            times.append(time.monotonic() - began)
+def is_small_and_quick(lab: Lab, label: str) -> bool:
+    """Prints the size of a full history, and the time of a search that reads all of it."""
+    used: Any = lab.runner.run(redis_command("MEMORY", "USAGE", lab.queue.ended, "SAMPLES", 0))
+    inspector, times = Inspector.sharing(lab.client), []
+    for _ in range(5):
+        began = time.monotonic()
+        records = inspector.ended_tasks(text="nobody").seen
+        times.append(time.monotonic() - began)
     print(
-        f"{label}: {records:,} records, {records / entries:.1f} per entry, {used / records:.0f} bytes each,"
-        f" {used / MAX_SIZE:.2f} of max_size; a search takes {median(times):.2f} s"
+        f"{label}: {records:,} records of {used / records:.0f} bytes, {used / MAX_SIZE:.2f} of max_size;"
+        f" a search takes {median(times):.2f} s"
     )
     return used / records < MAX_BYTES and used <= MAX_OVERSHOOT * MAX_SIZE and median(times) < MAX_SEARCH_S
+
+
+def fill(lab: Lab, daemon: subprocess.Popen[bytes]) -> None:
+    """Runs ten times as many tasks as the history holds."""
+    for _ in range(TO_FILL // 10_000):
+        send_invoices(lab, 10_000)
+        lab.wait_empty(daemon)
+
+
+def store_singly(lab: Lab) -> None:
+    """Adds the records again with an entry for each, as a worker without a backlog does."""
+    for entry in lab.runner.run(read_entries(lab.queue, "+", TO_FILL)):
+        lines = entry.records.encode().split(b"\n")
+        config = HistoryConfig(max_size=MAX_SIZE)
+        lab.runner.run_many([command for line in lines for command in add_ended(lab.queue, config, [line])])
 
 
 def main() -> int:
@@ -121,11 +132,15 @@ def main() -> int:
     parser.add_argument("--concurrency", type=int, default=64)
     given = parser.parse_args()
     with ExitStack() as stack:
-        sides = [stack.enter_context(side(given.concurrency, **keys)) for keys in ({"history": {}}, {})]
+        settings = ({"history": {"max_size": MAX_SIZE}}, {})
+        sides = [stack.enter_context(side(given.concurrency, **keys)) for keys in settings]
         kinds = ("async empty", "sync empty")
         results = [rate_ratio(sides, kind, given.tasks, given.rounds) >= MIN_RATIO for kind in kinds]
-    results.append(is_small_and_quick(f"concurrency {given.concurrency}", given.concurrency))
-    results.append(is_small_and_quick("concurrency 1", 1))
+        lab, daemon = sides[0]
+        fill(lab, daemon)
+        results.append(is_small_and_quick(lab, "in batches"))
+        store_singly(lab)
+        results.append(is_small_and_quick(lab, "singly"))
     return 0 if all(results) else 1
 
 

@@ -119,7 +119,10 @@ def show_history(server: Server, inspector: Inspector, task_id: str, queue: str 
         return
     if not found.tasks:
         rest = command("task ls", history=True, search=task_id)
-        note(coverage(found, server.config, instant) + (f" To search all records: {rest}" if found.next else ""))
+        note(
+            coverage(found, server.config, instant)
+            + (f" To search all records: {rest}" if found.next else "")
+        )
     with redirect_stdout(sys.stderr):
         for task in found.tasks:
             click.echo("\nFrom the history")

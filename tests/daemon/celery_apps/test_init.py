@@ -86,6 +86,7 @@ def test_it_writes_one_file_and_overwrites_none(app):
         "celery": "proj.celery:main",
         "redis": f"${{CHRONOSD_REDIS_URL:-{LOCAL}}}",
         "queues": ["celery"],
+        "history": {"keep": "1d", "max_size": "8MiB"},
         "http": {"listen": "127.0.0.1:0", "console": True},
     }
     assert "\n# janitor: {max_memory: 192MiB}\n" in app.file.read_text()

@@ -50,6 +50,7 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
         handlers=HANDLERS,
         config={
             "queues": {"default": 1, "mail": 1, EVIL: 1},
+            "history": {"keep": "1d"},
             "handlers": {kind: f"handlers:{name}" for kind, name in kinds.items()} | {EVIL: "handlers:fail"},
             "schedules": {
                 "nightly": {"kind": "order:close", "cron": "0 3 * * *"},
@@ -97,6 +98,7 @@ PAGES = {
     "overview": "",
     "dead letters": "dead",
     "active": "active",
+    "history": "history",
     "kinds": "kinds",
     "schedules": "schedules",
     "log of actions": "actions",

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from chronosd.cli.check_meaning import describe
 from chronosd.cli.init import FILES
 from chronosd.cli.main import main
 from chronosd.config.load import load
@@ -22,6 +23,14 @@ def test_the_project_it_makes_has_no_problems(
     assert f"cd {tmp_path / 'new' / 'hello'}" in capfd.readouterr().out
     monkeypatch.chdir(tmp_path / "new" / "hello")
     assert main(["check"]) == 0
+
+
+def test_the_history_is_on_and_check_states_its_size(tmp_path: Path) -> None:
+    assert main(["init", str(tmp_path)]) == 0
+    path = tmp_path / "chronos.yaml"
+    assert "`values: false`" in path.read_text()
+    path.write_text(path.read_text().replace("  default: 1", "  default: 1\n  mail: 1"))
+    assert dict(describe(load(path), {}))["history"].endswith("per queue, 16MiB for all 2 queues")
 
 
 def test_the_console_is_on_where_it_is_installed_and_else_a_comment_says_what_is_missing(
