@@ -12,12 +12,12 @@ local function count(entry, place) -- an entry that another program has added co
 end
 
 local from = count(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1], 4)
-local added = redis.call(
-  'XADD', key, '*', 'from', string.format('%.0f', from), 'to', string.format('%.0f', from + cost),
-  'values', ARGV[4], 'records', ARGV[5]
+local oldest = math.max(redis.call('TIME')[1] * 1000 - age, 0)
+redis.call(
+  'XADD', key, 'MINID', string.format('%.0f', oldest), '*',
+  'from', string.format('%.0f', from), 'to', string.format('%.0f', from + cost), 'values', ARGV[4], 'records', ARGV[5]
 )
 redis.call('PEXPIRE', key, ARGV[1])
-redis.call('XTRIM', key, 'MINID', string.format('%.0f', math.max(string.match(added, '^%d+') - age, 0)))
 for _ = 1, MAX_DELETED do
   local first = redis.call('XRANGE', key, '-', '+', 'COUNT', 1)[1]
   if not first or count(first, 2) >= from + cost - size then break end

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from chronosd.cli.task.actions import cancel, rm, run, run_all, signal
-from chronosd.cli.task.ended import erase_history, history_options, list_history, show_history
+from chronosd.cli.task.ended import erase_history, history_options, list_history, look_up, print_records
 from chronosd.cli.task.errors import errors
 from chronosd.cli.toolkit.arguments import Named, check_queues, kind_option, limit_option, task_argument
 from chronosd.cli.toolkit.failure import RUNTIME, explain, say
@@ -189,9 +189,10 @@ def show(named: Named, server: Server, as_json: bool) -> None:
             found = find_task(inspector, server.config, *named, brief=not as_json)
         except TaskNotFound as error:
             # Scripts take exit code 1 and an empty stdout for "this task is not stored".
-            code = say([f"chronosd: {explain(error)}"], RUNTIME)
-            if not isinstance(error, AmbiguousTask):
-                show_history(server, inspector, *named)
+            is_stored = isinstance(error, AmbiguousTask)
+            records, remark = ((), "") if is_stored else look_up(server, inspector, *named)
+            code = say([f"chronosd: {explain(error)}{remark and f'. {remark}'}"], RUNTIME)
+            print_records(records)
             with suppress(TaskNotFound, BrokerError), redirect_stdout(sys.stderr):
                 workflow = inspector.workflow(named[0])
                 if not any(task.is_stored and task.id == named[0] for task in workflow.tasks):  # elsewhere

@@ -107,24 +107,27 @@ def _run_time(task: EndedTask) -> str | None:
     return None if task.took_s is None else span(task.took_s)
 
 
-def show_history(server: Server, inspector: Inspector, task_id: str, queue: str | None) -> None:
-    """Prints the records of a task that is not stored on stderr, or else what a lack of them means."""
+def look_up(
+    server: Server, inspector: Inspector, task_id: str, queue: str | None
+) -> tuple[Sequence[EndedTask], str]:
+    """The records of a task that is not stored, and sentences that say what they, or their absence, mean."""
     from chronosd.inspector.ended import coverage
 
     queues = None if queue is None else levels_of(server.config, queue)
     try:
         found = inspector.ended_tasks(queues, task_id=task_id, limit=_SHOWN, within_s=_SHOW_S)
     except BrokerError as error:
-        note(f"The history could not be read: {explain(error)}")
-        return
-    if not found.tasks:
-        rest = command("task ls", history=True, search=task_id)
-        note(
-            coverage(found, server.config, instant)
-            + (f" To search all records: {rest}" if found.next else "")
-        )
+        return (), f"The history could not be read: {explain(error)}"
+    if found.tasks:
+        return found.tasks, "A task with this id has ended."
+    rest = f" To search all records: {command('task ls', history=True, search=task_id)}" if found.next else ""
+    return (), coverage(found, server.config, instant) + rest
+
+
+def print_records(tasks: Sequence[EndedTask]) -> None:
+    """Prints records in full, on stderr."""
     with redirect_stdout(sys.stderr):
-        for task in found.tasks:
+        for task in tasks:
             click.echo("\nFrom the history")
             print_fields(_fields(task))
 

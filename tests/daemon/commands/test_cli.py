@@ -442,6 +442,7 @@ def check_ongoing_work(folder: Path, said: list[str]) -> None:
         words = shlex.split(printed.removeprefix("To send it: chronosd "))
         assert Shell(folder, "", "").plain(*words).returncode == 0
         wait_until(lambda: "video:publish" in kinds(State.COMPLETED))
+        assert inspector.ended_tasks(kind="video:publish").tasks
 
 
 @pytest.mark.slow(in_gate=True)
