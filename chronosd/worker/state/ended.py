@@ -10,7 +10,6 @@ from chronosd import log
 from chronosd.broker.admin.ended import add_ended, encode
 from chronosd.broker.commands import Command
 from chronosd.broker.keys import QueueKeys
-from chronosd.config.passwords import mask
 from chronosd.config.schema import HistoryConfig
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Board, Cell
@@ -86,4 +85,4 @@ class EndedRecords:
 def _shown_error(run: Run, error: str) -> str:
     if run.handler.is_adapted and log.masks_adapted_errors():
         error = error.partition(":")[0]  # only the type, as in the log
-    return preview.of_text(mask(error))
+    return preview.of_text(error)
