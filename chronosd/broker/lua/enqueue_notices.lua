@@ -1,5 +1,5 @@
--- Purpose  Enqueues a notice for each of the oldest tasks whose end an adapter has yet to report.
--- KEYS     1 stream (stream)  2 unreported (list of payloads, see parts/unreported.lua)
+-- Purpose  Enqueues a notice for some of the tasks whose end an adapter has yet to report.
+-- KEYS     1 stream (stream)  2 unreported (set of payloads, see parts/unreported.lua)
 -- ARGV     1 task key prefix  2 the most notices  3 the most bytes  4, 5, 6 a notice's message before its id,
 --          between id and payload, and after the payload
 -- Returns  the number of payloads that are left
@@ -10,12 +10,13 @@ local most, budget, head, middle, tail = tonumber(ARGV[2]), tonumber(ARGV[3]), A
 redis.call('XLEN', stream) -- raises, before anything is written, if that is no stream
 
 for _ = 1, most do
-  local payload = budget > 0 and redis.call('LPOP', unreported) -- first: a full server then accepts any write
+  local payload = budget > 0 and redis.call('SRANDMEMBER', unreported)
   if not payload then break end
+  redis.call('SREM', unreported, payload) -- first: a full server then accepts any write
   budget = budget - #payload
   local id = 'revoked-' .. string.sub(redis.sha1hex(payload), 1, 20)
   if redis.call('EXISTS', prefix .. id) == 0 then
     store(redis.call, prefix .. id, id, head .. id .. middle .. payload .. tail, PENDING, stream)
   end
 end
-return redis.call('LLEN', unreported)
+return redis.call('SCARD', unreported)

@@ -120,7 +120,7 @@ def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operat
 
 def outlast(namespace: Namespace, id_: str, due_at: float) -> Command[Any]:
     """Makes the revocation of an id, if there is one, last beyond the unix time at which its task is due."""
-    return redis_command("EXPIREAT", namespace.revoked(id_), int(min(due_at, _LAST_S)) + REVOKED_S)
+    return redis_command("EXPIRE", namespace.revoked(id_), int(min(due_at, _LAST_S) - time()) + REVOKED_S)
 
 
 def outlast_delays(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:

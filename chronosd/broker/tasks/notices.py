@@ -1,7 +1,7 @@
 """Tells an adapter's library of the tasks that were cancelled or deleted before they could tell it.
 
 Only a worker has the application, but a deletion must not need one. So the script that ends such a task keeps
-its payload in the queue's list ``unreported`` (lua/parts/unreported.lua). A daemon then enqueues a *notice*
+its payload in the queue's set ``unreported`` (lua/parts/unreported.lua). A daemon then enqueues a *notice*
 with that payload, whose handler reports a revocation.
 
 A notice has a kind of its own, so that no worker of an earlier version can run the task in it.

@@ -245,7 +245,7 @@ def test_deleting_all_keeps_what_celery_has_to_be_told(tab, shop, client):
     press(page, "Delete 1 task")
     says(page, "(?<!of )1 task of celery-unserved deleted")
     queue = Namespace(shop.namespace).queue("celery-unserved")
-    assert client.core.drive(send(redis_command("LLEN", queue.unreported))) == 1
+    assert client.core.drive(send(redis_command("SCARD", queue.unreported))) == 1
 
 
 @pytest.mark.slow

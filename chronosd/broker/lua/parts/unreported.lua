@@ -22,5 +22,5 @@ local function note_unreported(prefix, msg)
   local payload = payload_of(msg)
   if not payload or not is_adapted(payload) or string.find(msg, '"kind":"' .. NOTICE_KIND .. '"', 1, true) then return end
   local unreported = string.sub(prefix, 1, -3) .. 'unreported'
-  if type(redis.pcall('RPUSH', unreported, payload)) == 'number' then redis.call('EXPIRE', unreported, UNREPORTED_S) end
+  if type(redis.pcall('SADD', unreported, payload)) == 'number' then redis.call('EXPIRE', unreported, UNREPORTED_S) end
 end
