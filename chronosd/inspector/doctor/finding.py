@@ -113,8 +113,6 @@ class Expected:
     config: Config | None = field(default=None, hash=False, compare=False, repr=False)
     local_daemons: Collection[str] = ()
     """The daemons whose state the caller checks over their control sockets."""
-    failing_kinds: Collection[tuple[str, str]] = ()
-    """The queues and kinds of which the daemons report hardly any recent success."""
 
     @classmethod
     def of(cls, config: Config, declared: Collection[str] | None = None) -> Expected:
