@@ -1,4 +1,4 @@
-"""No script trims a stream."""
+"""No script trims a stream of tasks."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ def test_no_script_ever_bounds_a_stream() -> None:
     such bound here: a server that is full refuses the producer (tests/broker/client/test_client.py)."""
     folder = Path(commands.__file__).parent / "lua"
     scripts = {path.name: path.read_text() for path in folder.rglob("*.lua")}
+    del scripts["add_ended.lua"]  # its only key is the history, which holds no tasks
     assert scripts
     for name, source in scripts.items():
         for word in ("MAXLEN", "MINID", "XTRIM"):
