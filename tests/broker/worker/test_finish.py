@@ -36,4 +36,7 @@ def test_a_cancelled_task_leaves_a_notice_unless_its_adapter_has_seen_the_run(
     for batch in worker.writes.take(()):
         bench.run(batch.command)
     board.close()
-    assert (bench.redis.zcard(bench.queue.archived), bench.redis.scard(bench.queue.unreported)) == (1, notices)
+    assert (bench.redis.zcard(bench.queue.archived), bench.redis.scard(bench.queue.unreported)) == (
+        1,
+        notices,
+    )
