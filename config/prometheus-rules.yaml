@@ -127,7 +127,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Tasks of queue {{ $labels.queue }} wait for more than five minutes"
-          description: "If `chronosd top` shows all workers busy, add workers, or raise concurrency for tasks that wait. Otherwise check the queue's limits."
+          description: "`chronosd doctor` says whether the queue needs more workers, is at a limit, or waits for a kind that hangs."
 
       - alert: ChronosQueueUnserved
         expr: max by (job, queue) (chronos_queue_unserved) == 1

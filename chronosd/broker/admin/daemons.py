@@ -90,6 +90,8 @@ class DaemonKind:
     kind: str = ""
     attempts: int = 0
     failures: int = 0
+    is_failing: bool = False
+    """Whether nearly all of the latest attempts have failed: those of a few seconds, or at least ten."""
 
 
 @dataclass(frozen=True, slots=True)

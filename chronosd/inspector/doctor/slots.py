@@ -9,7 +9,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from chronosd.broker import server
 from chronosd.broker.admin.daemons import read_daemons
@@ -22,13 +22,17 @@ from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.doctor.finding import MAX_ERROR, Expected
+from chronosd.inspector.doctor.tasks import failing_kinds
 from chronosd.inspector.levels import named_queue_of, without_implied
-from chronosd.inspector.waiting import list_keys
+from chronosd.inspector.waiting import WaitReason, list_keys
 from chronosd.task import State
 from chronosd.wording import counted, shortened
 
 LONG_S = 60.0
 """A task that has run for so long may hang, and one that has waited for so long is held up."""
+
+AT_LIMIT = ("key-in-flight", "queue-in-flight")
+"""The codes of a task that waits for a ``max_in_flight``."""
 
 _MAX_ACTIVE = 5000
 """How many active tasks of a queue are read."""
@@ -105,9 +109,15 @@ class SlotCheck:
         return f"to free slots for other tasks, {setting}, then: " + command("reload", wait=True)
 
 
-def holder_of(queue: QueueKeys, kind: str) -> Operation[Holder]:
-    """The active tasks of a kind. Raises BrokerError."""
-    return (yield from _holder(queue, kind, (yield from _active(queue))))
+def with_hang_advice(queue: QueueKeys, kind: str, reason: WaitReason) -> Operation[WaitReason]:
+    """The reason why a task of a kind waits, with other advice if a higher limit might only fill up too."""
+    if reason.code not in AT_LIMIT:
+        return reason
+    holder = yield from _holder(queue, kind, (yield from _active(queue)))
+    if not holder.may_hang:
+        return reason
+    remedy = hang_advice(holder) + ("" if holder.timeout_error else "; if they do not, " + reason.remedy)
+    return replace(reason, text=reason.text + holder.symptom, remedy=remedy)
 
 
 def hang_advice(holder: Holder) -> str:
@@ -164,8 +174,16 @@ def _holder(queue: QueueKeys, kind: str, active: Sequence[ListedTask]) -> Operat
     }
     timeouts = Counter(error for error in errors.values() if _TIMEOUT.search(error))
     times_out = timeouts.total() >= max(_MIN_TIMEOUTS, _TIMEOUT_SHARE * min(len(tasks), _READ))
-    example = timeouts.most_common(1)[0][0] if times_out else ""
+    is_outage = times_out and not (yield from _is_succeeding(queue, kind))
+    example = timeouts.most_common(1)[0][0] if is_outage else ""
     return Holder(queue, kind, tasks, now - starts[len(starts) // 2], example)
+
+
+def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
+    """A crawler always has some timeouts, and after an outage its errors remain on the waiting tasks."""
+    daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
+    has_run = any((one.queue, one.kind) == (queue.name, kind) for daemon in daemons for one in daemon.kinds)
+    return has_run and (queue.name, kind) not in failing_kinds(daemons)
 
 
 def _active(queue: QueueKeys) -> Operation[list[ListedTask]]:

@@ -8,6 +8,9 @@ from chronosd.broker.admin.daemons import RECENT_S, DaemonKind
 from chronosd.ipc.metrics import PROCESSED
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Labels, Values
 
+_LATEST, _FAILING_SHARE = 10, 0.75
+"""A kind is failing if more than this share of at least so many latest attempts has failed."""
+
 
 class RecentAttempts:
     """A sliding window over counters that only grow."""
@@ -46,5 +49,18 @@ class RecentAttempts:
         for (queue, kind, outcome), count in self._recent.items():
             attempts[queue, kind] += count
             failures[queue, kind] += count if outcome in FAILED else 0
-        kinds = [DaemonKind(*pair, count, failures[pair]) for pair, count in attempts.items()]
+        kinds = [
+            DaemonKind(*pair, count, failures[pair], failures[pair] > 0 and self._is_failing(*pair))
+            for pair, count in attempts.items()
+        ]
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
+
+    def _is_failing(self, queue: str, kind: str) -> bool:
+        """Reads backwards, because a busy kind's earlier successes would hide an outage for minutes."""
+        attempts = failures = 0
+        for _, increment in reversed(self._increments):
+            attempts += sum(increment[queue, kind, outcome] for outcome in ENDED)
+            failures += sum(increment[queue, kind, outcome] for outcome in FAILED)
+            if attempts >= _LATEST:
+                break
+        return failures > _FAILING_SHARE * attempts

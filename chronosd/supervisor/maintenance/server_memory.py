@@ -140,10 +140,11 @@ class ServerMemory:
             return
         reached = {level for level in _LEVELS if share >= level}
         if reached - state.logged_levels:
+            set_limit = "" if self._limit else "; if they are dead letters, set janitor.max_memory"
             log.warning(
                 "the server's memory is filling up; a full server refuses new tasks",
                 used=f"{share:.0%}",
-                advice="raise maxmemory or delete tasks; if they are dead letters, set janitor.max_memory",
+                advice="raise maxmemory or delete tasks" + set_limit,
             )
         state.logged_levels = reached | {level for level in state.logged_levels if share > level - _FALL}
 

@@ -4,6 +4,7 @@ import json
 import shlex
 import time
 
+import orjson
 import pytest
 
 from chronosd.broker import server
@@ -14,6 +15,7 @@ from chronosd.broker.tasks.finish import Retried
 from chronosd.cli.main import main
 from chronosd.inspector.doctor.finding import problems
 from chronosd.inspector.retries import read_failing_retries
+from chronosd.values.opaque import OPAQUE
 
 REFUSED = "OSError: connection to … refused"
 
@@ -76,13 +78,18 @@ def test_top_shows_them_without_a_daemon(bench, call):
 
 
 @pytest.mark.parametrize(
-    ("tasks", "retried", "attempts", "expected"),
-    [(4, 1, 4, []), (5, 1, 100, []), (5, 1, 5, [("retrying", False)]), (5, 3, 100, [("failing", True)])],
+    ("tasks", "retried", "is_failing", "expected"),
+    [
+        (4, 1, True, []),
+        (5, 1, False, []),
+        (5, 1, True, [("retrying", False)]),
+        (5, 3, False, [("failing", True)]),
+    ],
 )
 def test_doctor_warns_of_first_failures_if_they_are_many_and_few_attempts_succeed(
-    bench, call, inspector, tasks, retried, attempts, expected
+    bench, call, inspector, tasks, retried, is_failing, expected
 ):
-    kinds = (DaemonKind("q", "mail:send", attempts, tasks * retried),)
+    kinds = (DaemonKind("q", "mail:send", 100, tasks * retried, is_failing),)
     bench.run(server.announce(bench.namespace, "here-1", 30, ["q"], limits={}))
     bench.run(publish_daemon(bench.namespace, Daemon("here-1", "running", at=time.time() + 600, kinds=kinds)))
     for number in range(tasks):
@@ -90,6 +97,13 @@ def test_doctor_warns_of_first_failures_if_they_are_many_and_few_attempts_succee
     found = [one for one in inspector.examine().findings if one.kinds == ("mail:send",)]
     assert [(one.code, one.is_error) for one in found] == expected
     assert all(REFUSED in one.problem for one in found)
+
+
+def test_celery_s_repeated_failures_are_only_a_warning(bench, call, inspector):
+    payload = orjson.dumps({"args": "()", OPAQUE: "message"})
+    await_retry(bench, "a", payload=payload, **failed(1, 3))
+    found = [one for one in inspector.examine().findings if one.kinds]
+    assert [(one.code, one.is_error) for one in found] == [("failing", False)]
 
 
 def test_a_few_repeated_failures_do_not_hide_the_many_first_ones(bench, call, inspector):

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from chronosd.broker import server
-from chronosd.broker.admin.daemons import Daemon, publish_daemon
+from chronosd.broker.admin.daemons import Daemon, DaemonKind, publish_daemon
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import store_key_limits
 from chronosd.config.schema import Config
@@ -70,6 +70,15 @@ def test_the_tasks_of_leaving_workers_do_not_raise_the_limit(bench, behind):
     occupy(bench, 16, **TIMED_OUT)
     enqueue(bench, 1, 10)
     assert ADVICE in behind().remedy
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_timeouts_are_no_outage_while_the_kind_succeeds(bench, behind, is_failing):
+    kinds = (DaemonKind("q", "mail:send", 1000, 30, is_failing),)
+    bench.run(publish_daemon(bench.namespace, Daemon("here-1", "running", at=time.time(), kinds=kinds)))
+    occupy(bench, 8)
+    enqueue(bench, 30, 10, **TIMED_OUT)
+    assert (behind() is not None) == is_failing
 
 
 def test_timeouts_are_found_at_the_end_of_a_long_backlog(bench, behind):
@@ -146,8 +155,10 @@ def test_a_limit_that_is_too_high_is_lowered_and_keeps_its_own_rate(bench, behin
         ({}, "raise max_in_flight under per_kind"),
     ],
 )
-def test_a_limit_is_not_to_be_raised_while_its_tasks_time_out(bench, behind, state, remedy):
+def test_a_limit_is_not_to_be_raised_while_its_tasks_time_out(bench, behind, inspector, state, remedy):
     limit_kind(bench, 4)
     occupy(bench, 4, **state)
     enqueue(bench, 9, 400)
     assert behind().remedy == remedy
+    (reason,) = inspector.why_waiting(inspector.show_task("q", "t4"))
+    assert reason.remedy == remedy

@@ -85,6 +85,13 @@ def test_each_level_is_logged_once_until_the_share_has_fallen(fresh_bench, logge
         assert logged(FILLING) == lines
 
 
+@pytest.mark.parametrize("limit", [0, 100 * MIB])
+def test_the_log_advises_the_limit_only_if_there_is_none(fresh_bench, logged, limit):
+    fresh_bench.redis.config_set("maxmemory", round(used(fresh_bench) / 0.7))
+    Rig(fresh_bench.runner, [fresh_bench.queue], limit).run()
+    assert (logged(FILLING), logged("set janitor.max_memory")) == (1, 0 if limit else 1)
+
+
 def test_without_a_limit_a_full_server_keeps_its_dead_letters(fresh_bench):
     bench = fresh_bench
     ids = archive(bench.redis, bench.queue, 100)
