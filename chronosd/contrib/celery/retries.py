@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from celery.exceptions import Retry
+from kombu.utils.encoding import safe_repr
 
 from chronosd.handlers.outcome import QueuedRetry, Reported, describe, safe_str, stack_of
 from chronosd.values.payload import encode_json
@@ -56,10 +57,17 @@ class RetryWatch:
 
     def outcome(self, raised: Retry | None) -> Reported:
         """The outcome of an attempt that has retried. Without an error, the task is polling."""
-        error = self.handled if raised is None else raised.exc or raised.excs or self.handled
+        error = self._error_of(raised)
         if isinstance(error, BaseException):
             return Reported("retried", describe(error), stack_of(error), self.queued)
         return Reported("retried", safe_str(error or ""), retry=self.queued)
+
+    def _error_of(self, raised: Retry | None) -> BaseException | str | None:
+        """If an exception cannot be pickled, ``Retry.exc`` is only an instance of its base class."""
+        if raised is None or not raised.excs:
+            return self.handled
+        originals = (error for error in (self.handled, raised.exc) if safe_repr(error) == raised.excs)
+        return next(originals, str(raised.excs))
 
 
 watch: ContextVar[RetryWatch | None] = ContextVar("chronosd_celery_retry", default=None)

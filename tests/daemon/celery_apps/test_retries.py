@@ -60,6 +60,7 @@ def test_a_retry_is_the_next_attempt_of_the_same_task(running, tasks):
         ("polls", ""),
         ("handles", "KeyError: 'customer'"),
         ("names", "ValueError: named"),
+        ("unpicklable", "urllib.error.HTTPError: HTTP Error 503: Busy"),
         ("returns", "KeyError: 'customer'"),
         ("swallows", ""),
     ],

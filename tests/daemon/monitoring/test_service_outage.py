@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 import yaml
 
+from tests.support.apps.celery_deployment import OnChronosd
 from tests.support.daemons.daemon import ROOT, Daemon
 from tests.support.interfaces.browser import expect, log_in
 from tests.support.interfaces.scrape import address, scrape, total
@@ -96,7 +97,26 @@ def native(daemon, client):
     return Deployment(one, "default", lambda urls: [client.enqueue(KIND, url) for url in urls], "timeout")
 
 
-@pytest.fixture(params=["native"])
+CELERY = f"""
+    import urllib.request
+
+    @app.task(name={KIND!r}, autoretry_for=(Exception,), default_retry_delay=300 * 86400, soft_time_limit=2)
+    def mail(url):
+        urllib.request.urlopen(url).close()
+"""
+
+
+@pytest.fixture
+def celery(tmp_path, redis_url, namespace):
+    options = {"redis_url": redis_url, "namespace": namespace, "workers": 2, "http": HTTP}
+    with OnChronosd(tmp_path / "shop", CELERY, **options) as one:
+        one.start()
+        yield Deployment(
+            one, "celery", lambda urls: one.script(f"[*map(mail.delay, {urls})]"), "SoftTimeLimit"
+        )
+
+
+@pytest.fixture(params=["native", "celery"])
 def deployment(request):
     return request.getfixturevalue(request.param)
 

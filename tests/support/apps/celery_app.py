@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from urllib.error import HTTPError
 
 from celery import Celery, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
@@ -103,6 +104,11 @@ def retries(self, how):
     note("start", self.request.id)
     if self.request.retries:
         return None
+    if how == "unpicklable":
+        try:
+            raise HTTPError("/mail", 503, "Busy", None, None)
+        except HTTPError as error:
+            raise self.retry(exc=error) from error
     if how in ("handles", "returns"):
         try:
             look_up("customer")
