@@ -189,6 +189,18 @@ def test_other_attempts_keep_their_workers_and_take_no_turns(start, keys, histor
     assert not rig.daemon.log_records("last attempt after timeouts runs alone")
 
 
+def test_a_burst_takes_no_turns_because_it_would_not_wait_for_the_postponed_attempts(daemon, client, queue):
+    rig = Rig(daemon(handlers=SOURCE, config=CONFIG | {"workers": 2}, args=["--burst"]), client, queue)
+    rig.add_last_attempt("a")
+    rig.add_last_attempt("b")
+    rig.daemon.start()
+    rig.wait(lambda: len(rig.daemon.ledger.starts()) == 2 or rig.daemon.log_records(WAITS))
+    assert not rig.daemon.log_records("last attempt after timeouts runs alone")
+    rig.touch("end-a")
+    rig.touch("end-b")
+    assert (rig.daemon.wait(), rig.daemon.ledger.ends()) == (0, {"a": 1, "b": 1})
+
+
 def test_max_in_flight_counts_the_attempt_in_the_replaced_worker(start):
     rig = start(queues={"default": {"max_in_flight": 2}})
     rig.set_aside()
