@@ -2,26 +2,51 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from typing import Any
 
-from celery import Celery
+from celery import Celery, signals, states
 from celery.utils.imports import symbol_by_name
+from celery.worker.request import Request
 from kombu.exceptions import KombuError
 
+from chronosd import log
 from chronosd.contrib.celery.attempt import WorkerContext
-from chronosd.contrib.celery.messages import message_of
-from chronosd.handlers.outcome import Reported
-from chronosd.task import Task
+from chronosd.contrib.celery.losses import state_of
+from chronosd.contrib.celery.messages import message_of, task_ids
+from chronosd.handlers.outcome import Reported, describe
+from chronosd.task import FINAL_SETS, Task
 from chronosd.worker.execution.run import AdaptedRun
 from chronosd.worker.steps import run_of
 
 _ANY_TASK = "celery.accumulate"
 """Stands in for a task that the application does not have."""
 
+_FULL = "when used memory > 'maxmemory'"
+"""In the reply of a full Redis or Valkey, whose clients differ in the exception's type."""
+
+_log = log.get_logger("chronosd.worker")
+
 
 def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
-    """The handler of notices. While the result backend fails, it is retried like a native task."""
+    """The handler of notices. While the result backend fails, it is retried like a native task.
+
+    A full backend is the exception, because the notices themselves may be what fills it.
+    """
     run_of(task).adapted = AdaptedRun(is_only=False)
+    try:
+        _report(worker, app, task)
+    except Exception as error:  # each backend has its own
+        if _FULL not in (text := describe(error)):
+            raise
+        _log.warning("revocation not reported, the result backend is full", error=text)
+    finally:
+        _close_django_connections()
+    return Reported("cancelled")
+
+
+def _report(worker: WorkerContext, app: Celery, task: Task[Any]) -> None:
     message = message_of(task.args, worker.accept, is_redelivered=False)
     celery_task = app.tasks.get(message.headers["task"]) or app.tasks[_ANY_TASK]
     try:
@@ -30,6 +55,22 @@ def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
         )
     except KombuError:  # its body cannot be decoded, so its chord is not known
         celery_task.backend.mark_as_revoked(message.headers["id"], "revoked")
-    else:
-        request._announce_revoked("revoked", False, None, False)
-    return Reported("cancelled")
+        return
+    stores = request.store_errors and not _is_superseded(request, task)
+    celery_task.backend.mark_as_revoked(request.id, "revoked", request=request._context, store_result=stores)
+    signals.task_revoked.send(
+        celery_task, request=request._context, terminated=False, signum=None, expired=False
+    )
+
+
+def _is_superseded(request: Request, notice: Task[Any]) -> bool:
+    """Whether the result belongs to a task that was sent or rerun with this id since the deletion."""
+    found = (notice.client.status(task_id, notice.queue).state for task_id in task_ids(str(request.id))[:1])
+    is_queued = any(state not in (None, *FINAL_SETS) for state in found)
+    return is_queued or state_of(request) in (states.SUCCESS, states.FAILURE)
+
+
+def _close_django_connections() -> None:
+    """Celery does so only around its tasks. A dropped connection would otherwise stay in use."""
+    if (db := sys.modules.get("django.db")) and os.environ.get("DJANGO_SETTINGS_MODULE"):
+        db.close_old_connections()
