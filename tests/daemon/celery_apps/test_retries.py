@@ -71,6 +71,21 @@ def test_a_retry_has_the_error_that_caused_it(running, tasks, how, error):
     assert len(task.attempts) == bool(error)
 
 
+def test_no_worker_can_take_an_immediate_retry_before_its_attempt_has_ended(project):
+    more = """
+        from chronosd import default_client
+
+        @app.task(name="shop.again", bind=True)
+        def again(self):
+            if not self.request.retries:
+                self.retry(countdown=0, throw=False)
+                note("retry_is", "-", default_client().status(f"{self.request.id}+1").state.label)
+    """
+    one = project(workers=1, more=more).start()
+    one.script("app.send_task('shop.again')")
+    assert wait_until(lambda: one.notes("retry_is", "-")) == ["scheduled"]
+
+
 def test_a_retry_to_another_queue_keeps_its_id_and_count(running, tasks):
     task_id = running.script("found = retries.delay('moves').id")
     wait_until(lambda: not is_stored(tasks, task_id))

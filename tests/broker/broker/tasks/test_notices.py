@@ -5,6 +5,7 @@ import pytest
 
 from chronosd.broker.admin import actions
 from chronosd.broker.commands import BATCH
+from chronosd.broker.server import backlog
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.decide import Action, Death, PendingEntry, Policy, decide
 from chronosd.broker.tasks.finish import Archived, Requeued, Retried
@@ -53,6 +54,12 @@ def test_a_purge_reports_only_on_request(bench, inspector, revoke):
     bench.add("a", payload=payload())
     assert inspector.purge("q", **({"revoke": True} if revoke else {})).moved == 1
     assert notices(bench) == [payload()] * revoke
+
+
+def test_a_burst_waits_for_a_notice_that_is_not_enqueued_yet(bench):
+    bench.add("a", payload=payload())
+    bench.runner.drive(actions.delete_task(bench.queue, "a"))
+    assert bench.run(backlog(bench.queue)) == 1
 
 
 def after_a_death(bench, run):
