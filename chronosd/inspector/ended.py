@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from chronosd.broker.admin.ended import EndedTask, Entry, decode, read_beginning, read_entries
 from chronosd.broker.commands import Operation, redis_command, send_all
 from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.broker.tasks.ended import EndedTask, Entry, decode, read_beginning, read_entries
 from chronosd.config.durations import span
 from chronosd.wording import first_names, printable
 
@@ -227,7 +227,8 @@ def _sentences(
 ) -> Iterator[str]:
     begins_at = {queue: at for queue, at in found.begins_at.items() if at is not None}
     if not begins_at:
-        yield f"The history has no records. {_why_empty(config)}"
+        queues = f" for {first_names(sorted(found.begins_at), _NAMED)}" if found.begins_at else ""
+        yield f"The history has no records{queues}. {_why_empty(config)}"
         return
     searched = f"Searched {found.seen:,} record{'' if found.seen == 1 else 's'}"
     newest_first = sorted(begins_at.items(), key=lambda item: -item[1])

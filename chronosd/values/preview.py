@@ -1,28 +1,37 @@
 """Short texts of arguments and results, for people.
 
 No code of the application runs, because a ``repr`` may query a database or reveal a secret: an object that is
-not a plain value appears as the name of its type.
+not a plain value appears as the name of its type. Passwords in URLs are masked.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from enum import Enum
 from typing import Any
 from uuid import UUID
 
+from chronosd.config.passwords import mask
 from chronosd.errors import MessageError
 from chronosd.values.opaque import OPAQUE, without_opaque
 from chronosd.values.payload import decode_args
 
 MAX_BYTES = 500
 
-_LIMITS = ((MAX_BYTES, MAX_BYTES), (200, 10), (60, 3), (24, 1))
+_LIMITS = ((MAX_BYTES, MAX_BYTES), (400, 20), (200, 10), (60, 3), (24, 1))
 """The characters of a string and the items of a list, tried in turn until the text fits. Cutting only its end
 would let the body of a mail hide the recipient."""
-_OPAQUE = OPAQUE.encode()
+_FIELDS_PER_ITEM = 4
+"""A nested dict keeps more than a list does, because its items differ more."""
+_MASKED = 8 * MAX_BYTES
+"""The characters of a string that are searched for passwords: a URL may extend beyond the shown part."""
+_LITERAL = 60
+"""The characters that each string in a library's long ``repr`` keeps."""
+_NEEDS_DECODING = re.compile(rb"\\|://|" + re.escape(OPAQUE.encode()))
 _CONSTANTS = {None: "null", True: "true", False: "false"}
 _SCALARS = frozenset((int, float, Decimal, UUID, date, datetime))
 _LISTS = frozenset((list, tuple, set, frozenset))
@@ -36,18 +45,33 @@ def of_text(text: str) -> str:
 
 def of_json(raw: bytes) -> str:
     """`of_value` for encoded arguments or an encoded result, without the opaque argument."""
-    if len(raw) <= MAX_BYTES and raw.find(b"\\") < 0 and raw.find(_OPAQUE) < 0:
+    if len(raw) <= MAX_BYTES and not _NEEDS_DECODING.search(raw):
         return raw.decode(errors="replace")
     try:
-        return of_value(without_opaque(decode_args(raw)))
+        value = decode_args(raw)
     except MessageError:
         return "<not JSON>"
+    shown = without_opaque(value)
+    text = of_value(shown)
+    if shown is value or "…" not in text:
+        return text
+    return of_value({name: _of_repr(item) if isinstance(item, str) else item for name, item in shown.items()})
+
+
+def _of_repr(text: str) -> str:
+    """A library describes all arguments in one text, whose middle may be the argument that matters."""
+    return "'".join(_shortened(part, _LITERAL) for part in mask(_shortened(text, _MASKED)).split("'"))
+
+
+def _shortened(text: str, characters: int) -> str:
+    half = characters // 2
+    return text if len(text) <= characters else f"{text[:half]}…{text[-half:]}"
 
 
 def of_value(value: Any) -> str:
     """A text like JSON, but without escapes, of at most `MAX_BYTES`. It reads only what it shows."""
     for characters, items in _LIMITS:
-        text = _beginning(_parts(value, characters, items))
+        text = _beginning(_parts(value, characters, items, is_nested=False))
         if (shown := of_text(text)) == text:
             break
     return shown
@@ -64,15 +88,17 @@ def _beginning(parts: Iterator[str]) -> str:
     return f"{text}…"
 
 
-def _parts(value: Any, characters: int, items: int) -> Iterator[str]:
+def _parts(value: Any, characters: int, items: int, *, is_nested: bool = True) -> Iterator[str]:
     kind = type(value)
     if kind is str:
-        half = characters // 2
-        yield f'"{value}"' if len(value) <= characters else f'"{value[:half]}…{value[-half:]}"'
+        yield f'"{_shortened(mask(_shortened(value, _MASKED)), characters)}"'
     elif kind is dict:
         yield "{"
         for number, (name, item) in enumerate(value.items()):
             yield "," if number else ""
+            if is_nested and number == items * _FIELDS_PER_ITEM:
+                yield "…"
+                break
             yield from _parts(name, MAX_BYTES, items)
             yield ":"
             yield from _parts(item, characters, items)
@@ -88,5 +114,7 @@ def _parts(value: Any, characters: int, items: int) -> Iterator[str]:
         yield "]"
     elif value is None or kind is bool:
         yield _CONSTANTS[value]
+    elif issubclass(kind, Enum):
+        yield f"{kind.__name__}.{value._name_}"
     else:
         yield str(value) if kind in _SCALARS else f"<{kind.__name__}>"

@@ -25,8 +25,8 @@ from statistics import median
 from typing import Any
 
 from chronosd import Inspector
-from chronosd.broker.admin.ended import add_ended, read_entries
 from chronosd.broker.commands import redis_command
+from chronosd.broker.tasks.ended import add_ended, read_entries
 from chronosd.cli.bench.lab import Lab
 from chronosd.config.schema import HistoryConfig
 from tests.bench.functions import measure

@@ -17,7 +17,6 @@ and are in :mod:`chronosd.inspector`::
     daemons           the state of each daemon, for the console
     in_process        tells daemons from the workers in applications' processes
     history           counts per minute, for the console's charts
-    ended             the records of ended tasks, which the key `history` keeps
     on_dead_letter    publishes that setting for programs without a chronos.yaml
     renamed           does the same for the previous kinds of renamed functions
 """

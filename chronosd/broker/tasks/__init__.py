@@ -22,6 +22,7 @@ After a task has ended::
     workflow           the successors of a task in a chain or group
     plan               their keys, priorities and expiries
     dead_letter        the task that ``on_dead_letter`` enqueues for an archived task
+    ended              the records of ended tasks, which the key ``history`` keeps
     follow_ups         delivers such tasks to other cluster nodes
     waiting_members    keeps a group from expiring while its members wait
 

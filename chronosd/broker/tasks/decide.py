@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from chronosd.broker.commands import BATCH_BYTES, number, text
 from chronosd.broker.keys import Field, QueueKeys
@@ -33,6 +33,9 @@ from chronosd.broker.tasks.finish import (
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.errors import MessageError
 from chronosd.values.opaque import has_opaque
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import HistoryConfig
 
 _WAS_RUNNING = "was running when its worker died"
 NOT_RENEWED = "its lease was not renewed"
@@ -111,7 +114,7 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The settings that `decide` needs."""
+    """The settings that a settlement needs."""
 
     max_crashes: int
     backoff: Callable[[str, int], float]
@@ -120,6 +123,8 @@ class Policy:
     """Adds the ``on_dead_letter`` task to transitions."""
     final_timeouts: frozenset[str] = frozenset()
     """The kinds whose ``retry_on`` leaves out TimeoutError."""
+    history: HistoryConfig | None = None
+    """Adds a record of each task that has ended."""
 
 
 How = Literal["succeeded", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]

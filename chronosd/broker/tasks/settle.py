@@ -7,7 +7,7 @@ succeeds only if no other daemon has settled the entry meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -26,10 +26,12 @@ from chronosd.broker.tasks.decide import (
     decide,
     due_action,
 )
-from chronosd.broker.tasks.finish import Archived, RequeueReply, Retried
+from chronosd.broker.tasks.ended import add_ended, encode
+from chronosd.broker.tasks.finish import Archived, RequeueReply, Retried, Transition
 from chronosd.broker.tasks.read import read_if_long
 from chronosd.errors import BrokerError
 from chronosd.trace import stored
+from chronosd.values import preview
 from chronosd.values.opaque import has_opaque
 
 
@@ -94,8 +96,7 @@ class Settled:
             (self.archived_ids if counter == "archived" else self.retried_ids).append(row.task_id)
         task_id = row.task_id or (message.id if message else "")
         kind, attempt = (message.kind, attempt_number(row, message)) if message else ("", 0)
-        left = transition.message if isinstance(transition, Retried | Archived) else None
-        error = left.last_err if left else ""
+        error = _error_of(transition)
         entry, is_adapted = text(row.entry), message is not None and has_opaque(message.payload)
         self.ends.append(
             Ended(queue, entry, task_id, kind, how, attempt, stored(row.trace), error, is_adapted)
@@ -103,6 +104,11 @@ class Settled:
 
 
 _COUNTERS = {"succeeded": "completed", "crashed": "retried"}
+
+
+def _error_of(transition: Transition) -> str:
+    left = transition.message if isinstance(transition, Retried | Archived) else None
+    return left.last_err if left else ""
 
 
 def read_pending(queue: QueueKeys, consumer: str, first: str = "-") -> Command[list[PendingEntry]]:
@@ -168,7 +174,8 @@ def settle_rows(
     policy: Policy,
     settled: Settled,
 ) -> Operation[None]:
-    """Decides, applies and counts the transitions in one round trip, plus one per very long message."""
+    """Decides, applies and counts the transitions in one round trip, plus one per very long message and one
+    for the history."""
     decided: dict[
         tuple[str, bytes], tuple[PendingEntry, RecoveryDecision]
     ] = {}  # two queues may have equal entries
@@ -194,6 +201,7 @@ def settle_rows(
     if not made:
         return
     results = yield [command for _, command, _ in made]
+    applied: dict[str, list[tuple[PendingEntry, RecoveryDecision]]] = {queue.name: [] for queue, _ in found}
     for (name, _, entries), result in zip(made, results, strict=True):
         if isinstance(result, BrokerError):
             settled.errors[name] = result  # these are settled, and counted, by the next attempt
@@ -209,6 +217,31 @@ def settle_rows(
             settled.moved[name, text(entry)] = entry not in lost
             if entry not in lost:
                 settled.count(name, *decided[name, entry])
+                applied[name].append(decided[name, entry])
+    if history := policy.history:
+        lines = {queue: _records(queue, applied[queue.name], death, history.values) for queue, _ in found}
+        if additions := [command for queue in lines for command in add_ended(queue, history, lines[queue])]:
+            yield additions  # no task depends on them, so a refusal is ignored
+
+
+def _records(
+    queue: QueueKeys, applied: Iterable[tuple[PendingEntry, RecoveryDecision]], death: Death, has_values: bool
+) -> Iterator[bytes]:
+    """The history's records of the tasks that have ended for good."""
+    for row, (move, how, message) in applied:
+        if message is None or how in ("crashed", "requeued", "dropped"):
+            continue
+        key = queue.name, text(row.entry)
+        if how != "succeeded":
+            ending = _error_of(move) or death.culprits.get(key) or f"its worker died: {death.cause}"
+        elif has_opaque(message.payload):
+            continue  # the board says the same of an adapter's task that has only retried or expired
+        else:
+            ending = "<lost with its worker>"
+        texts = (preview.of_json(message.payload), preview.of_text(ending)) if has_values else ("", "")
+        task_id, attempt = row.task_id or message.id, attempt_number(row, message)
+        took_s = death.ran_s.get(key)
+        yield encode((task_id, message.kind, how, death.at, took_s, attempt, death.worker, "", *texts))
 
 
 _NEED_MESSAGE = (Action.CHARGE, Action.COMPLETE, Action.CANCEL)

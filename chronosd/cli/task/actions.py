@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from chronosd.cli.task.ended import pointing_to_history
 from chronosd.cli.task.signal_value import signal_value
 from chronosd.cli.toolkit.arguments import (
     Named,
@@ -70,7 +71,7 @@ def run(named: Named, from_start: bool, yes: bool, server: Server, as_json: bool
     """
     from chronosd.inspector.operations import find_task
 
-    with server.inspector() as inspector:
+    with server.inspector() as inspector, pointing_to_history(named[0]):
         found = find_task(inspector, server.config, *named)
         name = f"task {shown(found.id)} in queue {found.queue}"
         is_done = found.state is State.COMPLETED
@@ -327,7 +328,7 @@ def cancel(named: Named, force: bool, server: Server, as_json: bool) -> int:
     """
     from chronosd.inspector import operations
 
-    with server.inspector() as inspector:
+    with server.inspector() as inspector, pointing_to_history(named[0]):
         found = operations.cancel(inspector, server.config, *named, force=force)
     word = found.done.value
     is_done = word in ("removed", "marked")
@@ -364,7 +365,7 @@ def rm(named: Named, force: bool, yes: bool, server: Server, as_json: bool) -> i
     from chronosd.inspector.operations import find_task
     from chronosd.inspector.selection import workflow_warning
 
-    with server.inspector() as inspector:
+    with server.inspector() as inspector, pointing_to_history(named[0]):
         found = find_task(inspector, server.config, *named)
         _warn(workflow_warning(inspector.count_in_workflows(found.queue, [found.id])))
         kind = found.message.kind if found.message is not None else "unreadable"

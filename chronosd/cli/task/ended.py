@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,7 @@ from chronosd.cli.toolkit.options import Server, complete_queues, json_option, s
 from chronosd.cli.toolkit.output import instant, note, pastable, print_fields, print_json, print_table, shown
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
-from chronosd.errors import BrokerError
+from chronosd.errors import AmbiguousTask, BrokerError, TaskNotFound
 from chronosd.inspector.levels import levels_of
 from chronosd.wording import counted, first_names, shortened
 
@@ -122,6 +122,19 @@ def look_up(
         return found.tasks, "A task with this id has ended."
     rest = f" To search all records: {command('task ls', history=True, search=task_id)}" if found.next else ""
     return (), coverage(found, server.config, instant) + rest
+
+
+@contextmanager
+def pointing_to_history(task_id: str) -> Iterator[None]:
+    """Adds to the error about a missing task how to find out whether it has run."""
+    try:
+        yield
+    except AmbiguousTask:
+        raise
+    except TaskNotFound as error:
+        show = command("task show", task_id)
+        hint = f"it may have ended: with the key `history`, `{show}` prints its record"
+        raise TaskNotFound(f"{error}; {hint}") from error
 
 
 def print_records(tasks: Sequence[EndedTask]) -> None:

@@ -10,6 +10,7 @@ from celery import Celery, signals, states
 from celery.utils.imports import symbol_by_name
 from celery.worker.request import Request
 from kombu.exceptions import KombuError
+from kombu.message import Message
 
 from chronosd import log
 from chronosd.contrib.celery.attempt import WorkerContext
@@ -34,9 +35,11 @@ def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
 
     A full backend is the exception, because the notices themselves may be what fills it.
     """
-    run_of(task).adapted = AdaptedRun(is_only=False)
+    adapted = run_of(task).adapted = AdaptedRun(is_only=False)
     try:
-        _report(worker, app, task)
+        message = message_of(task.args, worker.accept, is_redelivered=False)
+        adapted.subject = str(message.headers["id"]), str(message.headers["task"])
+        _report(worker, app, task, message)
     except Exception as error:  # each backend has its own
         if _FULL not in (text := describe(error)):
             raise
@@ -46,8 +49,7 @@ def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
     return Reported("cancelled")
 
 
-def _report(worker: WorkerContext, app: Celery, task: Task[Any]) -> None:
-    message = message_of(task.args, worker.accept, is_redelivered=False)
+def _report(worker: WorkerContext, app: Celery, task: Task[Any], message: Message) -> None:
     celery_task = app.tasks.get(message.headers["task"]) or app.tasks[_ANY_TASK]
     try:
         request = symbol_by_name(celery_task.Request)(

@@ -43,9 +43,10 @@ class AdaptedRun:
     """Replaces the outcome of the exception that the adapter raises."""
     stopped: tuple[Stop, str, str] | None = None
     """The last fields of `StoppedTask`, if another worker has to report it. It has no outcome then."""
-    ending: tuple[str, str, str] | None = None
-    """For the history, if the task has run and leaves no dead letter: the library's id for it, its outcome,
-    and its result or error as text."""
+    subject: tuple[str, str] | None = None
+    """For the history: the library's id and name for the task that this run has run or reported."""
+    ending: tuple[str, str] | None = None
+    """For the history, if that task has run and leaves no dead letter: its outcome, and result or error."""
 
 
 @dataclass(slots=True, eq=False, repr=False)

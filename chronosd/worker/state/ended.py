@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from chronosd import log
-from chronosd.broker.admin.ended import add_ended, encode
 from chronosd.broker.commands import Command
 from chronosd.broker.keys import QueueKeys
+from chronosd.broker.tasks.ended import add_ended, encode
 from chronosd.config.schema import HistoryConfig
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Board, Cell
@@ -40,23 +41,29 @@ class EndedRecords:
         record, which would claim that the task has run.
         """
         if not run.handler.is_adapted:
-            self._add(run, run.message.id, "succeeded", run.result_text)
+            self._add(run, None, "succeeded", run.result_text)
         elif run.adapted is not None and run.adapted.ending is not None:
-            self._add(run, *run.adapted.ending)
+            self._add(run, run.adapted.subject, *run.adapted.ending)
 
     def add(self, run: Run, counted: CountedOutcome, error: str) -> None:
         """Records that a run has just ended its task in another way."""
-        self._add(run, run.message.id, counted.label, error)
+        self._add(run, None, counted.label, error)
 
-    def _add(self, run: Run, task_id: str, outcome: str, result_or_error: str) -> None:
+    def add_skipped(self, run: Run, counted: CountedOutcome) -> None:
+        """Records that an adapter has reported a task as expired or cancelled, instead of running it."""
+        subject = run.adapted.subject if run.adapted else None
+        self._add(replace(run, started_ns=0), subject, counted.label, "")
+
+    def _add(self, run: Run, subject: tuple[str, str] | None, outcome: str, result_or_error: str) -> None:
         message, now_ns, args, ending = run.message, time.monotonic_ns(), "", ""
         if self._config.values:
             args = preview.of_json(message.payload)
             ending = result_or_error if outcome == "succeeded" else _shown_error(run, result_or_error)
         ahead_ns = self._board.cells[_SERVER_CLOCK]
+        task_id, kind = subject or (message.id, message.kind)
         record = (
             task_id,
-            message.kind,
+            kind,
             outcome,
             (now_ns + ahead_ns if ahead_ns else time.time_ns()) // 1_000_000 / 1000,
             (now_ns - run.started_ns) // 10_000 / 100_000 if run.started_ns else None,

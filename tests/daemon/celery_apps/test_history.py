@@ -31,15 +31,17 @@ def test_a_record_has_celerys_id_outcome_result_and_retries(project, client, ins
         flaky.delay(2)
         expected_failure.delay()
         ignored.delay()
+        echo.delay("redis://app:hunter2@db")
         echo.apply_async(("late",), expires=-1)
         echo.apply_async(kwargs={"password": "hunter2"}, kwargsrepr="{'password': ...}")
         found = replaced.delay(1).id
     """)
     client.enqueue("shop.total", {"args": [[1, 2]]}, queue="celery")  # its first task only sends the message
-    assert endings(inspector, 8) == [
+    assert endings(inspector, 9) == [
         ("shop.add", "succeeded", 1, "101"),
         ("shop.echo", "expired", 1, ""),
         ("shop.echo", "succeeded", 1, ""),
+        ("shop.echo", "succeeded", 1, "'redis://app:***@db'"),
         ("shop.expected_failure", "failed", 1, "ValueError: expected"),
         ("shop.flaky", "succeeded", 3, "2"),
         ("shop.ignored", "ignored", 1, "celery.exceptions.Ignore"),
@@ -52,7 +54,23 @@ def test_a_record_has_celerys_id_outcome_result_and_retries(project, client, ins
     }
     (hidden,) = inspector.ended_tasks(text="password").tasks
     assert hidden.args == """{"args":"()","kwargs":"{'password': ...}"}"""
-    assert "opaque" not in str(redis.xrange(ns.queue("celery").ended))
+    stored = str(redis.xrange(ns.queue("celery").ended))
+    assert "opaque" not in stored
+    assert "hunter2" not in stored
+
+
+def test_a_task_that_never_ran_has_its_own_id_and_kind_and_no_run_time(project, inspector):
+    one = project(history={"keep": "1d"}, workers=1).start()
+    one.script("""
+        echo.apply_async(task_id="deleted", countdown=600)
+        echo.apply_async(task_id="late", expires=-1)
+    """)
+    inspector.cancel("deleted")
+    endings(inspector, 2)
+    assert {(task.id, task.kind, task.outcome, task.took_s) for task in inspector.ended_tasks().tasks} == {
+        ("deleted", "shop.echo", "cancelled", None),
+        ("late", "shop.echo", "expired", None),
+    }
 
 
 def test_with_a_mask_on_the_log_a_record_has_only_the_type_of_its_error(project, inspector):

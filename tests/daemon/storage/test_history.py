@@ -2,7 +2,8 @@
 
 import pytest
 
-from chronosd import Client, Inspector, Worker, handler
+from chronosd import Chain, Client, Inspector, Worker, handler
+from chronosd.broker.keys import Field
 from tests.support.interfaces.views import page
 from tests.support.servers.monitor import Monitor
 from tests.support.servers.plain_client import connect
@@ -38,11 +39,16 @@ async def fail():
 async def later():
     raise RetryIn("1h", "busy")
 
+@handler("kill")
+async def kill():
+    os.kill(os.getpid(), 9)
+
 @handler("wait")
-async def wait(file: str):
+async def wait(file: str, fails: bool = False):
     open(f"{file}.started", "w").close()
     while not os.path.exists(file):
         await asyncio.sleep(0.01)
+    assert not fails
 """
 
 
@@ -109,6 +115,35 @@ def test_each_way_to_end_leaves_one_record(start, client, inspector, redis_url, 
     assert {task.id for task in dead} == {"stale", "dead", "late", "cancelled"}
     text = page(redis_url, namespace, "/tasks/default/kept")
     assert text.index("<h2>Result") < text.index("ConnectionError")
+
+
+def test_a_killed_worker_takes_no_record_with_it(start, client, inspector):
+    """The worker dies before it can acknowledge the successes that it has fetched with the culprit."""
+    for number in range(40):
+        client.enqueue("echo", {"to": f"customer-{number}"})
+    client.enqueue("kill", {}, task_id="culprit", max_retry=0, discard=True)
+    start(workers=1)
+    found = records(inspector, 41)
+    assert found.pop("culprit").outcome == "discarded"
+    assert {task.outcome for task in found.values()} == {"succeeded"}
+
+
+def test_an_end_that_redis_decides_leaves_a_record(start, client, inspector, redis, ns):
+    redis.set(ns.queue("spoilt").stream, "text")
+    one = start()
+    client.enqueue_chain(Chain().then("echo", {}).then("echo", {}, queue="spoilt"))
+    redis.srem(ns.queues, "spoilt")
+    client.enqueue("wait", {"file": "go", "fails": True}, task_id="marked")
+    wait_until((one.directory / "go.started").exists)
+    marked = ns.queue("default").task("marked")
+    redis.hset(marked, Field.CANCEL, redis.hget(marked, "sid"))  # without the order to its worker
+    (one.directory / "go").touch()
+    wait_until(lambda: len(inspector.ended_tasks().tasks) == 3)
+    assert {(task.kind, task.outcome, task.error[:29]) for task in inspector.ended_tasks().tasks} == {
+        ("echo", "succeeded", ""),
+        ("echo", "archived", "cannot enqueue the next tasks"),
+        ("wait", "cancelled", "cancelled"),
+    }
 
 
 def test_records_are_erased_as_the_manual_says(start, client, inspector, redis, ns):

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from chronosd.broker.admin.ended import add_ended, encode
+from chronosd.broker.tasks.ended import add_ended, encode
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.config.schema import HistoryConfig
 from tests.support.queues.bench import Bench

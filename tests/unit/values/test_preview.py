@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from http import HTTPStatus
 
 import orjson
 import pytest
@@ -27,12 +28,27 @@ def test_plain_values_are_shown_and_other_objects_only_named():
     value = {"a": (1, 2.5, None, True), "due": date(2026, 3, 1), "sum": Decimal("9.50")}
     assert of_value(value) == '{"a":[1,2.5,null,true],"due":2026-03-01,"sum":9.50}'
     assert of_value([Invoice(), SecretStr("hunter2"), Token("hunter2")]) == "[<Invoice>,<SecretStr>,<Token>]"
+    assert of_value(HTTPStatus.GONE) == "HTTPStatus.GONE"
+
+
+@pytest.mark.parametrize("before", ["", "x" * 200, "x" * 900_000], ids=["short", "cut", "long"])
+def test_passwords_in_urls_are_masked(before):
+    value = {"dsn": f"{before} postgres://app:hunter2{'x' * 200}@db", "at": "https://a.org", "to": "z@a.org"}
+    for shown in (of_value(value), of_json(encode_json(value, "args"))):
+        assert shown.endswith('postgres://app:***@db","at":"https://a.org","to":"z@a.org"}')
+
+
+def test_a_long_argument_in_a_librarys_repr_does_not_hide_the_next():
+    call = {"args": repr(("body " * 100, "acme", "footer " * 50)), "kwargs": "{'cc': 'zed'}", OPAQUE: ""}
+    shown = of_json(orjson.dumps(call))
+    assert "', 'acme', '" in shown
+    assert shown.endswith(""""kwargs":"{'cc': 'zed'}"}""")
 
 
 @pytest.mark.parametrize(
     "long",
-    ["x" * 2_000_000, "ü" * 400, list(range(5000)), [{"a": "x" * 900}] * 50],
-    ids=["text", "umlauts", "list", "nested"],
+    ["x" * 2_000_000, "ü" * 400, list(range(5000)), [{"a": "x" * 900}] * 50, {str(n): n for n in range(200)}],
+    ids=["text", "umlauts", "list", "nested", "dict"],
 )
 def test_a_long_argument_does_not_hide_the_next(long):
     shown = of_json(encode_json({"body": long, "more": long, "to": "acme"}, "args"))

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from chronosd import Inspector
 from chronosd.broker.commands import BATCH, BATCH_BYTES
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, decide, finish, settle
@@ -18,8 +19,10 @@ from chronosd.broker.tasks.decide import OVERRAN, OVERRAN_AT_CPU_LIMIT, Action, 
 from chronosd.broker.tasks.recover import Recovered
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
+from chronosd.config.schema import HistoryConfig
 from chronosd.errors import BrokerError, ErrorClass
 from chronosd.task import State
+from chronosd.values.opaque import OPAQUE
 from tests.support.faults.garbage import nested_groups
 from tests.support.queues.bench import Bench
 
@@ -57,6 +60,35 @@ def recover(
     bench: Bench, cursor: str = "0-0", own: Mapping[str, str] | None = None, count: int = 100
 ) -> Recovered:
     return bench.runner.drive(take_over(bench.queue, "rec", 30, cursor, own or {}, POLICY, count))
+
+
+@pytest.mark.parametrize("values", [True, False])
+def test_a_settlement_records_the_tasks_that_it_ends(
+    bench: Bench, inspector: Inspector, values: bool
+) -> None:
+    done = bench.take("done", payload=b'{"to":"acme"}')
+    dead = bench.take("dead", payload=b"{}", max_retry=0)
+    retried = bench.take("retried")
+    # the board also says this of an adapter's task that has only retried or expired
+    adapted = bench.take("adapted", payload=f'{{"args":"()","{OPAQUE}":""}}'.encode())
+    bench.take("requeued")
+    fates = dict.fromkeys((done.entry, adapted.entry), Action.COMPLETE)
+    fates |= dict.fromkeys((dead.entry, retried.entry), Action.CHARGE)
+    death = replace(DEATH, ran_s={("q", dead.entry.decode()): 2.5})
+    settled(bench, fates, death=death, policy=replace(POLICY, history=HistoryConfig(values=values)))
+    found = inspector.ended_tasks("q").tasks
+    assert {(task.id, task.outcome, task.took_s, task.worker, task.ended_at) for task in found} == {
+        ("done", "succeeded", None, "w1", DEATH.at),
+        ("dead", "archived", 2.5, "w1", DEATH.at),
+    }
+    texts = {('{"to":"acme"}', "<lost with its worker>", ""), ("{}", "", RAN)} if values else {("", "", "")}
+    assert {(task.args, task.result, task.error) for task in found} == texts
+
+
+def test_a_refused_record_does_not_fail_a_settlement(bench: Bench) -> None:
+    bench.redis.set(bench.queue.ended, "text")
+    fates = {bench.take().entry: Action.COMPLETE}
+    assert settled(bench, fates, policy=replace(POLICY, history=HistoryConfig())) == Settled(completed=1)
 
 
 def test_every_entry_meets_its_fate_in_one_settlement(bench: Bench) -> None:

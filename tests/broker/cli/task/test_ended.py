@@ -40,7 +40,7 @@ def test_ls_lists_records_as_a_table_or_as_json(call):
         assert [task["id"] for task in json.loads(call(f"ls --history {options} --json")[1])] == [expected]
 
 
-def test_an_empty_answer_is_explained_on_stderr(call, bench):
+def test_an_empty_answer_is_explained_on_stderr(call, bench, other):
     code, out, err = call("ls --history --json")
     assert (code, out) == (0, "[]\n")
     assert "only if its daemon has the key `history" in err
@@ -48,6 +48,8 @@ def test_an_empty_answer_is_explained_on_stderr(call, bench):
     add(bench, [record("b")])
     assert "Searched 1 record, back to 20" in call("ls --history --search acme")[2]
     assert "Searched 1 record, back to 20" in call("show a")[2]
+    add(other, [])
+    assert "The history has no records for other." in call("ls other --history")[2]
 
 
 @pytest.mark.usefixtures("records")
@@ -57,6 +59,13 @@ def test_show_prints_the_record_on_stderr_and_still_fails(call, line):
     assert (code, out) == (1, "")
     facts = {" ".join(row.split()) for row in err.splitlines()}
     assert {"outcome succeeded", r"result sent\x1b[2J", "run time 250ms", "ran on web1-1"} <= facts
+
+
+@pytest.mark.parametrize("line", ["run a", "cancel q a", "rm a --yes"])
+def test_actions_on_a_missing_task_point_to_the_history(call, line):
+    code, out, err = call(line)
+    assert (code, out) == (1, "")
+    assert "with the key `history`, `chronosd task show" in err
 
 
 def test_show_says_so_if_the_history_cannot_be_read(call, bench):

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from chronosd.broker.admin.ended import add_ended, decode, encode
+from chronosd.broker.tasks.ended import add_ended, decode, encode
 from chronosd.config.schema import HistoryConfig
 from chronosd.errors import BrokerRefused
 from tests.support.queues.ended import add, record

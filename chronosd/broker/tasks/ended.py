@@ -1,7 +1,7 @@
 """The history of a queue: a short record of each task that has ended, in a stream that no task depends on.
 
-An entry has the records of one cycle of a worker, a line each. A line is a JSON array; later versions may
-append items. The counts per minute in :mod:`~chronosd.broker.admin.history` are unrelated.
+An entry has the records of one cycle of a worker, or of one settlement, a line each. A line is a JSON array;
+later versions may append items. The counts in :mod:`~chronosd.broker.admin.history` are unrelated.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class EndedTask:
     ended_at: float
     """Unix seconds by the server's clock."""
     took_s: float | None
-    """The run time of its last attempt; None if that did not start."""
+    """The run time of its last attempt; None if that did not start, or was lost with its worker."""
     attempt: int
     """The number of its last attempt, from 1."""
     worker: str
