@@ -450,6 +450,18 @@ def check_reason(name: str) -> None:
         raise InvalidTask(f"reason must be a name printed by `{command('task errors')}` (got {name!r})")
 
 
+def facts_of(reason: Reason) -> dict[str, object]:
+    """The keys that the JSON of commands has for both dead letters and retries."""
+    return {
+        "queue": reason.queue,
+        "kind": reason.kind,
+        "error": reason.error,
+        "reason": reason.name,
+        "count": reason.count,
+        "sample": reason.sample,
+    }
+
+
 def is_failing(task: ListedTask) -> bool:
     """Whether an unfinished task has used a retry, and does not merely wait."""
     return task.retried > 0 and bool(task.last_err) and not task.is_sleeping

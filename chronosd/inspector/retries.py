@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from chronosd.broker.admin.facts import ListedTask
 from chronosd.broker.commands import BATCH
-from chronosd.inspector.reasons import Reason, Reasons, is_failing
+from chronosd.inspector.reasons import Reason, Reasons, facts_of, is_failing
 from chronosd.task import State
 
 if TYPE_CHECKING:
@@ -34,16 +34,7 @@ class FailingRetries:
     @property
     def facts(self) -> dict[str, Any]:
         """For the JSON of commands."""
-        reason = self.reason
-        return {
-            "queue": reason.queue,
-            "kind": reason.kind,
-            "error": reason.error,
-            "reason": reason.name,
-            "count": reason.count,
-            "is_estimate": self.is_partial,
-            "sample": reason.sample,
-        }
+        return {**facts_of(self.reason), "is_estimate": self.is_partial}
 
 
 def read_failing_retries(

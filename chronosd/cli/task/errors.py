@@ -96,16 +96,13 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
 
 
 def _facts(reason: Reason, now: float) -> dict[str, Any]:
+    from chronosd.inspector.reasons import facts_of
+
     return {
-        "queue": reason.queue,
-        "kind": reason.kind,
-        "error": reason.error,
-        "reason": reason.name,
-        "count": reason.count,
+        **facts_of(reason),
         "decisions": reason.decisions,
         "last_24h": reason.count_since(now - _DAY_S),
         "newest_at": reason.times[-1],
-        "sample": reason.sample,
     }
 
 

@@ -36,7 +36,8 @@ _FALL = 0.1
 _ALERT_SHARE = 0.8
 _RARELY_S = 60.0
 _NEAR_S = 0.2
-"""The interval from half of the limit on: a burst of failures can fill the rest within a second."""
+"""The interval between half of the limit and the limit, and for a minute after a deletion: a burst of failures
+can fill the server within a second."""
 _LOG_AGAIN_S = 3600.0
 
 _KEPT_SHARE = 0.25
@@ -91,7 +92,7 @@ class ServerMemory:
         self._is_unchanged = is_unchanged
         self._is_standby = is_standby
         self._clock = clock
-        self._read_at = -math.inf
+        self._read_at = self._deleted_at = -math.inf
         self._is_forbidden = False
 
     def run_once(self) -> Operation[PassResult]:
@@ -109,10 +110,11 @@ class ServerMemory:
             if memory is not None and memory.used > self._limit > 0:
                 has_deleted |= yield from self._free(queues, memory.used, errors)
         if has_deleted:
-            self._read_at = -math.inf
+            self._read_at, self._deleted_at = -math.inf, now
             return PassResult(True, 0.0, errors)
         is_near = any(memory and self._limit / 2 < memory.used <= self._limit for _, memory in readings)
-        return PassResult(bool(readings), _NEAR_S if is_near else None, errors)
+        is_urgent = is_near or now - self._deleted_at < _RARELY_S
+        return PassResult(bool(readings), _NEAR_S if is_urgent else None, errors)
 
     def _is_due(self, now: float) -> bool:
         age_s = now - self._read_at

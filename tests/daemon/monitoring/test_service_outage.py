@@ -238,6 +238,7 @@ def test_the_limit_that_doctor_prints_frees_the_other_tasks(daemon, client, insp
     assert inspector.show_task("default", report.id).result is None
 
     setting = re.search("`(per_kind: .*)` to queue default", finding["remedy"])[1]
+    assert "max_in_flight: 2}" in setting  # a reload frees the slots for a while with any limit
     one.write_config(config | {"queues": {"default": yaml.safe_load(setting)}})
     assert one.run_command(*finding["commands"][0].split()[1:]).returncode == 0
     assert client.result(report, timeout=LONG_S) == "done"

@@ -138,6 +138,18 @@ def test_a_growing_backlog_does_not_displace_the_last_quarter_of_the_limit(fresh
     assert bench.run(sweep.weigh_archived(bench.queue, 10)).size == pytest.approx(limit / 4, rel=0.1)
 
 
+def test_it_checks_often_while_a_backlog_may_turn_into_further_dead_letters(fresh_bench, logged):
+    bench = fresh_bench
+    archive(bench.redis, bench.queue, 100)
+    rig = Rig(bench.runner, [bench.queue], used(bench) - MIB)
+    rig.run()
+    fill(bench.redis, 10)
+    assert bench.runner.drive(rig.work.run_once()).next_in_s == 0.2
+    assert logged(KEPT) == 1
+    rig.now += 60
+    assert bench.runner.drive(rig.work.run_once()).next_in_s is None
+
+
 def test_keys_of_other_types_do_not_protect_the_other_dead_letters(fresh_bench):
     bench, broken = fresh_bench, fresh_bench.namespace.queue("broken")
     bench.redis.set(broken.archived, "foreign")
