@@ -36,8 +36,8 @@ _FALL = 0.1
 _ALERT_SHARE = 0.8
 _RARELY_S = 60.0
 _NEAR_S = 0.2
-"""The interval between half of the limit and the limit, and for a minute after a deletion: a burst of failures
-can fill the server within a second."""
+"""The interval between half of the limit and the limit, and for a minute after a deletion: a burst of
+failures can fill the server within a second."""
 _LOG_AGAIN_S = 3600.0
 
 _KEPT_SHARE = 0.25
