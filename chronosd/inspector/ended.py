@@ -213,7 +213,7 @@ def still_stored(namespace: Namespace, tasks: Sequence[EndedTask]) -> Operation[
 def coverage(
     found: EndedTasks, config: Config | None, time_text: Callable[[float], object], *, has_text: bool = False
 ) -> str:
-    """Sentences that say what a search has covered, so that nobody takes a missing record for proof.
+    """Sentences that say what a search has covered, so that a missing record is not taken for proof.
 
     Args:
         config: None if it is unknown. Other hosts may have other settings in any case.
