@@ -29,7 +29,7 @@ from chronosd.broker.commands import redis_command
 from chronosd.broker.tasks.ended import add_ended, read_entries
 from chronosd.cli.bench.lab import Lab
 from chronosd.config.schema import HistoryConfig
-from tests.bench.functions import measure
+from tests.bench.task_logs import Side, compare
 
 HANDLERS = """
 import os
@@ -58,8 +58,6 @@ MAX_SEARCH_S = 1.0
 MIN_RATIO = 0.7
 TO_FILL = 400_000
 
-Side = tuple[Lab, "subprocess.Popen[bytes]"]
-
 
 @contextmanager
 def side(concurrency: int, **keys: Any) -> Iterator[Side]:
@@ -76,23 +74,6 @@ def side(concurrency: int, **keys: Any) -> Iterator[Side]:
 def send_invoices(lab: Lab, count: int) -> None:
     arguments = ({"customer": f"customer-{n}", "number": n} for n in range(count))
     lab.client.enqueue_many(("billing.send_invoice", args) for args in arguments)
-
-
-def rate_ratio(sides: list[Side], kind: str, tasks: int, rounds: int) -> float:
-    """Prints the rates of a kind, and returns the ratio of the first side's rate to the second's."""
-    runs: list[list[tuple[float, float]]] = [[], []]
-    for turn in range(rounds):
-        for index in (0, 1) if turn % 2 else (1, 0):
-            lab, daemon = sides[index]
-            runs[index].append(measure(lab, daemon, kind, tasks))
-            lab.wait_empty(daemon)
-    (rate, cost_us), (other_rate, other_us) = (map(median, zip(*found, strict=True)) for found in runs)
-    ratio = median(on[0] / off[0] for on, off in zip(*runs, strict=True))
-    print(
-        f"{kind}: {ratio:.2f} of the rate without the key, {rate:,.0f} against {other_rate:,.0f} tasks/s,"
-        f" {cost_us:.1f} against {other_us:.1f} us of worker CPU per task"
-    )
-    return ratio
 
 
 def is_small_and_quick(lab: Lab, label: str) -> bool:
@@ -135,7 +116,7 @@ def main() -> int:
         settings = ({"history": {"max_size": MAX_SIZE}}, {})
         sides = [stack.enter_context(side(given.concurrency, **keys)) for keys in settings]
         kinds = ("async empty", "sync empty")
-        results = [rate_ratio(sides, kind, given.tasks, given.rounds) >= MIN_RATIO for kind in kinds]
+        results = [compare(sides, kind, given.tasks, given.rounds) >= MIN_RATIO for kind in kinds]
         lab, daemon = sides[0]
         fill(lab, daemon)
         results.append(is_small_and_quick(lab, "in batches"))
