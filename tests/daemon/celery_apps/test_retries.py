@@ -66,7 +66,7 @@ def test_a_retry_is_the_next_attempt_of_the_same_task(running, tasks):
     ],
 )
 def test_a_retry_has_the_error_that_caused_it(running, tasks, how, error):
-    task = in_state(tasks, running.script(f"found = retries.delay({how!r}).id"), State.RETRY)
+    task = in_state(tasks, running.script(f"found = retries_once.delay({how!r}).id"), State.RETRY)
     assert (task.message.last_err, task.is_sleeping) == (error, not error)
     assert len(task.attempts) == bool(error)
 
@@ -87,13 +87,13 @@ def test_no_worker_can_take_an_immediate_retry_before_its_attempt_has_ended(proj
 
 
 def test_a_retry_to_another_queue_keeps_its_id_and_count(running, tasks):
-    task_id = running.script("found = retries.delay('moves').id")
+    task_id = running.script("found = retries_once.delay('moves').id")
     wait_until(lambda: not is_stored(tasks, task_id))
     assert in_state(tasks, task_id, State.SCHEDULED, "feeds").message.all_retries == 1
 
 
 def test_a_retry_outlives_a_kill_of_the_worker_that_sent_it(running, tasks):
-    task_id = running.script("found = retries.delay('dies').id")
+    task_id = running.script("found = retries_once.delay('dies').id")
     assert "WorkerLostError" in in_state(tasks, task_id, State.ARCHIVED).message.last_err
     tasks.run_task(f"{task_id}+1")
     wait_until(lambda: running.ledger.starts()[task_id] == 2)
@@ -105,8 +105,8 @@ def test_outcomes_are_counted_as_what_they_are(project):
         app.control.revoke("revoked")
         add.apply_async((1, 1), task_id="revoked")
         add.apply_async((1, 1), expires=-1)
-        retries.delay("polls")
-        retries.delay("handles")
+        retries_once.delay("polls")
+        retries_once.delay("handles")
         outcome(add.delay(1, 1))
     """)
     where = wait_until(lambda: one.ask("status")["http"])

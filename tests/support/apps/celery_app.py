@@ -100,7 +100,7 @@ def calls_service(self, file):
 
 
 @app.task(bind=True, default_retry_delay=3600)
-def retries(self, how):
+def retries_once(self, how):
     note("start", self.request.id)
     if self.request.retries:
         return None
