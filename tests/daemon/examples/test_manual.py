@@ -45,10 +45,12 @@ FOR_KUBERNETES = {"spec", "triggers"}
 TESTED_ELSEWHERE = {
     "README",
     "celery",
+    "celery-porting",
     "celery-settings",
     "django",
     "fastapi",
     "flask",
+    "other-queues",
     "transactions",
     "tutorial",
     "workflows",

@@ -1,4 +1,4 @@
-"""Where a task that is ported by the recipes of the page "celery" has to behave as it did on Celery."""
+"""Where a task that is ported by the recipes of the page "celery-porting" must behave as on Celery."""
 
 import os
 import signal
@@ -48,9 +48,9 @@ def bill():
 @pytest.fixture
 def app(project):
     def unnamed(language):
-        return [block for block in blocks("celery", language) if not block.startswith("# ")]
+        return [block for block in blocks("celery-porting", language) if not block.startswith("# ")]
 
-    app = project("celery", unnamed("yaml"))
+    app = project("celery-porting", unnamed("yaml"))
     app.append("app/tasks.py", "\n".join([*unnamed("python"), PROBES]))
     app.append("notes", "")
     app.daemon.start()

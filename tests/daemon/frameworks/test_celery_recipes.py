@@ -1,4 +1,4 @@
-"""The recipes of the page "celery": its examples are one module, and its sessions one doctest."""
+"""The recipes of the page "celery-porting": its examples are one module, and its sessions one doctest."""
 
 import pytest
 
@@ -8,14 +8,14 @@ from tests.support.waiting import wait_until
 
 def unnamed(language):
     """The blocks that name a file belong to test_task_table.py and test_rq_recipes.py."""
-    return [block for block in blocks("celery", language) if not block.startswith("# ")]
+    return [block for block in blocks("celery-porting", language) if not block.startswith("# ")]
 
 
 @pytest.mark.slow
 def test_every_recipe_does_what_the_page_says(project, client):
-    app = project("celery", unnamed("yaml"))
+    app = project("celery-porting", unnamed("yaml"))
     app.append("app/tasks.py", "\n".join(unnamed("python")))
-    app.append("session.txt", "\n".join([">>> from app.tasks import *", *blocks("celery", "pycon")]))
+    app.append("session.txt", "\n".join([">>> from app.tasks import *", *blocks("celery-porting", "pycon")]))
     app.append("chronos.yaml", "kill_grace: 1m\n")  # a busy machine must not turn the soft limit into a kill
     one = app.daemon.start()
 

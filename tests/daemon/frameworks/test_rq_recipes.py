@@ -1,4 +1,4 @@
-"""The recipes for RQ on the page "celery", with real queries in SQLite."""
+"""The recipes for RQ on the page "other-queues", with real queries in SQLite."""
 
 import os
 import signal
@@ -39,8 +39,11 @@ ENDLESS = """
 @pytest.fixture
 def app(project):
     """Not started yet. Its `kill_grace` is so long that only the recipe can stop a query."""
-    app = project("celery", [*blocks("celery", "yaml", "RQ"), "kill_grace: 1h\n"])
-    recipes = [*blocks("celery", "python", "RQ"), *blocks("celery", "python", "Never run a job twice")]
+    app = project("other-queues", [*blocks("other-queues", "yaml", "RQ"), "kill_grace: 1h\n"])
+    recipes = [
+        *blocks("other-queues", "python", "RQ"),
+        *blocks("celery-porting", "python", "Never run a job twice"),
+    ]
     app.append("jobs.py", "\n".join([*recipes, PROBES]))
     return app
 

@@ -1,4 +1,4 @@
-"""The recipe for SQLAlchemy's `scoped_session` on the page "celery", with a pool of the default size."""
+"""The recipe for SQLAlchemy's `scoped_session` on the page "celery-porting", with the default pool size."""
 
 import pytest
 
@@ -44,10 +44,10 @@ async def probe():
 
 
 def start(project, *, has_recipe, pool_timeout_s):
-    recipe = blocks("celery", "yaml", SECTION) if has_recipe else []
-    app = project("celery", ["handlers: [tasks]\nqueues: [default]\n", *recipe])
+    recipe = blocks("celery-porting", "yaml", SECTION) if has_recipe else []
+    app = project("celery-porting", ["handlers: [tasks]\nqueues: [default]\n", *recipe])
     app.append("db.py", DB.format(pool_timeout_s=pool_timeout_s))
-    app.append("sessions.py", *blocks("celery", "python", SECTION))
+    app.append("sessions.py", *blocks("celery-porting", "python", SECTION))
     app.append("tasks.py", TASKS)
     app.daemon.start()
 

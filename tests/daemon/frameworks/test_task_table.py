@@ -1,4 +1,4 @@
-"""A Django application that keeps a row for each task, by the recipe of the page "celery"."""
+"""A Django application that keeps a row for each task, by the recipe of the page "celery-porting"."""
 
 import sqlite3
 from contextlib import closing
@@ -74,7 +74,7 @@ ENQUEUE = r"""
 
 
 def test_every_row_has_the_true_state(project, client, inspector):
-    site = project("celery", blocks("celery", "yaml", "A table of tasks"))
+    site = project("celery-porting", blocks("celery-porting", "yaml", "A table of tasks"))
     site.python("-m", "django", "startproject", "mysite", ".")
     site.append("mysite/settings.py", SETTINGS)
     (site.daemon.directory / "mysite/urls.py").write_text("urlpatterns = []")
