@@ -17,7 +17,7 @@ import hiredis
 
 from tests.support.waiting import LONG_S
 
-Mode = Literal["pass", "mute", "delay", "drip", "half-open", "reset", "swallow", "refuse"]
+Mode = Literal["pass", "mute", "delay", "drip", "half-open", "forget", "reset", "swallow", "refuse"]
 
 DELAY_S = 0.1
 _CHUNK = 1 << 16
@@ -33,6 +33,7 @@ class Proxy:
     ``drip``     requests pass, replies come one byte a second
     ``half-open``  the server has lost its connections and the clients do not know: what they send is lost,
                  and after this mode answered by a RST, as by a host that has restarted
+    ``forget``   old connections stay half-open for ever, without a RST; new ones pass
     ``reset``    connections get a RST, old ones and new ones
     ``swallow``  requests reach the server and are executed, replies are thrown away
     ``refuse``   old connections are closed, new ones are refused
@@ -163,6 +164,9 @@ class Proxy:
                 for connection in self._connections:
                     connection.close(reset=self._wanted == "reset")
                 self._connections.clear()
+            if self._wanted == "forget" != self._mode:
+                for connection in self._connections:
+                    connection.is_forgotten = True
             if self._wanted == "refuse":
                 self._unlisten()
             elif self._listener is None:
@@ -231,11 +235,14 @@ class _Connection:
         self._due: float | None = None
         self._parser: hiredis.Reader | None = None
         self._is_half_open = False
+        self.is_forgotten = False
         for end in (client, server):
             end.setblocking(False)
 
     def relay(self, mode: Mode) -> float | None:
         wait_s: float | None = None
+        if self.is_forgotten:
+            mode = "half-open"
         if mode == "half-open" or self._is_half_open:
             self._lose(mode)
         elif mode != "mute":
