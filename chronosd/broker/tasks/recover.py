@@ -13,13 +13,30 @@ from chronosd.broker.tasks.settle import Settled, read_entries, settle_rows
 from chronosd.broker.tasks.sweep import claim_for
 from chronosd.config.durations import span
 
+START = "0-0"
+"""The cursor at the start of a pending entries list, and after its end."""
+
+
+@dataclass(frozen=True, slots=True)
+class Takeover:
+    """The terms on which entries are taken over."""
+
+    consumer: str
+    """Holds the entries until they are settled."""
+    min_idle_s: float
+    """A lease that has not been renewed for this long has expired."""
+    policy: Policy
+    """Decides whether an interrupted task is retried or archived."""
+    count: int = 100
+    """The maximum number of entries in one pass."""
+
 
 @dataclass(slots=True)
 class Recovered:
     """The result of one pass over a part of the stream's pending entries list."""
 
     cursor: str
-    """Where the next pass continues; "0-0" is the start."""
+    """Where the next pass continues."""
     settled: Settled
     claimed: int = 0
     has_clock_jumped: bool = False
@@ -30,15 +47,12 @@ class Recovered:
 
 def recover(
     queue: QueueKeys,
-    recoverer: str,
-    min_idle_s: float,
+    takeover: Takeover,
     cursor: str,
     own: Mapping[str, str],
-    policy: Policy,
-    count: int = 100,
     latest_at: float | None = None,
 ) -> Operation[Recovered]:
-    """Takes over entries whose leases were not renewed for ``min_idle_s``, and settles them.
+    """Takes over entries whose leases have expired, and settles them.
 
     Args:
         own: the entries that this host's workers hold, with their consumers. Those workers are alive,
@@ -48,7 +62,7 @@ def recover(
     Raises:
         BrokerError: the old cursor stays valid.
     """
-    reply = yield from send(_claim(queue, recoverer, min_idle_s, cursor, count, latest_at))
+    reply = yield from send(_claim(queue, takeover, cursor, latest_at))
     if reply is None:
         return Recovered(cursor, Settled(), has_clock_jumped=True)
     following, entries, vanished, is_shared_with_go = reply
@@ -60,8 +74,9 @@ def recover(
     lost = [e for e in entries if text(e) not in own]
     if lost:
         rows = yield from send(read_entries(queue, lost))
-        death = Death(f"{NOT_RENEWED} for {span(min_idle_s)}", "")
-        yield from settle_rows([(queue, [(row, _action(row)) for row in rows])], death, policy, summary)
+        death = Death(f"{NOT_RENEWED} for {span(takeover.min_idle_s)}", "")
+        actions = [(row, _action(row)) for row in rows]
+        yield from settle_rows([(queue, actions)], death, takeover.policy, summary)
     return Recovered(following, summary, len(lost), is_shared_with_go=is_shared_with_go)
 
 
@@ -86,7 +101,7 @@ def _action(row: PendingEntry) -> Action:
 
 
 def _claim(
-    queue: QueueKeys, consumer: str, min_idle_s: float, cursor: str, count: int, latest_at: float | None
+    queue: QueueKeys, takeover: Takeover, cursor: str, latest_at: float | None
 ) -> Command[tuple[str, list[bytes], int, bool] | None]:
     """Runs ``XAUTOCLAIM`` in ``recover.lua``.
 
@@ -101,5 +116,5 @@ def _claim(
         return text(reply[0]), [e for e in reply[1] if e], reply[2], reply[3] == 1
 
     latest_ms = "" if latest_at is None else round(latest_at * 1000)
-    args = [GROUP, consumer, round(min_idle_s * 1000), cursor, count, latest_ms]
+    args = [GROUP, takeover.consumer, round(takeover.min_idle_s * 1000), cursor, takeover.count, latest_ms]
     return call("recover", (queue.stream,), args, parse, repeatable=False)

@@ -22,8 +22,8 @@ from chronosd.broker.tasks import sweep
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import SlotState
 from chronosd.log import get_logger
+from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
-from chronosd.supervisor.maintenance.recoverer import GracePeriod
 from chronosd.supervisor.processes.worker import SupervisedWorker
 
 log = get_logger("chronosd.supervisor")

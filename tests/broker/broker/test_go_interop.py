@@ -11,6 +11,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import decide, finish, settle
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Completed, Retried
+from chronosd.broker.tasks.recover import Takeover
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
 from chronosd.task import State
@@ -33,7 +34,7 @@ def recover(bench: Bench) -> Settled:
     """A recovery of everything, however fresh."""
     for entry, (_, consumer) in bench.look().owned.items():
         bench.redis.xclaim(bench.queue.stream, GROUP, consumer, 0, [entry], idle=60_000, justid=True)
-    return bench.runner.drive(take_over(bench.queue, "rec", 30, "0-0", {}, POLICY)).settled
+    return bench.runner.drive(take_over(bench.queue, Takeover("rec", 30, POLICY), "0-0", {})).settled
 
 
 def only(bench: Bench, state: State) -> None:

@@ -22,7 +22,7 @@ from chronosd.broker.tasks import consume, finish, settle, sweep
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
-from chronosd.broker.tasks.recover import recover
+from chronosd.broker.tasks.recover import Takeover, recover
 from chronosd.broker.tasks.schedule import Schedule, fire, lease_schedules, release_schedules
 from chronosd.config.cron import parse
 from chronosd.handlers.outcome import Failed, Outcome, Rejected, Succeeded
@@ -279,7 +279,7 @@ def recovered(flow: Flow, queue: QueueKeys) -> settle.Settled:
     pending = [one["message_id"] for one in flow.redis.xpending_range(queue.stream, GROUP, "-", "+", 10)]
     flow.redis.xclaim(queue.stream, GROUP, "dead-worker", 0, pending, idle=60_000, justid=True)
     policy = Policy(max_crashes=3, backoff=lambda kind, retried: 60.0)
-    return flow.runner.drive(recover(queue, "rec", 30, "0-0", {}, policy)).settled
+    return flow.runner.drive(recover(queue, Takeover("rec", 30, policy), "0-0", {})).settled
 
 
 # -- schedules ----------------------------------------------------------------------------------------

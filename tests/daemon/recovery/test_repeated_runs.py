@@ -14,7 +14,7 @@ from chronosd.broker.tasks import consume, finish, settle
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Retained
-from chronosd.broker.tasks.recover import Recovered, recover
+from chronosd.broker.tasks.recover import Recovered, Takeover, recover
 from chronosd.task import State
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.queues.bench import Bench
@@ -26,7 +26,7 @@ POLICY = Policy(max_crashes=3, backoff=lambda kind, retried: 0.0)
 
 
 def taking_over(bench: Bench, recoverer: str, min_idle_s: float = 30) -> Operation[Recovered]:
-    return recover(bench.queue, recoverer, min_idle_s, "0-0", {}, POLICY)
+    return recover(bench.queue, Takeover(recoverer, min_idle_s, POLICY), "0-0", {})
 
 
 def abandon(bench: Bench, run: Fetched, consumer: str) -> None:

@@ -16,7 +16,7 @@ from chronosd.broker.tasks.cancel import FIRST, Cancellation, Mark, list_cancell
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Completed, Retried
-from chronosd.broker.tasks.recover import recover
+from chronosd.broker.tasks.recover import Takeover, recover
 from chronosd.broker.tasks.workflow import HELD_S
 from chronosd.task import State
 from tests.support.queues.bench import Bench
@@ -158,7 +158,7 @@ def is_stopped(bench: Bench, run: Any) -> None:
 
 def is_lost(bench: Bench, run: Any) -> None:
     bench.run(consume.mark_running(bench.queue, [(run.entry, "a")]))
-    found = bench.runner.drive(recover(bench.queue, "rec", 0, "0-0", {}, POLICY))
+    found = bench.runner.drive(recover(bench.queue, Takeover("rec", 0, POLICY), "0-0", {}))
     assert found.settled.archived + found.settled.discarded == 1
 
 
@@ -223,7 +223,10 @@ def test_a_mark_of_an_earlier_run_is_none(bench: Bench, end: Ends) -> None:
     bench.redis.hset(bench.queue.task("a"), "cancel", "1-1")
     if end is is_lost:
         bench.run(consume.mark_running(bench.queue, [(run.entry, "a")]))
-        assert bench.runner.drive(recover(bench.queue, "rec", 0, "0-0", {}, POLICY)).settled.retried == 1
+        assert (
+            bench.runner.drive(recover(bench.queue, Takeover("rec", 0, POLICY), "0-0", {})).settled.retried
+            == 1
+        )
     elif end in (fails, fails_at_once, is_handed_back):
         end(bench, run)
     else:

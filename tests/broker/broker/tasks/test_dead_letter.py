@@ -15,7 +15,7 @@ from chronosd.broker.tasks import consume, finish, settle
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Archived
-from chronosd.broker.tasks.recover import recover
+from chronosd.broker.tasks.recover import Takeover, recover
 from chronosd.config.schema import DeadLetterConfig
 from chronosd.task import State
 from tests.support.queues.bench import Bench, Bencher
@@ -173,7 +173,7 @@ def test_what_a_lost_host_left_is_followed_by_its_recovery(
     dead_owner(bench)
     for entry, (_, owner) in bench.look().owned.items():
         bench.redis.xclaim(bench.queue.stream, GROUP, owner, 0, [entry], idle=60_000, justid=True)
-    bench.runner.drive(recover(bench.queue, "rec", 30, "0-0", {}, policy(letters)))
+    bench.runner.drive(recover(bench.queue, Takeover("rec", 30, policy(letters)), "0-0", {}))
     check_told(alerts)
 
 

@@ -27,6 +27,7 @@ from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.enqueue import Holder
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.broker.tasks.limits import Limit
+from chronosd.broker.tasks.recover import Takeover
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.task import SET_STATES, WAITING_SETS, State
 from tests.support.queues.bench import Bench
@@ -175,7 +176,7 @@ class OnePlace(RuleBasedStateMachine):
         owned = list(self.bench.look().owned.items())
         for entry, (_, owner) in (owned[i] for i in old if i < len(owned)):
             self.redis.xclaim(self.queue.stream, GROUP, owner, 0, [entry], idle=60_000, justid=True)
-        found = self.runner.drive(take_over(self.queue, "rec", 30, "0-0", {}, POLICY, count))
+        found = self.runner.drive(take_over(self.queue, Takeover("rec", 30, POLICY, count), "0-0", {}))
         assert not found.settled.errors
         assert found.settled.dropped == found.settled.lost == 0
 

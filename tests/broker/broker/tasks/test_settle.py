@@ -16,7 +16,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, decide, finish, settle
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import OVERRAN, OVERRAN_AT_CPU_LIMIT, Action, Death, Policy
-from chronosd.broker.tasks.recover import Recovered
+from chronosd.broker.tasks.recover import Recovered, Takeover
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
 from chronosd.config.schema import HistoryConfig
@@ -59,7 +59,7 @@ def age(bench: Bench, *runs: Fetched, consumer: str = "c1") -> None:
 def recover(
     bench: Bench, cursor: str = "0-0", own: Mapping[str, str] | None = None, count: int = 100
 ) -> Recovered:
-    return bench.runner.drive(take_over(bench.queue, "rec", 30, cursor, own or {}, POLICY, count))
+    return bench.runner.drive(take_over(bench.queue, Takeover("rec", 30, POLICY, count), cursor, own or {}))
 
 
 @pytest.mark.parametrize("values", [True, False])

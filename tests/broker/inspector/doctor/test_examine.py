@@ -23,7 +23,7 @@ from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.finish import Archived, Retried
-from chronosd.broker.tasks.recover import recover
+from chronosd.broker.tasks.recover import Takeover, recover
 from chronosd.broker.tasks.schedule import Schedule, lease_schedules
 from chronosd.cli.main import main
 from chronosd.config import cron
@@ -196,7 +196,9 @@ def test_a_bystander_without_retries_left_is_not_called_poison(bench, max_retry,
         bench.forward(State.RETRY)
         (run,) = bench.fetch()
         bench.run(consume.mark_running(bench.queue, [(run.entry, "a")]))
-        bench.runner.drive(recover(bench.queue, "r", 0, "0-0", {}, Policy(max_crashes, lambda *_: 0.0)))
+        bench.runner.drive(
+            recover(bench.queue, Takeover("r", 0, Policy(max_crashes, lambda *_: 0.0)), "0-0", {})
+        )
     assert [one.code for one in seen(bench)] == [code]
 
 
@@ -205,7 +207,7 @@ def test_tasks_of_a_lost_host_are_not_said_to_have_met_a_dead_worker_of_this_one
     run = bench.take("a")
     bench.run(consume.mark_running(bench.queue, [(run.entry, "a")]))
     policy = Policy(3, lambda _kind, _retried: 60.0)
-    assert bench.runner.drive(recover(bench.queue, "r", 0, "0-0", {}, policy)).settled.retried == 1
+    assert bench.runner.drive(recover(bench.queue, Takeover("r", 0, policy), "0-0", {})).settled.retried == 1
     (finding,) = seen(bench)
     assert (finding.code, finding.is_error) == ("host-lost", False)
     assert finding.problem.startswith("1 task was running on a host that died or lost its connection")

@@ -17,6 +17,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
 from chronosd.broker.tasks.decide import Action
+from chronosd.broker.tasks.recover import Takeover
 from chronosd.config.load import parse
 from chronosd.config.schema import JanitorConfig
 from chronosd.ipc.board import Board, Cell, SlotState
@@ -24,11 +25,12 @@ from chronosd.ipc.link import Link, WorkerSpec
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.forwarder import Forwarder
+from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.maintenance.heartbeat import Heartbeat
 from chronosd.supervisor.maintenance.janitor import Janitor
 from chronosd.supervisor.maintenance.loop import PassResult, Work
 from chronosd.supervisor.maintenance.queues import QueueSetup
-from chronosd.supervisor.maintenance.recoverer import GracePeriod, Recoverer
+from chronosd.supervisor.maintenance.recoverer import Recoverer, Rounds
 from chronosd.supervisor.maintenance.unstarted import Unstarted
 from chronosd.supervisor.processes.blame import Settlement
 from chronosd.supervisor.processes.fork import Child
@@ -337,11 +339,8 @@ def make_recoverer(
 ) -> Recoverer:
     """One that takes over tasks that are idle for 30 s."""
     return Recoverer(
-        [queue],
-        consumer="r",
-        min_idle_s=30.0,
-        interval_s=15.0,
-        policy=POLICY,
+        Rounds([queue], interval_s=15.0),
+        Takeover("r", min_idle_s=30.0, policy=POLICY),
         grace=grace or GracePeriod(30.0),
         own_entries=own_entries,
         totals=Totals(),

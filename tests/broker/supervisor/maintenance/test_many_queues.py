@@ -7,14 +7,16 @@ import pytest
 from chronosd import Client
 from chronosd.broker.tasks.consume import create_group
 from chronosd.broker.tasks.decide import Policy
+from chronosd.broker.tasks.recover import Takeover
 from chronosd.config.schema import JanitorConfig
 from chronosd.inspector.doctor.census import Census
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.queues import PauseLog, check_service
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.forwarder import Forwarder
+from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.maintenance.janitor import Janitor
-from chronosd.supervisor.maintenance.recoverer import GracePeriod, Recoverer
+from chronosd.supervisor.maintenance.recoverer import Recoverer, Rounds
 from tests.support.waiting import LONG_S
 
 QUEUES = 200
@@ -85,11 +87,8 @@ def test_the_recoverer_returns_only_to_queues_with_more_entries(bench, queues, f
     fill(queues[:1], 3500)
     bench.redis.xreadgroup("chronos", "alive", {bench.queue.stream: ">"})
     recoverer = Recoverer(
-        queues,
-        consumer="r",
-        min_idle_s=3600,
-        interval_s=3600,
-        policy=Policy(3, lambda kind, retried: 0),
+        Rounds(queues, interval_s=3600),
+        Takeover("r", min_idle_s=3600, policy=Policy(3, lambda kind, retried: 0)),
         grace=GracePeriod(0),
         own_entries=dict,
         totals=Totals(),

@@ -1,0 +1,78 @@
+"""Says when an old lease does not prove that its worker is dead.
+
+The only sign that a worker on another host has died is that its leases have not been renewed for
+`recover_min_idle`. After an outage of Redis that sign is misleading, because no daemon could renew the leases
+of live workers either. The same holds after a jump of the server's clock. The recoverer then waits for a
+*grace period* of one `recover_min_idle`, in which all hosts renew their leases.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from chronosd.log import get_logger
+
+log = get_logger("chronosd.supervisor")
+
+_JUMP_S = 2.0
+"""A larger change of the server's clock offset is a jump; a round trip to a busy server takes less."""
+
+
+class GracePeriod:
+    """A time in which an old lease does not prove that its owner is dead. Instants are monotonic."""
+
+    def __init__(self, length_s: float) -> None:
+        self.length_s = length_s
+        self.wake: Callable[[], None] = lambda: None
+        """Makes the heartbeat due, before other hosts consider this host's leases expired."""
+        self._until = 0.0
+        self._is_renewed = True
+        self._renewed_at = -math.inf
+        self._run_id = ""
+        self._server_ahead_s: float | None = None
+
+    def begin(self, reason: str, now: float) -> None:
+        """Suspends recovery until this host's leases are renewed and ``length_s`` has passed."""
+        if now >= self._until:
+            log.info("recovery of other hosts' tasks waits", reason=reason, seconds=self.length_s)
+        self._until = now + self.length_s
+        self._is_renewed = False
+        self.wake()
+
+    def renewed(self, now: float) -> None:
+        """Records that this host's leases are renewed. After an outage, other hosts get ``length_s`` more."""
+        self._renewed_at = now
+        if not self._is_renewed:
+            self._is_renewed = True
+            self._until = max(self._until, now + self.length_s)
+
+    def note_server(self, run_id: str, now: float) -> None:
+        """Records the server's ``run_id``. On a new server the leases count as fresh, since no host can have
+        recovered them while there was no server."""
+        if run_id != self._run_id:
+            self._run_id, self._renewed_at = run_id, now
+
+    def note_clock(self, server_ahead_s: float, now: float) -> None:
+        """Records the server's clock offset. A jump makes every lease look old, so it suspends recovery."""
+        known, self._server_ahead_s = self._server_ahead_s, server_ahead_s
+        if known is not None and abs(server_ahead_s - known) > _JUMP_S:
+            self.note_clock_jump(now)
+
+    def note_clock_jump(self, now: float) -> None:
+        self.begin("the server's clock jumped", now)
+
+    def latest_at(self, now: float) -> float | None:
+        """The latest time that the server's clock can show unless it has jumped; None while it is not
+        known."""
+        return None if self._server_ahead_s is None else now + self._server_ahead_s + _JUMP_S
+
+    def is_fresh(self, now: float) -> bool:
+        """Whether this host's leases were renewed so recently that no other host can have its tasks."""
+        return now - self._renewed_at < self.length_s
+
+    def is_over(self, now: float) -> bool:
+        return self._is_renewed and now >= self._until
+
+    def left_s(self, now: float) -> float:
+        return max(self._until - now, 0.0)
