@@ -64,7 +64,7 @@ class Cycle(NamedTuple):
         return sum([request.max_new for request in self.fetches])
 
 
-def compose(worker: WorkerState) -> Cycle:
+def compose_cycle(worker: WorkerState) -> Cycle:
     """Builds the next cycle, without the queues that are in backoff after an error."""
     in_backoff = worker.failures.queues_in_backoff()
     batches = worker.writes.take(in_backoff)

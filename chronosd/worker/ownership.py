@@ -17,7 +17,7 @@ from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.worker.execution.run import Run, facts_of
 from chronosd.worker.finish import drop, lose
-from chronosd.worker.start import has_unverified, requeue_buffered
+from chronosd.worker.start import requeue_buffered
 from chronosd.worker.state.worker import WorkerState
 
 _log = log.get_logger("chronosd.worker")
@@ -38,8 +38,6 @@ async def verify_leases(worker: WorkerState) -> None:
 
     If the check fails, the buffered runs are requeued.
     """
-    if not has_unverified(worker):
-        return
     asked_ns, before_ns = time.monotonic_ns(), worker.executor.unverified_ns
     by_queue: dict[int, list[Run]] = {}
     for run in worker.buffer:

@@ -15,19 +15,42 @@ from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.tally import end_of
 from chronosd.worker.confirmed_steps import confirm_step, stop_lost
-from chronosd.worker.cycle import Cycle, FetchRequest
+from chronosd.worker.cycle import Cycle, FetchRequest, prepare_resend
 from chronosd.worker.execution.execute import GAP_S
 from chronosd.worker.execution.run import facts_of
 from chronosd.worker.failures import SERVER
 from chronosd.worker.finish import cancel, count_expired
 from chronosd.worker.intake import receive
 from chronosd.worker.ownership import Unwritten, log_unwritten
+from chronosd.worker.prefetch import PREFETCH_S
 from chronosd.worker.state.ended import EndedRecords
 from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 from chronosd.worker.steps import RunSteps, Storing
 
 _log = log.get_logger("chronosd.worker")
+
+
+async def receive_replies(worker: WorkerState, cycle: Cycle, pending: Awaitable[list[Any]]) -> None:
+    """Waits for the replies to a cycle, and applies them. Raises BrokerError."""
+    try:
+        replies = await round_trip(worker, pending)
+    except BrokerError as error:
+        prepare_resend(worker, cycle, error)
+        raise
+    worker.prefetch.measure(
+        worker.recovery.answered_at, is_filling=worker.prefetch.is_full and _is_filling(worker)
+    )
+    await apply(worker, cycle, replies)
+
+
+def _is_filling(worker: WorkerState) -> bool:
+    """Whether long tasks hold more than a quarter of the slots."""
+    before_ns = (worker.recovery.answered_at - PREFETCH_S) * 1e9
+    return (
+        4 * sum([0 < run.started_ns < before_ns for run in worker.executor.running])
+        > worker.capacity.concurrency
+    )
 
 
 async def round_trip(worker: WorkerState, pending: Awaitable[list[Any]]) -> list[Any]:

@@ -11,7 +11,7 @@ from chronosd.worker.blocking import end_reads
 from chronosd.worker.execution.execute import hide
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, lose
-from chronosd.worker.intake import admit, requeue_reading, stop_reading
+from chronosd.worker.intake import admit_fetched, requeue_reading, stop_reading
 from chronosd.worker.ownership import lose_known
 from chronosd.worker.start import requeue_buffered
 from chronosd.worker.state.entries import EntryKey
@@ -21,7 +21,7 @@ from chronosd.worker.state.worker import WorkerState
 def quiet(worker: WorkerState) -> None:
     """Stops fetching. Unstarted tasks are requeued, and running tasks continue."""
     worker.mode.quiet()
-    admit(worker)
+    admit_fetched(worker)
     worker.wake.set()
     worker.end_backoff.set()
 
@@ -99,7 +99,7 @@ def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
 
 def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
     """The given entries that the worker still holds, each with its run, or None while its body is read."""
-    admit(worker)
+    admit_fetched(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}
     for name, entry in entries:
         key = (index.get(name, -1), entry.encode())

@@ -16,7 +16,7 @@ from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import finish, take_back
 from chronosd.worker.ownership import verify_leases
-from chronosd.worker.start import has_unverified, start
+from chronosd.worker.start import has_unverified, start_buffered
 from tests.support.queues.bench import Bench
 from tests.support.rigs.state import make_worker
 
@@ -57,11 +57,11 @@ def test_nothing_is_started_while_leases_are_verified(bench: Bench, bench_url: s
         executor.unverify()
         question = asyncio.create_task(verify_leases(worker))
         await asyncio.sleep(0)
-        start(worker)
+        start_buffered(worker)
         await question
         while has_unverified(worker):  # as the worker's loop does
             await verify_leases(worker)
-        start(worker)
+        start_buffered(worker)
         while executor.running:
             await asyncio.wait({run.aio for run in executor.running if run.aio is not None})
         await worker.redis.aclose()

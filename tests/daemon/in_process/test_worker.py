@@ -33,6 +33,7 @@ from chronosd.functions.default_client import worker_clients
 from chronosd.in_process import engine
 from chronosd.supervisor.in_process import InProcessSupervisor
 from chronosd.worker import loop as worker_loop
+from chronosd.worker import replies as worker_replies
 from tests.daemon.in_process.conftest import MakeWorker
 from tests.support.apps.outboxes import Shop
 from tests.support.servers.proxy import Proxy
@@ -351,14 +352,14 @@ def test_a_failure_of_the_supervisor_is_raised_by_wait_and_at_the_end_of_the_blo
 
 def test_a_worker_that_fails_is_replaced(in_process: MakeWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_once(_worker: Any) -> None:
-        monkeypatch.setattr(worker_loop, "compose", compose)
+        monkeypatch.setattr(worker_loop, "compose_cycle", compose)
         raise ZeroDivisionError
 
-    compose = worker_loop.compose
+    compose = worker_loop.compose_cycle
     with in_process(note, waiting) as worker:
         task = waiting.enqueue()
         wait_until(lambda: events)
-        monkeypatch.setattr(worker_loop, "compose", fail_once)
+        monkeypatch.setattr(worker_loop, "compose_cycle", fail_once)
         note.enqueue("after")
         wait_until(lambda: "after" in events and events.count("waiting") == 2)
         worker.client.cancel(task.id)
@@ -370,12 +371,12 @@ def test_a_handler_whose_step_was_being_written_does_not_block_the_replacement(
 ) -> None:
     async def fail_at_a_step(worker: Any, cycle: Any, replies: Any) -> None:
         if any(batch.steps for batch in cycle.batches):
-            monkeypatch.setattr(worker_loop, "apply", apply)
+            monkeypatch.setattr(worker_replies, "apply", apply)
             raise ZeroDivisionError
         await apply(worker, cycle, replies)
 
-    apply = worker_loop.apply
-    monkeypatch.setattr(worker_loop, "apply", fail_at_a_step)
+    apply = worker_replies.apply
+    monkeypatch.setattr(worker_replies, "apply", fail_at_a_step)
     released.set()
     with in_process(held, shutdown_timeout=0):
         held.enqueue().result(timeout=LONG_S)

@@ -25,7 +25,7 @@ from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
 from chronosd.worker.held import HOARD_S
-from chronosd.worker.start import start
+from chronosd.worker.start import start_buffered
 from tests.support.rigs.state import make_worker
 from tests.support.waiting import LONG_S
 
@@ -49,7 +49,7 @@ class Rig:
         run = Run(slot, entry, 0, message, make_handler("k", func, timeout=60), 0, now_ns, now_ns)
         self.worker.entries.runs[0, entry] = run
         self.worker.buffer.append(run)
-        start(self.worker)
+        start_buffered(self.worker)
         return run
 
     @property
@@ -207,7 +207,7 @@ def test_what_comes_back_to_have_its_lease_verified_waits_for_that(board: Board)
         assert list(worker.buffer) == [run]
         assert len(worker.writes.completions[0]) == 0, "nothing was requeued"
         board.cells[Cell.LOOP_BEAT] = run.verified_ns = time.monotonic_ns()
-        start(worker)
+        start_buffered(worker)
         await rig.until(lambda: rig.done)
 
     on_a_loop(board, test)

@@ -12,7 +12,7 @@ import pytest
 
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
-from chronosd.worker.cycle import compose
+from chronosd.worker.cycle import compose_cycle
 from chronosd.worker.state.controls import YIELD_S
 from chronosd.worker.state.writes import Batch
 from tests.support.rigs.state import make_worker
@@ -31,7 +31,7 @@ class Rig:
 
     def asks(self) -> dict[int, int]:
         """How many tasks the next cycle asks of which queue."""
-        return {ask.queue: ask.max_new for ask in compose(self.worker).fetches}
+        return {ask.queue: ask.max_new for ask in compose_cycle(self.worker).fetches}
 
     def holds(self, capped: int) -> None:
         self.worker.entries.runs = {(CAPPED, b"%d-0" % i): cast(Any, None) for i in range(capped)}
@@ -118,7 +118,7 @@ def test_the_slots_of_ended_tasks_are_released_even_if_nothing_is_fetched(rig: R
     }
     rig.worker.mode.is_fetching = False
     rig.ends(3, FREE)
-    assert compose(rig.worker).fetches == [(FREE, 0, [], [b"a"])]
+    assert compose_cycle(rig.worker).fetches == [(FREE, 0, [], [b"a"])]
 
 
 def test_what_is_to_be_taken_in_has_its_place_and_what_is_here_already_takes_none(rig: Rig) -> None:
@@ -126,5 +126,5 @@ def test_what_is_to_be_taken_in_has_its_place_and_what_is_here_already_takes_non
     rig.worker.entries.runs = {(FREE, b"1-0"): cast(Any, None)}
     rig.picker.note_non_empty(FREE)
     rig.worker.inbox.delivered = [(FREE, b"%d-0" % i) for i in range(1, 9)]
-    (ask,) = (ask for ask in compose(rig.worker).fetches if ask.queue == FREE)
+    (ask,) = (ask for ask in compose_cycle(rig.worker).fetches if ask.queue == FREE)
     assert (ask.delivered, ask.max_new) == ([b"%d-0" % i for i in range(2, 9)], 1)

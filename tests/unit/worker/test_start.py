@@ -13,7 +13,7 @@ from chronosd.ipc.loads import Loads
 from chronosd.ipc.tally import cells_needed
 from chronosd.values.opaque import OPAQUE
 from chronosd.worker.execution.run import Run
-from chronosd.worker.start import MAX_TURN_DELAY_S, MIN_TURN_DELAY_S, start
+from chronosd.worker.start import MAX_TURN_DELAY_S, MIN_TURN_DELAY_S, start_buffered
 from tests.support.rigs.state import make_worker
 
 
@@ -45,7 +45,7 @@ class Rig:
         message = Message("t", "kind", "q", payload, max_retry=9, retried=crashes)
         run = Run(0, b"1-0", 0, message, None, crashes, 0, 0, has_overrun=True)
         self.worker.buffer.append(run)
-        start(self.worker)
+        start_buffered(self.worker)
         return run
 
 

@@ -18,7 +18,7 @@ from chronosd.errors import BrokerRefused
 from chronosd.handlers.loading.load import make_handler
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
-from chronosd.worker.cycle import Cycle, compose
+from chronosd.worker.cycle import Cycle, compose_cycle
 from chronosd.worker.execution.run import Run
 from chronosd.worker.replies import apply
 from chronosd.worker.state.worker import WorkerState
@@ -52,14 +52,14 @@ def test_what_redis_refuses_is_sent_again_but_not_at_once(worker: WorkerState) -
     async def main() -> None:
         waiting = asyncio.ensure_future(steps_of(worker).store("step:a", b"1"))
         await asyncio.sleep(0)
-        cycle = compose(worker)
+        cycle = compose_cycle(worker)
         assert len(steps_in(cycle)) == 1
         await apply(worker, cycle, [BrokerRefused("NOPERM"), Delivery([], [])])
         assert worker.failures.queues_in_backoff() == {0}
-        assert steps_in(compose(worker)) == []
+        assert steps_in(compose_cycle(worker)) == []
         assert not worker.has_to_send({0})
         worker.failures.worked(0)
-        cycle = compose(worker)
+        cycle = compose_cycle(worker)
         assert len(steps_in(cycle)) == 1
         assert not waiting.done()
         await apply(worker, cycle, [NotStored(), Delivery([], [])])
@@ -74,7 +74,7 @@ def test_many_results_of_a_task_go_in_parts_that_a_script_can_take(worker: Worke
         count = MAX_RESULTS + 1
         waiting = [asyncio.ensure_future(steps.store(f"step:{i}", b"1")) for i in range(count)]
         await asyncio.sleep(0)
-        cycle = compose(worker)
+        cycle = compose_cycle(worker)
         (command,) = [batch.command for batch in steps_in(cycle)]
         assert [word for word in command.words[4:] if isinstance(word, int)] == [MAX_RESULTS, 1]
         await apply(worker, cycle, [NotStored(), Delivery([], [])])
@@ -95,8 +95,8 @@ def test_of_a_cursor_only_the_latest_value_is_sent_however_often_it_is_set(worke
         thread.start()
         thread.join()
         assert not worker.has_to_send(), "nothing waits for it"
-        (batch,) = steps_in(compose(worker))
+        (batch,) = steps_in(compose_cycle(worker))
         assert batch.command.words[-2:] == ("cursor", b"9999")
-        assert steps_in(compose(worker)) == []
+        assert steps_in(compose_cycle(worker)) == []
 
     asyncio.run(main())

@@ -1,0 +1,107 @@
+"""Overlaps a worker's cycles while it has a backlog of quick tasks.
+
+The tasks of one reply run while the next two cycles are under way, so that worker, network and server are
+busy at the same time. `chronosd.worker.loop` explains cycles, the inbox and the buffer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Any, NamedTuple
+
+from chronosd.errors import BrokerError
+from chronosd.worker.blocking import wait_for_event
+from chronosd.worker.cycle import MAX_UNDER_WAY, MIN_TO_OVERLAP, Cycle, compose_cycle
+from chronosd.worker.execution.execute import hide
+from chronosd.worker.intake import admit_fetched
+from chronosd.worker.prefetch import PREFETCH_S
+from chronosd.worker.replies import receive_replies
+from chronosd.worker.start import has_unverified, start_buffered
+from chronosd.worker.state.worker import WorkerState
+
+
+class _Sent(NamedTuple):
+    """A cycle that has been sent and awaits its replies."""
+
+    cycle: Cycle
+    replies: asyncio.Task[list[Any]]
+
+
+def has_backlog(worker: WorkerState) -> bool:
+    """Whether the last reply has brought many tasks, and nothing requires one cycle at a time."""
+    return (
+        worker.inbox.arrived_count >= MIN_TO_OVERLAP
+        and worker.mode.is_fetching
+        and not worker.marks.always_first
+        and not worker.marks.waiting
+        and not worker.inbox.delivered
+        and not worker.recovery.repairs
+        and worker.recovery.lost_replies.issubset(worker.failures.queues_in_backoff())
+        and not has_unverified(worker)
+    )
+
+
+async def work_off_backlog(worker: WorkerState) -> None:
+    """Runs the tasks of each reply while the next cycles are under way, for as long as there is a backlog.
+
+    Returns or raises only after every sent cycle has been answered or has failed, so that error recovery
+    never races with an outstanding reply.
+    """
+    under_way: deque[_Sent] = deque()
+    failure: BrokerError | None = None
+    while True:
+        if failure is None and has_backlog(worker) and await _wait_for_empty_buffer(worker):
+            await _send(worker, under_way)
+        if not under_way:
+            break
+        admit_fetched(worker)
+        start_buffered(worker)
+        await asyncio.sleep(0)  # handlers get their turn even if the reply is here already
+        cycle, replies = under_way.popleft()
+        worker.inbox.end_request(cycle.requested)
+        try:
+            await receive_replies(worker, cycle, replies)
+        except BrokerError as error:
+            failure = failure or error
+    if failure is not None:
+        raise failure
+
+
+async def _wait_for_empty_buffer(worker: WorkerState) -> bool:
+    """Waits briefly for the buffer to empty, so that the next cycle is full. Returns whether it is empty."""
+    if worker.buffer and not worker.step_writer.is_due:
+        worker.buffer.wake_only_when_empty(True)
+        await wait_for_event(worker.wake, PREFETCH_S)
+        worker.buffer.wake_only_when_empty(False)
+    return not worker.buffer
+
+
+async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
+    """Sends as many cycles as may be under way, without waiting for their replies."""
+    while not under_way or (len(under_way) < MAX_UNDER_WAY and _may_follow(worker, under_way[-1].cycle)):
+        cycle = compose_cycle(worker)
+        if not cycle.commands:
+            break
+        replies = asyncio.get_running_loop().create_task(worker.redis.run_many(cycle.commands))
+        hide(replies)  # so that a handler that cancels all asyncio tasks cannot cancel it
+        worker.inbox.request(cycle.requested)
+        under_way.append(_Sent(cycle, replies))
+    await asyncio.sleep(0)  # the task writes the request,
+    await asyncio.sleep(0)  # and uvloop sends it at the end of a loop iteration
+
+
+def _may_follow(worker: WorkerState, cycle: Cycle) -> bool:
+    """Whether another cycle may be sent before this one is answered.
+
+    The next cycle would overtake this one if this one had to be resent. That is harmless for the transitions
+    of different tasks, but a task's steps must stay in order. Also, an offer for a limited queue is consumed
+    only when the reply arrives.
+    """
+    return (
+        worker.prefetch.count > 0
+        and not any(batch.steps for batch in cycle.batches)
+        and all(
+            request.queue in worker.controls.unlimited and not request.delivered for request in cycle.fetches
+        )
+    )
