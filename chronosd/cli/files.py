@@ -30,6 +30,9 @@ FILES = {
     "chronosd@.service": SuppliedFile("systemd/chronosd@.service", "the unit for several daemons on a host"),
     "chronosd.sysusers.conf": SuppliedFile("systemd/chronosd.sysusers.conf", "the service's user"),
     "handlers.conf": SuppliedFile("systemd/chronosd.service.d/handlers.conf", "an example drop-in"),
+    "application.conf": SuppliedFile(
+        "systemd/chronosd.service.d/application.conf", "the drop-in for an existing application"
+    ),
     "systemd-settings.md": SuppliedFile("systemd/README.md", "what each setting of the unit is for"),
     "prometheus-rules.yaml": SuppliedFile("config/prometheus-rules.yaml", "alert rules for Prometheus"),
     "grafana-dashboard.json": SuppliedFile("config/grafana-dashboard.json", "a dashboard for Grafana"),

@@ -31,7 +31,7 @@ from tests.support.waiting import LONG_S
 SHIPPED = ROOT / "systemd"
 OPT = Path("/opt/chronosd")
 _SYSTEM = ("/usr/", "/bin/", "/lib")
-_PROGRAM = f"#!{OPT}/bin/python\nimport sys\nfrom chronosd.cli.main import main\nsys.exit(main())\n"
+_PROGRAM = "#!{}/bin/python\nimport sys\nfrom chronosd.cli.main import main\nsys.exit(main())\n"
 _SUDO = """#!/bin/sh
 [ "$1" = -u ] || exec "$@"
 user=$2
@@ -46,10 +46,14 @@ class NoSystemd(Exception):
 
 
 class Machine:
-    """The private systemd. ``root`` is how its files are reached from outside: no absolute links there."""
+    """The private systemd. ``root`` is how its files are reached from outside: no absolute links there.
 
-    def __init__(self, work: Path) -> None:
+    Without *is_installed*, it has nothing of chronosd: no environment, units or user.
+    """
+
+    def __init__(self, work: Path, *, is_installed: bool = True) -> None:
         self._work = work
+        self._is_installed = is_installed
         self._keeper: subprocess.Popen[str] | None = None
         self._init = 0
         self.environ: dict[str, str] = {}
@@ -112,7 +116,10 @@ class Machine:
         state = self.run("systemctl", "is-system-running", "--wait", check=False).stdout.strip()
         if state != "running":
             raise NoSystemd(f"the private systemd is {state}:\n{self.run('journalctl', '-n', '50').stdout}")
-        self._install()
+        (self.root / "usr/local/bin/sudo").write_text(_SUDO)
+        (self.root / "usr/local/bin/sudo").chmod(0o755)
+        if self._is_installed:
+            self._install()
         return self
 
     def _failure(self) -> NoSystemd:
@@ -124,22 +131,30 @@ class Machine:
     def _install(self) -> None:
         """What the manual's page on systemd tells an administrator to do: its own commands, where they are
         not about making the virtual environment."""
-        opt = self.root / "opt/chronosd"
-        version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        packages = opt / "lib" / version / "site-packages"
-        for directory in (packages, opt / "bin", self.root / "etc/chronosd", self.root / "etc/credstore"):
+        for directory in (self.root / "etc/chronosd", self.root / "etc/credstore"):
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o755)
+        self.make_environment(OPT)
+        self.run("sh", "-ec", without_pip(blocks("systemd", "sh")[0]))
+
+    def make_environment(self, path: Path, wheel: Path | None = None) -> None:
+        """Makes a virtual environment with the running Python's packages.
+
+        Its chronosd comes from *wheel*, or else from the checkout.
+        """
+        top = self.root / path.relative_to("/")
+        packages = top / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+        for directory in (packages, top / "bin"):
             directory.mkdir(parents=True, exist_ok=True)
             directory.chmod(0o755)
-        (packages / "tests.pth").write_text("\n".join(self._packages) + "\n")
-        (opt / "pyvenv.cfg").write_text(f"home = {self._python.parent}\n")
-        (opt / "bin" / "python").symlink_to(self._python)
-        (opt / "bin" / "chronosd").write_text(_PROGRAM)
-        (opt / "bin" / "chronosd").chmod(0o755)
-        (self.root / "usr/local/bin/sudo").write_text(_SUDO)
-        (self.root / "usr/local/bin/sudo").chmod(0o755)
-        lines = blocks("systemd", "sh")[0].splitlines()
-        commands = [line for line in lines if not re.search(r" -m venv |/pip install ", line)]
-        self.run("sh", "-ec", "\n".join(commands))
+        source, *libraries = self._packages
+        if wheel:
+            shutil.unpack_archive(wheel, packages, "zip")
+        (packages / "tests.pth").write_text("\n".join(libraries if wheel else [source, *libraries]) + "\n")
+        (top / "pyvenv.cfg").write_text(f"home = {self._python.parent}\n")
+        (top / "bin" / "python").symlink_to(self._python)
+        (top / "bin" / "chronosd").write_text(_PROGRAM.format(path))
+        (top / "bin" / "chronosd").chmod(0o755)
 
     def run(
         self, *words: str, check: bool = True, timeout_s: float = LONG_S
@@ -171,6 +186,11 @@ class Machine:
 
     def __exit__(self, *error: object) -> None:
         self.stop()
+
+
+def without_pip(script: str) -> str:
+    """Commands of the manual, less those that `Machine.make_environment` replaces."""
+    return "\n".join(line for line in script.splitlines() if not re.search(r" -m venv |/pip install ", line))
 
 
 def can_boot() -> bool:
