@@ -23,7 +23,7 @@ from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.status import WorkflowPart
 from chronosd.errors import BrokerError
 from chronosd.inspector.sleepers import own_sleeps, stopping_subtask, waiting_since
-from chronosd.inspector.workflows import state_of
+from chronosd.inspector.workflows import shown_state
 from chronosd.wording import counted
 
 Sort = Literal["step", "sleep", "subtask", "signal", "race"]
@@ -47,7 +47,7 @@ class Child:
 
     id: str
     state: str = ""
-    """That of its only task (see `state_of`), or else of the workflow; empty if it was not read."""
+    """That of its only task (see `shown_state`), or else of the workflow; empty if it was not read."""
     kinds: str = ""
     progress: str = ""
     """Such as ``2 of 3 tasks succeeded``; empty for a single task."""
@@ -197,4 +197,4 @@ def _read_child(namespace: Namespace, root: str, near: str) -> Operation[Child]:
         progress = f"{reading.progress.done:,} of {counted(len(reading.labels), 'task')} succeeded"
         return Child(root, reading.state, kinds, progress)
     (task,) = reading.workflow().tasks
-    return Child(root, state_of(task), kinds, task=task if task.is_stored else None)
+    return Child(root, shown_state(task), kinds, task=task if task.is_stored else None)

@@ -61,8 +61,26 @@ def has_text_or_bytes(wanted: Any) -> bool:
 
 
 def type_name(hint: Any) -> str:
-    """A type as it is written in code."""
+    """A type in full, for messages about a handler's declaration. See also `short_type_name`."""
     return hint.__name__ if inspect.isclass(hint) and not typing.get_args(hint) else str(hint)
+
+
+def short_type_name(hint: Any) -> str:
+    """A type without modules and without the metadata of ``Annotated``: ``list[Point] | None``.
+
+    For messages about values, which are logged and stored: a validator's repr may show a secret.
+    """
+    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return short_type_name(args[0])
+    if origin in (typing.Union, types.UnionType):
+        return " | ".join(map(short_type_name, args))
+    if origin is not None and args:
+        names = map(repr if origin is typing.Literal else short_type_name, args)
+        return f"{short_type_name(origin)}[{', '.join(names)}]"
+    if hint is Ellipsis:
+        return "..."
+    return "None" if hint is types.NoneType else getattr(hint, "__name__", None) or str(hint)
 
 
 def supported_type(hint: Any) -> Any:

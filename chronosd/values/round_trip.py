@@ -16,8 +16,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Any
 
 from chronosd.errors import ValueChanged
 from chronosd.values.differences import Difference, Severity, differences, is_equal, mismatch
@@ -32,7 +31,7 @@ from chronosd.values.payload_checks import (
     walk,
 )
 from chronosd.values.payload_size import check_size
-from chronosd.values.readers import NO_ARGS, has_text_or_bytes, json_reader, type_name
+from chronosd.values.readers import NO_ARGS, has_text_or_bytes, json_reader, short_type_name
 from chronosd.wording import is_lazy_text
 
 _log = logging.getLogger("chronosd.client")
@@ -198,7 +197,9 @@ def _report_differences(
 def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
     if is_first_warning(encoder.name, part, declared):
         path = _path(encoder, part)
-        _log.warning("a value of type %s does not arrive equal: %s%s", type_name(declared), path, problem)
+        _log.warning(
+            "a value of type %s does not arrive equal: %s%s", short_type_name(declared), path, problem
+        )
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
@@ -242,22 +243,8 @@ def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) 
     if problems and all(
         _WRONG_TYPE.fullmatch(one["type"]) and (is_scalar or not one["loc"]) for one in problems
     ):
-        return f": {mismatch(_short_name(declared), value, name)}"
+        return f": {mismatch(short_type_name(declared), value, name)}"
     return _rejection(error)
-
-
-def _short_name(hint: Any) -> str:
-    """A type without module names and constraints: ``list[Point] | None``."""
-    origin, names = get_origin(hint), [_short_name(argument) for argument in get_args(hint)]
-    if origin is Annotated:
-        return names[0]
-    if origin in (Union, UnionType):
-        return " | ".join(names)
-    if isinstance(origin, type) and names:
-        return f"{origin.__name__}[{', '.join(names)}]"
-    if hint is ...:
-        return "..."
-    return "None" if hint is NoneType else type_name(hint).removeprefix("typing.")
 
 
 def _rejection(error: Exception, declared: Any = None) -> str:
@@ -269,7 +256,7 @@ def _rejection(error: Exception, declared: Any = None) -> str:
         reason = first["msg"][:200]
         for key in first["loc"][:10]:
             path = child_path(path, key)
-    problem = "invalid value" if declared is None else f"does not match {type_name(declared)}"
+    problem = "invalid value" if declared is None else f"does not match {short_type_name(declared)}"
     return f"{path}: {problem}: {reason}"
 
 

@@ -49,7 +49,8 @@ _WORK = {
 }
 _SETS = {"defaults": peer_defaults.WORKLOADS, "celery": peer_celery.WORKLOADS, "all": _WORK}
 # option: the workloads that take it
-_OPTIONS = {option: [*peer_defaults.WORKLOADS, *peer_celery.WORKLOADS] for option in ("scale", "baseline")}
+_WITH_OPTIONS = [*peer_defaults.WORKLOADS, *peer_celery.WORKLOADS]
+"""The workloads that take --scale and --baseline."""
 
 
 @dataclass
@@ -128,10 +129,10 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     chosen = {name: _WORK[name] for word in args.work or () for name in _SETS.get(word, [word])}
-    given = {name: value for name in _OPTIONS if (value := getattr(args, name))}
+    given = {name: value for name in ("scale", "baseline") if (value := getattr(args, name))}
     for name in given:
-        if not (chosen and chosen.keys() <= set(_OPTIONS[name])):
-            parser.error(f"--{name} applies only to {', '.join(_OPTIONS[name])}")
+        if not (chosen and chosen.keys() <= set(_WITH_OPTIONS)):
+            parser.error(f"--{name} applies only to {', '.join(_WITH_OPTIONS)}")
     if chosen:
         if args.tasks or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks and concurrency")

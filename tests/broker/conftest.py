@@ -9,6 +9,7 @@ import pytest
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from tests.support.queues.bench import Bench, Bencher
+from tests.support.queues.sleepers import Gatherer
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S
 
@@ -32,3 +33,9 @@ def fresh_bench(fresh_server: EmbeddedServer, namespace: str) -> Iterator[Bench]
 def client_url(bench_url: str) -> str:
     """``client`` and ``inspector`` use the database of ``bench`` and ``flow``."""
     return bench_url
+
+
+@pytest.fixture
+def parent(flow) -> Gatherer:
+    """A task that waits for children and signals."""
+    return Gatherer(flow)

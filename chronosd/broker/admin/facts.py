@@ -316,7 +316,6 @@ class TaskDetails:
         events = awaited_events(fields) if state is State.RETRY else []
         step_errors = _step_errors(fields)
         waits_for = next(iter(_awaited(waits, events[:1], step_errors)), "")
-        open_waits = _open_waits(waits, events, sleeps, wakes_at, step_errors)
         return cls(
             queue,
             task_id,
@@ -344,7 +343,9 @@ class TaskDetails:
             signals={name: _decoded(value)[0] for name, value in signals.items()},
             waits_for=waits_for,
             waits_until=waits[waits_for].until or None if waits_for else None,
-            waits=() if state is State.COMPLETED else open_waits,
+            waits=()
+            if state is State.COMPLETED
+            else _open_waits(waits, events, sleeps, wakes_at, step_errors),
             rejected_signals={
                 wait.signal or name: wait.error
                 for name, wait in waits.items()

@@ -19,6 +19,7 @@ from chronosd.broker.workflows.search import LINKS, scan_keys, search_queues
 from chronosd.broker.workflows.status import LIVE, Workflow, checked_workflow_id
 from chronosd.errors import TaskActive
 from chronosd.task import state_named
+from chronosd.wording import first_names
 
 
 def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None) -> Operation[Workflow]:
@@ -132,7 +133,7 @@ def _cancel_tasks(
         if done in (Cancellation.FOREIGN, Cancellation.CHANGED):
             escaped.append(task_id)
     if escaped:
-        named = f"task {escaped[0]}" + (f" and {len(escaped) - 1} more" if escaped[1:] else "")
+        named = f"task {first_names(escaped, 1)}"
         raise TaskActive(
             f"workflow {workflow.id} is cancelled except for {named}, which is running in chronos-go or kept"
             " changing state; repeat the cancellation until it succeeds"

@@ -6,8 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Any, Final
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
@@ -20,6 +19,7 @@ from chronosd.handlers.durable.step_sorts import refuse_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
 from chronosd.task import Task
+from chronosd.values.readers import short_type_name
 from chronosd.wording import shortened
 
 _log = logging.getLogger("chronosd.worker")
@@ -38,21 +38,7 @@ def time_left(wait: Wait) -> float:
 
 def expected_type(wanted: Any) -> str:
     """`Wait.expects` for a wait's ``type=``."""
-    return "" if wanted is None else shortened(_plain_name(wanted), _MAX_TYPE_NAME)
-
-
-def _plain_name(hint: Any) -> str:
-    """Without modules, and without the metadata of ``Annotated``: a validator's repr may show a secret."""
-    origin, args = get_origin(hint), get_args(hint)
-    if origin is Annotated:
-        return _plain_name(args[0])
-    if origin in (Union, UnionType):
-        return " | ".join(map(_plain_name, args))
-    if origin is not None and args:
-        return f"{_plain_name(origin)}[{', '.join(map(repr if origin is Literal else _plain_name, args))}]"
-    if hint is Ellipsis:
-        return "..."
-    return "None" if hint is NoneType else getattr(hint, "__name__", None) or str(hint)
+    return "" if wanted is None else shortened(short_type_name(wanted), _MAX_TYPE_NAME)
 
 
 class Signals:

@@ -81,20 +81,16 @@ class CeleryAdapter:
         kind: Kind[Any] = Kind(
             task.name, timeout=task.time_limit or self.app.conf.task_time_limit or default_limit, retry_on=()
         )
-        handler: Any = partial(attempt.run, self._worker, task)
-        handler.__module__, handler.__qualname__ = task.__module__, type(task).__name__
-        declaration = handler.declaration = Declaration(
-            kind, handler, task.__module__, is_adapted=True, is_built_in=is_built_in(task)
+        handler = partial(attempt.run, self._worker, task)
+        return _declaration(
+            kind, handler, task.__module__, type(task).__name__, is_built_in=is_built_in(task)
         )
-        return declaration
 
     def _declare_notices(self) -> Declaration:
-        handler: Any = partial(notices.run, self._worker, self.app)
-        handler.__module__, handler.__qualname__ = notices.__name__, notices.run.__name__
-        declaration = handler.declaration = Declaration(
-            Kind(NOTICE_KIND), handler, notices.__name__, is_adapted=True, is_built_in=True
+        handler = partial(notices.run, self._worker, self.app)
+        return _declaration(
+            Kind(NOTICE_KIND), handler, notices.__name__, notices.run.__name__, is_built_in=True
         )
-        return declaration
 
     def problems(self) -> Iterable[str]:
         return findings.problems(self.app, self._config)
@@ -180,3 +176,12 @@ class CeleryAdapter:
 def _pool_name(is_prefork: bool) -> str:
     """Celery's Django support closes connection pools after each task only under ``prefork``."""
     return "prefork" if is_prefork else "threads"
+
+
+def _declaration(kind: Kind[Any], handler: Any, module: str, name: str, *, is_built_in: bool) -> Declaration:
+    """Declares a `partial` as a handler, under the name that logs and ``check`` show for it."""
+    handler.__module__, handler.__qualname__ = module, name
+    declaration = handler.declaration = Declaration(
+        kind, handler, module, is_adapted=True, is_built_in=is_built_in
+    )
+    return declaration

@@ -17,7 +17,7 @@ from markupsafe import escape
 from starlette.requests import Request
 from starlette.responses import Response
 
-from chronosd.inspector.workflows import state_of
+from chronosd.inspector.workflows import shown_state
 from chronosd.web.filters import cut, templates
 from chronosd.wording import json_text
 
@@ -93,4 +93,4 @@ def pretty(value: Any) -> str:
 
 
 templates.filters["encode"] = encode
-templates.filters["state_of"] = state_of
+templates.filters["shown_state"] = shown_state

@@ -11,6 +11,7 @@ from logging import LogRecord
 from typing import Any
 from weakref import ref
 
+from chronosd import log
 from chronosd.broker.message import Message
 from chronosd.broker.tasks.adapted import Stop
 from chronosd.handlers.durable.steps import Steps
@@ -150,3 +151,8 @@ def facts_of(run: Run, now_ns: int = 0) -> dict[str, Any]:
     if run.trace:
         facts["trace_id"] = trace_id(run.trace)
     return facts
+
+
+def masked_error(run: Run, error: str) -> str | None:
+    """Only the error's type, if the application masks its tasks' errors; the full text would undo that."""
+    return error.partition(":")[0] if run.handler.is_adapted and log.masks_adapted_errors() else None

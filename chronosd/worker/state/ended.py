@@ -11,12 +11,13 @@ from chronosd import log
 from chronosd.broker.commands import Command
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.ended import add_ended, encode
+from chronosd.config.passwords import mask
 from chronosd.config.schema import HistoryConfig
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Board, Cell
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.values import preview
-from chronosd.worker.execution.run import Run
+from chronosd.worker.execution.run import Run, masked_error
 
 _SERVER_CLOCK = int(Cell.SERVER_CLOCK)
 _WARN_INTERVAL_S = 60.0
@@ -43,7 +44,10 @@ class EndedRecords:
         if not run.handler.is_adapted:
             self._add(run, None, "succeeded", run.result_text)
         elif run.adapted is not None and run.adapted.ending is not None:
-            self._add(run, run.adapted.subject, *run.adapted.ending)
+            outcome, text = run.adapted.ending
+            if outcome == "succeeded" and self._config.values:
+                text = preview.of_text(mask(text))
+            self._add(run, run.adapted.subject, outcome, text)
 
     def add(self, run: Run, counted: CountedOutcome, error: str) -> None:
         """Records that a run has just ended its task in another way."""
@@ -90,6 +94,5 @@ class EndedRecords:
 
 
 def _shown_error(run: Run, error: str) -> str:
-    if run.handler.is_adapted and log.masks_adapted_errors():
-        error = error.partition(":")[0]  # only the type, as in the log
-    return preview.of_text(error)
+    masked = masked_error(run, error)
+    return preview.of_text(error if masked is None else masked)

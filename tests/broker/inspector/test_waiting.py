@@ -21,16 +21,6 @@ from tests.support.queues.sleepers import Gatherer, store
 MARKUP = "<script>alert(1)</script>"
 
 
-@pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
-@pytest.fixture
-def parent(flow):
-    return Gatherer(flow)
-
-
 def timeout_of(parent):
     with pytest.raises(ResultTimeout) as raised:
         parent.flow.client.result(parent.id, timeout=0)

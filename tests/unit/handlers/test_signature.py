@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, field_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_validator
 
 from chronosd.errors import HandlerError, InvalidPayload
 from chronosd.handlers.loading.load import Handler, make_handler
@@ -321,7 +321,7 @@ def test_a_task_without_arguments_suits_every_handler_that_needs_none(
         (Task, b"not json", "the payload is not JSON"),
         (Task, b'"\\ud800"', "the payload is not JSON"),
         (Task, b"[" * 100_000, "the payload is not JSON"),
-        (Task[dict[str, Any]], b"[" * 100_000, "not a valid dict[str, typing.Any]: Invalid JSON"),
+        (Task[dict[str, Any]], b"[" * 100_000, "not a valid dict[str, Any]: Invalid JSON"),
     ],
 )
 def test_a_payload_that_does_not_validate_rejects_the_task(hint: Any, payload: bytes, said: str) -> None:
@@ -330,6 +330,16 @@ def test_a_payload_that_does_not_validate_rejects_the_task(hint: Any, payload: b
     outcome = from_exception(caught.value)
     assert isinstance(outcome, Rejected)
     assert said in outcome.error
+
+
+def test_the_error_does_not_show_the_arguments_of_a_validator() -> None:
+    def has_signature(value: str, key: str) -> str:
+        raise ValueError("wrong signature")
+
+    signed = Annotated[str, AfterValidator(functools.partial(has_signature, key="hunter2"))]
+    with pytest.raises(InvalidPayload) as caught:
+        make_handler("kind", annotated(Task[list[signed]])).validate(b'["a"]')
+    assert str(caught.value) == "the payload is not a valid list[str]: 0: Value error, wrong signature"
 
 
 def test_the_error_names_the_place_and_not_the_value() -> None:

@@ -12,10 +12,10 @@ from pydantic import BaseModel, Field
 
 from chronosd import InvalidTask, Kind, PayloadTooLarge, SkipRetry, connect, handler
 from chronosd.errors import InvalidPayload
-from chronosd.handlers.kind import declarations
 from chronosd.handlers.signature import validator
 from chronosd.testing import RecordingClient, Rejected, Succeeded, make_task, run
 from chronosd.values.payload import encode_json
+from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
 from tests.support.waiting import LONG_S
 
 MIB = 1024 * 1024
@@ -33,13 +33,6 @@ class Page:
 
 class Text(str):
     __slots__ = ()
-
-
-@pytest.fixture(autouse=True)
-def forget_declarations():
-    before = list(declarations)
-    yield
-    declarations[:] = before
 
 
 def returning(value):

@@ -21,11 +21,6 @@ from chronosd.inspector.operations import cancellation_in_words
 from tests.support.queues.sleepers import CHAIN, STEP, Gatherer, fields_of, put_to_sleep, sleeper
 
 
-@pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
 @pytest.mark.parametrize("how", ["client", "async client", "inspector"])
 @pytest.mark.parametrize("state", ["asleep", "woken", "failed"])
 def test_a_waiting_task_with_steps_is_archived_and_can_be_resumed(flow, inspector, how, state):

@@ -20,11 +20,6 @@ from tests.support.queues.sleepers import AttemptOutcome, fields_of, sleeper
 
 
 @pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
-@pytest.fixture
 def parent(flow):
     """An active parent, whose child is a dead letter."""
     parent = AttemptOutcome(flow)

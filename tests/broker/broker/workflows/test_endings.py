@@ -28,11 +28,6 @@ CLEANS_UP = {ASLEEP_NOTE: b'{"cleans_up":true,"at":[],"around":[]}\n'}
 COMPENSATED = {note_field("compensated"): FORGOTTEN}
 
 
-@pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
 def fail(flow, run, error="503", fields=STEP, queue="default"):
     """Archives a run as a worker does after a failure."""
     message = decode(run.msg[0] if isinstance(run.msg, list) else run.msg)

@@ -14,12 +14,7 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.broker.workflows.waiting import drop_signal
 from chronosd.handlers.outcome import Sleeping
 from chronosd.testing import RecordingClient
-from tests.support.queues.sleepers import Gatherer, fields_of
-
-
-@pytest.fixture
-def parent(flow):
-    return Gatherer(flow)
+from tests.support.queues.sleepers import fields_of
 
 
 @pytest.mark.parametrize("is_early", [False, True])

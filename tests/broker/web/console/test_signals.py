@@ -28,7 +28,7 @@ from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.visitor import Visitor
-from tests.support.queues.sleepers import CHAIN, Gatherer, store
+from tests.support.queues.sleepers import CHAIN, store
 from tests.support.waiting import LONG_S
 
 STAGES = ("<i>staging</i>", "production")
@@ -45,16 +45,6 @@ def with_races(task):
 
 
 each_rollout = pytest.mark.parametrize("rollout", [with_waits, with_races])
-
-
-@pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
-@pytest.fixture
-def parent(flow):
-    return Gatherer(flow)
 
 
 @pytest.fixture

@@ -29,20 +29,10 @@ from chronosd.web.console import actions, signals
 from chronosd.web.console.forms import Form
 from chronosd.web.console.sources import Sources
 from tests.support.interfaces.views import console_spec, get, get_complete, page, shown, visitor
-from tests.support.queues.sleepers import Gatherer, store
+from tests.support.queues.sleepers import store
 from tests.support.waiting import LONG_S, wait_until
 
 CRON_ID = "report:0 3 * * *:1772355600"
-
-
-@pytest.fixture
-def client_url(bench_url):
-    return bench_url
-
-
-@pytest.fixture
-def parent(flow):
-    return Gatherer(flow)
 
 
 @pytest.fixture
