@@ -1,6 +1,7 @@
 """Builds the manual as a static site: ``python .site/build.py [DIRECTORY]``. Needs the extra ``site``.
 
-README.md becomes the front page, and its table of pages the navigation. A broken link or anchor is an error.
+README.md becomes the front page, and its table of pages the navigation. The API reference comes from the
+docstrings: see api_reference.py. A broken link or anchor is an error.
 """
 
 from __future__ import annotations
@@ -14,10 +15,12 @@ import tempfile
 import tomllib
 from pathlib import Path
 
+import api_reference
 import yaml
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
+DOCS = ROOT / "chronosd" / "docs"
 
 _ROW = re.compile(r"^\| (?:\*\*(?P<group>.+?)\*\*|\[(?P<page>[\w-]+)\]\(chronosd/docs/)", re.MULTILINE)
 
@@ -31,8 +34,14 @@ def navigation(readme: str) -> list[dict[str, object]]:
             pages = []
             groups.append({row["group"]: pages})
         else:
-            pages.append({row["page"]: f"{row['page']}.md"})
-    return groups
+            pages.append({title_of(row["page"]): f"{row['page']}.md"})
+    return [*groups, {"API reference": [{page.title: page.file} for page in api_reference.pages()]}]
+
+
+def title_of(page: str) -> str:
+    """A page's heading, without the list of subjects that may follow a colon."""
+    heading = (DOCS / f"{page}.md").read_text("utf-8").partition("\n")[0]
+    return heading.removeprefix("# ").partition(":")[0]
 
 
 def write_project(project: Path) -> Path:
@@ -40,12 +49,17 @@ def write_project(project: Path) -> Path:
     readme = (ROOT / "README.md").read_text("utf-8")
     metadata = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 
-    docs = shutil.copytree(ROOT / "chronosd" / "docs", project / "docs")
+    docs = shutil.copytree(DOCS, project / "docs")
     (docs / "index.md").write_text(readme.replace("](chronosd/docs/", "]("), "utf-8")
     shutil.copy(HERE / "site.css", docs)
+    for page in api_reference.pages():
+        (docs / page.file).parent.mkdir(exist_ok=True)
+        (docs / page.file).write_text(page.text, "utf-8")
 
     config = yaml.safe_load((HERE / "zensical.yaml").read_text("utf-8"))
     config["nav"] = navigation(readme)
+    python = config["plugins"]["mkdocstrings"]["handlers"]["python"]
+    python["paths"], python["options"]["extensions"] = [str(ROOT)], [api_reference.__file__]
     config["site_description"] = metadata["description"]
     config["site_url"] = metadata.get("urls", {}).get("Documentation")
     path = project / "mkdocs.yml"

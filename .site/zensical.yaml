@@ -14,6 +14,32 @@ theme:
 
 extra_css: [site.css]
 
+plugins:
+  search: {}
+  mkdocstrings:
+    handlers:
+      python:
+        options:
+          allow_inspection: false # reads the source, and imports nothing
+          annotations_path: source
+          docstring_section_style: list # a table would be too wide for a phone
+          docstring_options: {warnings: false} # a docstring may describe only some of the parameters
+          filters: ["!^_"]
+          heading_level: 2
+          inherited_members: true
+          line_length: 76
+          members_order: source
+          merge_init_into_class: true
+          overloads_only: true # an implementation accepts Any
+          separate_signature: true
+          show_attribute_values: false # most are a constructor's own variables
+          show_if_no_docstring: true
+          show_root_heading: true
+          show_root_full_path: false
+          show_signature_annotations: true
+          show_source: false
+          signature_crossrefs: true
+
 # Only what GitHub and `chronosd help` also understand.
 markdown_extensions:
   - tables

@@ -12,9 +12,13 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from markdown_it import MarkdownIt
 
+import chronosd
+import chronosd.inspector
+import chronosd.testing
 from tests.support.daemons.daemon import ROOT
 from tests.support.interfaces.browser import expect
 from tests.support.manual.documents import DOCUMENTS
+from tests.support.manual.reference import CLASSES, INTERNAL_MEMBERS
 from tests.support.waiting import LONG_S
 
 pytestmark = [pytest.mark.site, pytest.mark.integration]
@@ -75,14 +79,46 @@ def test_next_leads_from_the_front_page_through_all_pages_in_the_order_of_the_re
         assert re.search(rf'<link rel="next" href="(\.\./|\./)?{following}/"', page_of(site, name)), name
 
 
+def test_the_navigation_shows_titles_and_begins_with_installation_and_the_tutorial(site):
+    links = re.findall(
+        r'<a href="([^"#]*)" class="md-nav__link[^>]*>(.*?)</a>', page_of(site, "README"), re.S
+    )
+    titles = {path.strip("./"): " ".join(outline(title)) for path, title in links}
+    assert list(titles)[:3] == ["", "install", "tutorial"]
+    assert titles["flow"] == "Flow control"
+    assert not titles.keys() & titles.values()
+
+
+def reference_of(site):
+    return "".join(path.read_text() for path in site.glob("reference/*/index.html"))
+
+
+def test_the_api_reference_has_every_public_name_and_no_internal_member(site):
+    documented = set(re.findall(r'<h\d id="(chronosd\.[\w.]+)"', reference_of(site)))
+    for module in (chronosd, chronosd.inspector, chronosd.testing, chronosd.hooks):
+        for name in module.__all__:
+            assert {f"chronosd.{name}", f"{module.__name__}.{name}"} & documented, name
+    for name in CLASSES:
+        members = {member for member in dir(getattr(chronosd, name)) if not member.startswith("_")}
+        missing = {member for member in members if f"chronosd.{name}.{member}" not in documented}
+        assert missing == INTERNAL_MEMBERS.get(name, set()), name
+
+
+def test_the_api_reference_shows_types_and_the_values_of_defaults(site):
+    text = html.unescape(re.sub(r"<[^>]*>", "", reference_of(site)))
+    assert "timeout: str | float | timedelta = 2.0," in text  # a constant in the source
+    assert "attempt: int\n" in text  # annotated only in the constructor
+    assert re.findall(r"```|:(?:class|func|meth):|\bdefault: +[A-Z]+_[A-Z_]+", text) == []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "target", "missing"),
     [("chronosd/docs/flow.md", "absent.md", "page"), ("README.md", "chronosd/docs/flow.md#absent", "anchor")],
 )
 def test_a_broken_link_or_anchor_fails_the_build(tmp_path, file, target, missing):
-    for folder in (".site", "chronosd/docs"):
-        shutil.copytree(ROOT / folder, tmp_path / folder)
+    for folder in (".site", "chronosd"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, tmp_path)
     with (tmp_path / file).open("a") as text:
@@ -128,6 +164,6 @@ def test_a_reader_sees_the_picture_searches_and_follows_a_result(page, url):
 @pytest.mark.slow
 def test_pages_with_a_picture_code_and_wide_tables_fit_a_phone(page, url):
     page.set_viewport_size({"width": 390, "height": 800})
-    for path in ("", "configuration/"):
+    for path in ("", "configuration/", "reference/task/"):
         page.goto(url + path)
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, path
