@@ -107,7 +107,7 @@ def test_the_api_reference_has_every_public_name_and_no_internal_member(site):
 def test_the_api_reference_shows_types_and_the_values_of_defaults(site):
     text = html.unescape(re.sub(r"<[^>]*>", "", reference_of(site)))
     assert "timeout: str | float | timedelta = 2.0," in text  # a constant in the source
-    assert "attempt: int\n" in text  # annotated only in the constructor
+    assert "deadline_at: float | None\n" in text  # annotated only in the constructor
     assert re.findall(r"```|:(?:class|func|meth):|\bdefault: +[A-Z]+_[A-Z_]+", text) == []
 
 
