@@ -17,7 +17,7 @@ import hiredis
 
 from tests.support.waiting import LONG_S
 
-Mode = Literal["pass", "mute", "delay", "drip", "half-open", "forget", "reset", "swallow", "refuse"]
+Mode = Literal["pass", "mute", "delay", "drip", "half-open", "reset", "swallow", "refuse"]
 
 DELAY_S = 0.1
 _CHUNK = 1 << 16
@@ -33,7 +33,6 @@ class Proxy:
     ``drip``     requests pass, replies come one byte a second
     ``half-open``  the server has lost its connections and the clients do not know: what they send is lost,
                  and after this mode answered by a RST, as by a host that has restarted
-    ``forget``   old connections stay half-open for ever, without a RST; new ones pass
     ``reset``    connections get a RST, old ones and new ones
     ``swallow``  requests reach the server and are executed, replies are thrown away
     ``refuse``   old connections are closed, new ones are refused
@@ -89,6 +88,12 @@ class Proxy:
             self._wanted = mode
             self._wake()
             assert self._changed.wait_for(lambda: self._mode == mode, timeout=LONG_S), "the relay hangs"
+
+    def forget_connections(self) -> None:
+        """Leaves the present connections half-open for ever, without a RST. New ones are not affected."""
+        for connection in list(self._connections):
+            connection.is_forgotten = True
+        self._wake()
 
     def lose_reply(self, when: Callable[[], object]) -> None:
         """Cuts the connection at a reply, once: at the first for which ``when()`` is true, in mode ``pass``.
@@ -164,9 +169,6 @@ class Proxy:
                 for connection in self._connections:
                     connection.close(reset=self._wanted == "reset")
                 self._connections.clear()
-            if self._wanted == "forget" != self._mode:
-                for connection in self._connections:
-                    connection.is_forgotten = True
             if self._wanted == "refuse":
                 self._unlisten()
             elif self._listener is None:
