@@ -23,6 +23,8 @@ UNITS = ("chronosd.service", "chronosd@mail.service")
 def test_systemd_has_nothing_to_say_about_the_units(machine: Machine, unit: str) -> None:
     directory = machine.root / f"etc/systemd/system/{unit}.d"
     shutil.copytree(SHIPPED / "chronosd.service.d", directory)
+    application = directory / "application.conf"  # its commands must exist
+    application.write_text(application.read_text().replace("/srv/shop/venv", "/opt/chronosd"))
     try:
         done = machine.run("systemd-analyze", "verify", "--man=no", unit, check=False)
     finally:
