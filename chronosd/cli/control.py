@@ -439,7 +439,7 @@ def only_task(workers: list[dict[str, Any]], task_id: str) -> dict[str, Any]:
 def stop(config_file: str | None, pool: str | None, wait: bool, now: bool, as_json: bool) -> None:
     """Stops the daemon. Running tasks have `shutdown_timeout` to finish; the rest are requeued.
 
-    Under systemd, use `systemctl stop` instead.
+    A Celery task without `acks_late` fails instead of running again. Under systemd, use `systemctl stop`.
 
     Exit codes: 0 requested (with --wait: stopped); 1 no daemon found.
     """
