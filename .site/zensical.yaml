@@ -24,7 +24,9 @@ plugins:
           annotations_path: source
           docstring_section_style: list # a table would be too wide for a phone
           docstring_options: {warnings: false} # a docstring may describe only some of the parameters
-          filters: ["!^_"]
+          filters: # api.md cannot exclude what a recording client inherits
+            - "!^_"
+            - "!^(core|drafter|a?send_committed|sync_and_async)$"
           heading_level: 2
           inherited_members: true
           line_length: 76
