@@ -2,11 +2,13 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from chronosd import State
-from tests.support.waiting import wait_until
+from tests.support.manual.documents import blocks
+from tests.support.waiting import LONG_S, wait_until
 
 REFUSED = {
     "app.control.inspect().revoked()": "chronosd status",
@@ -122,3 +124,17 @@ def test_a_notification_of_a_dead_letter_has_the_reprs_without_the_message(proje
     one.script("fail_unless.apply_async(('secret',), argsrepr='(***)')")
     (report,) = wait_until(lambda: inspector.list_tasks("reports", "pending").tasks)
     assert report.args["args"] == {"args": "(***)", "kwargs": "{}"}
+
+
+def test_with_the_manual_s_longer_timeout_delay_waits_for_a_slow_server(project, proxy, redis_url, inspector):
+    (recipe,) = blocks("celery", "python", "Errors of `delay`")
+    one = project(redis_url=proxy.url, backend_url=redis_url)
+    proxy.mode = "mute"
+    with ThreadPoolExecutor(1) as thread:
+        code = recipe.replace("=30", f"={LONG_S}") + "found = error_of(add.delay, 1, 2)"
+        error = thread.submit(one.script, code)
+        wait_until(lambda: proxy.accepted or error.done())
+        time.sleep(3)  # longer than the default timeout
+        proxy.mode = "pass"
+        assert error.result() is None
+    assert inspector.queue_stats("celery").pending == 1
