@@ -75,7 +75,7 @@ local function move(id, sha, msg)
   if ended then
     redis.call(
       'HDEL', key, 'run', 'crashes', 'evidence', 'blocked', 'returned', 'error', 'unknown_since', 'free_starts',
-      'cancel', 'expires_at', 'slot', 'success', 'started_by', 'step:\31!compensated'
+      'cancel', 'expires_at', 'slot', 'success', 'started_by', COMPENSATED_NOTE
     )
   end
   if cleans_up then redis.call('HSET', key, 'cancel', added) end -- as in ready.lua

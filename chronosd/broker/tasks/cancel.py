@@ -35,7 +35,7 @@ DECISIONS: Final[dict[Decision, str]] = {
     "cancelled": "cancelled while waiting, with a clean-up, or by the parent",
     "handled": "failed, but the parent has handled that or no longer waits",
     "diverged": "a step has succeeded after the handler had acted on its error",
-    "compensated": "the handler has acted on a step's error and given up, and a rerun calls that step again",
+    "compensated": "the handler has acted on a step's error or a timeout, and a rerun calls that step again",
 }
 """Each decision in words."""
 

@@ -41,7 +41,8 @@ CANCELLED_NOTE: Final = _NOTE + "cancelled"
 """See `chronosd.handlers.durable.clean_up`."""
 
 COMPENSATED_NOTE: Final = _NOTE + "compensated"
-"""Marks a dead letter whose handler has acted on the error of a step, and has then raised `SkipRetry`."""
+"""Marks a dead letter whose handler has acted on the error of a step and has then raised `SkipRetry`, or has
+begun a clean-up after its last timeout."""
 
 STOPPING: Final = " (stopping)"
 """Follows the name of a cancelled subtask in the timer after which its parent checks that all has stopped."""

@@ -12,6 +12,11 @@ fails or is stopped in a step leaves the note too, if it has shown a clean-up.
 
 A handler that is cancelled in new work cleans up *in place*, with its local variables. If that was in a step,
 the first call of its clean-up stores the notes of a woken sleeper, so that later attempts can continue it.
+
+An attempt that is killed can leave no note. So a handler that *names* the cancellation, as in ``except
+CancelledError``, stores the note before each step's function is called, and empties it together with the
+step's outcome. The note must not outlast the step: the replay of a cancelled task would then run the plain
+code that follows the step, which is new work. Other handlers do not pay for this round trip.
 """
 
 from __future__ import annotations
@@ -26,7 +31,14 @@ from typing import Any, Final
 import orjson
 
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, is_result_field
+from chronosd.broker.tasks.steps import (
+    ASLEEP_NOTE,
+    CANCELLED_NOTE,
+    COMPENSATED_NOTE,
+    FORGOTTEN,
+    Wait,
+    is_result_field,
+)
 from chronosd.errors import Interrupted, Sleep
 from chronosd.handlers.durable.branches import Branch, awaiting, errors_in
 
@@ -82,6 +94,13 @@ class CleanUp:
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have got the cancellation."""
         self._is_winding_up = False
+        self.is_named = False
+        """A function around one of this attempt's calls so far names the cancellation."""
+        self._running: set[str] = set()
+        """The running steps for which `note_running` has asked for the note."""
+        self._has_failed_after_stop = self._has_noted_timeout = False
+        self._called_in_clean_up: set[str] = set()
+        """Those of `_called` that have followed the cancellation."""
 
     def _count_results(self) -> int:
         return sum(map(is_result_field, list(self._results)))
@@ -93,6 +112,8 @@ class CleanUp:
             self._refused.setdefault(name, _follow_cancellation([sys.exception()], or_sleep=True))
         elif self.is_cancelled:
             self._called.add(name)
+            if not self.is_due:
+                self._called_in_clean_up.add(name)
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a call is the wait of the last sleep, or lies beyond it."""
@@ -153,6 +174,35 @@ class CleanUp:
         self._stored_places |= self._places
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
 
+    def begin_step_after_timeout(self) -> dict[str, bytes]:
+        """The fields to store before a call that follows the last timeout, so that no bulk rerun follows."""
+        if not self.is_named or self.is_cancelled or self._has_noted_timeout:
+            return {}
+        self._has_noted_timeout = True
+        return {COMPENSATED_NOTE: FORGOTTEN}
+
+    def note_running(self, name: str) -> bool:
+        """With `is_named`, a step is about to be called. Returns whether to store `work_note` first."""
+        if self.is_cancelled or self.is_in_place:
+            return False
+        self._running.add(name)
+        return True
+
+    def end_running(self, name: str) -> bool:
+        """A step's function has ended. Returns whether `work_note` must be stored with its outcome."""
+        if name not in self._running:
+            return False
+        self._running.discard(name)
+        return not self.is_cancelled
+
+    def work_note(self) -> dict[str, bytes]:
+        """The note of an attempt that does new work. It is empty unless a noted step is running."""
+        return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
+
+    def note_failure_after_stop(self) -> None:
+        """A noted step has raised an error after the worker's stop, which the handler may thus never see."""
+        self._has_failed_after_stop = True
+
     def note_stop(self, running: Iterable[str], around: Iterable[str]) -> None:
         """The worker has stopped the attempt during these calls. Those that only replay do not count."""
         self._stopped_in.update(name for name in running if Field.STEP + name not in self._results)
@@ -181,6 +231,21 @@ class CleanUp:
         names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
         stopped = self._places - self._open if self._has_skipped_wait else ()
         return [name for name in (*names, *sorted(stopped)) if name not in made]
+
+    def early_place(self, waits: Mapping[str, Wait]) -> str:
+        """Once the handler has ended: the call that has got the cancellation too early, if there is one.
+
+        That is a call before all the ``waits`` in which the task was cancelled, and outside the clean-up's
+        ``try``. A handler that has only shown refused calls is left to `missed_calls`.
+        """
+        if (self._expected and not self.is_named) or self._called_in_clean_up - self._places:
+            return ""
+        awaited = self._open.union(
+            field.removeprefix(Field.STEP)
+            for field, wait in waits.items()
+            if not (wait.failed_id or wait.is_abandoned or wait.has_stopped)
+        )
+        return min(self._places, default="") if awaited and awaited.isdisjoint(self._called) else ""
 
     @property
     def was_skipped(self) -> bool:
@@ -215,10 +280,14 @@ class CleanUp:
         """Whether a cancelled attempt has to be followed by another one, which cleans up."""
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
-    def interruption_note(self) -> dict[str, bytes]:
-        """The fields to store once an attempt has ended, after `interrupt`."""
+    def end(self) -> dict[str, bytes]:
+        """The handler has raised. Returns the note of `interrupt`, or empties that of steps left running."""
+        was_running, self._running = bool(self._running), set()
+        if self._has_failed_after_stop and not self.is_in_place:
+            self.interrupt((), ())
+            self.is_needed = True
         if self._interrupted is None:
-            return {}
+            return self.work_note() if was_running and not self.is_cancelled else {}
         refused = [*(self._expected if self.is_replaying else self._refused).items()]
         return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
 

@@ -7,10 +7,13 @@ has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as
     a wait                                        refused                     the task sleeps
     a stop, a lost lease, a retried timeout       refused                     it goes on
     an error, or the last timeout                 run                         a retry or a failure
+    the last timeout, if it names cancellations   run                         a failure that is a decision
     `SkipRetry`, after acting on a step's error   run                         a failure that is a decision
     a cancellation in a wait or a replay          run in the next attempt     cancelled
     a cancellation in a step                      run in place                cancelled
     a cancellation in plain code                  run in place, cannot wait   cancelled
+    a step's error after a cancellation           see `CleanUp.end`           cancelled
+    a cancellation before the open waits          not reached                 a failure of the clean-up
     the failure of a clean-up's step or child     run                         a retry or a failure
 """
 
@@ -37,6 +40,11 @@ from chronosd.handlers.outcome import (
 _log = logging.getLogger("chronosd.worker")
 
 _CANNOT_WAIT: Final = "the clean-up has ended at %r, because it cannot wait after %s"
+_TOO_EARLY: Final = (
+    "the clean-up of the cancelled task has not run: step %r has no result, so it got the cancellation before"
+    " the replay had reached the task's wait; move the step into the `try` block or skip it for this task,"
+    " and run the task again"
+)
 
 
 def end(ledger: Ledger, error: BaseException) -> Outcome | None:
@@ -44,7 +52,7 @@ def end(ledger: Ledger, error: BaseException) -> Outcome | None:
     suspension = ledger.suspension
     suspension.interrupt_if_waiting()
     suspension.close()
-    ledger.store_soon(ledger.clean_up.interruption_note())
+    ledger.store_soon(ledger.clean_up.end())
     is_frozen = suspension.is_frozen
     suspension.stop("ended")  # for the branches and threads that the handler has left behind
     if is_frozen:
@@ -90,6 +98,8 @@ def _end_stopped(ledger: Ledger, error: BaseException) -> Outcome | None:
         _log.warning("the clean-up of the cancelled task was stopped: request")
     elif ledger.stopped_by == "request" and ledger.clean_up.is_in_place:
         _report_clean_up(ledger, error)
+    elif ledger.stopped_by == "request" and ledger.clean_up.is_owed:
+        return None  # the replay that cleans up needs the errors that the handler has handled
     elif isinstance(error, RetryIn | SkipRetry):
         return _end_failed(ledger, error)
     return None
@@ -99,6 +109,8 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
     ledger.unawaited.close()
     failure = _failure_of_clean_up(ledger, error)
     if failure is None:
+        if place := ledger.clean_up.early_place(ledger.waits):
+            return Rejected(_TOO_EARLY % place)  # a retry would take the same path
         _report_clean_up(ledger, error)
         return CANCELLED
     ledger.store_soon(ledger.errors.forget(failure))

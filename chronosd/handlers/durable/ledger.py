@@ -241,6 +241,7 @@ class Ledger:
             place: see `chronosd.handlers.durable.step_errors.place_of`; None for a wait.
         """
         self.suspension.refuse_if_stopped(name)
+        self.suspension.look_for_clean_up()
         is_text = isinstance(name, str) and name.isprintable()  # it is not checked yet
         if is_text:
             self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)
@@ -304,6 +305,22 @@ class Ledger:
         if self.is_live and not is_replay and branch is not None and branch.cancelling():
             raw = self.errors.record_cancellation(call, time.monotonic() - work.began_at)
             self.store_soon({call.field: raw} if raw else {})
+
+    def end_running(self, name: str) -> bool:
+        """A step has ended, and its outcome is about to be stored. Returns whether it had left a note."""
+        if is_noted := self.clean_up.end_running(name):
+            self.store_soon(self.clean_up.work_note())
+        return is_noted
+
+    def note_failure(self, call: Call) -> None:
+        """A step that had left a note has failed. After a stop, its error may bypass the clean-up's block.
+
+        The step then counts as interrupted: the replay of a cancelled task gets the cancellation there.
+        """
+        if self.stopped_by:
+            self.clean_up.note_failure_after_stop()
+            if self.errors.discard(call):  # the reply to storing the error has brought the cancellation
+                self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
         """See `StepErrors.note_progress`."""

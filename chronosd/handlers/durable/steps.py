@@ -117,6 +117,8 @@ class Steps:
             except BaseException:
                 ledger.used.discard(name)  # the handler may call the step again
                 raise
+            finally:
+                ledger.end_running(name)
             if field in self._fields:
                 return self._result(call, step, self._fields[field])
             if inspect.isawaitable(value):
@@ -145,8 +147,11 @@ class Steps:
             with spans.of_step(step.name):
                 return self.call(step.name, step.func, step.args, step.kwargs)
         except Exception as error:
+            was_noted = self.ledger.end_running(step.name)
             if (raw := self._encoded_error(call, error, step, None)) and self._store is not None:
                 self._store.store_from_thread(call.field, raw)
+            if was_noted:
+                self.ledger.note_failure(call)
             raise
 
     async def _step_async(self, call: Call, step: _Step) -> Any:
@@ -178,6 +183,8 @@ class Steps:
             if isinstance(error, Exception):
                 await ledger.order.wait(turn, has_failed=True)
             raise
+        finally:
+            ledger.end_running(step.name)
         raw, refusal = self._fields.get(field), ""
         if raw is None:
             raw, refusal = self._encoded(step, work, value)
@@ -193,8 +200,11 @@ class Steps:
                 value = self.call(step.name, step.func, step.args, step.kwargs)
                 return await value if inspect.isawaitable(value) else value
         except Exception as error:
+            was_noted = self.ledger.end_running(step.name)
             if (raw := self._encoded_error(turn.call, error, step, turn)) and self._store is not None:
                 await self._store.store(turn.call.field, raw)
+            if was_noted:
+                self.ledger.note_failure(turn.call)
             raise
 
     def call(self, name: str, func: Callable[..., Any], args: Any, kwargs: Mapping[str, Any]) -> Any:

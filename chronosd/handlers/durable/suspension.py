@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
-from itertools import takewhile
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, Final, NoReturn, Protocol
@@ -213,6 +212,11 @@ class Suspension:
         around = [member.name for work in working if work.outer for member in work.outer.lineage()]
         self.clean_up.note_stop([work.name for work in working], around)
 
+    def look_for_clean_up(self) -> None:
+        """The handler calls a step or wait: see `CleanUp.is_named`."""
+        if not self.clean_up.is_named and names_cancellation(_calling_frames()):
+            self.clean_up.is_named = True
+
     def note_stop_before(self, name: str) -> None:
         """See `CleanUp.note_stop_before`."""
         outer = enclosing_work(self._working)
@@ -382,9 +386,11 @@ class Suspension:
 
 def _calling_frames() -> Iterator[FrameType]:
     """The frames of this thread or branch, up to the code that has called the handler."""
-    frames = (frame for frame, _ in walk_stack(sys._getframe()))
     callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
-    return takewhile(lambda frame: not str(frame.f_globals.get("__name__")).startswith(callers), frames)
+    frame = sys._getframe().f_back  # every step calls this, and `walk_stack` would compute line numbers
+    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(callers):
+        yield frame
+        frame = frame.f_back
 
 
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.options import warn_of_unix_time
 from chronosd.broker.tasks.signal_fields import result_of
-from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, Wait, sleep_until
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, Wait, sleep_until
 from chronosd.config.durations import is_like_unix_time, parse_duration
 from chronosd.errors import (
     BrokerError,
@@ -186,18 +186,32 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        if notes := self._ledger.clean_up.begin_step():
-            self._ledger.store_soon(notes)
-            yield from self._storing(Field.STEPS, b"1")  # or a crash could leave the task resumable
-        if not work.is_wait:
+        """Stores the notes that must be in Redis before a call has any effect, in case of a crash."""
+        ledger, clean_up = self._ledger, self._ledger.clean_up
+        notes = clean_up.begin_step()
+        if ledger.stopped_by == "timeout" and not ledger.suspension.task_goes_on:
+            notes |= clean_up.begin_step_after_timeout()
+        if notes:
+            yield from self._storing_notes(notes)
+        if work.is_wait:
+            return
+        if clean_up.is_named and ledger.is_live and clean_up.note_running(work.name):
+            yield from self._storing_notes(clean_up.work_note())
+            clean_up.is_replaying = False
+            ledger.check_running(work.name)  # the reply may have brought a thread's cancellation
+        else:
             yield from self._end_replay()
-            self._ledger.suspension.refuse_if_stopped(work.name)  # it may have waited for Redis
-            self._ledger.suspension.check()
+        ledger.suspension.refuse_if_stopped(work.name)  # it may have waited for Redis
+        ledger.suspension.check()
+
+    def _storing_notes(self, notes: dict[str, bytes]) -> Calls[None]:
+        self._ledger.store_soon(notes)  # this replaces earlier values that are not written yet
+        yield from self._storing(Field.STEPS, b"1")
 
     def _end_replay(self) -> Calls[None]:
         """Tells Redis that new work follows. A cancellation that has arrived before this prevents it."""
         if self._ledger.clean_up.is_replaying:
-            yield from self._storing(ASLEEP_NOTE, FORGOTTEN)
+            yield from self._storing(ASLEEP_NOTE, self._ledger.clean_up.work_note()[ASLEEP_NOTE])
             self._ledger.clean_up.is_replaying = False
 
     def _wait_sync(self, call: Call, look: _Look, stop: Stop | None = None) -> None:
@@ -305,7 +319,7 @@ class Waits:
         if field not in ledger.fields:
             raw = yield from waiting.look(ledger.waits.get(field))
             ledger.count(name, raw)
-            ends_replay = {ASLEEP_NOTE: FORGOTTEN} if ledger.clean_up.is_replaying else {}
+            ends_replay = ledger.clean_up.work_note() if ledger.clean_up.is_replaying else {}
             ledger.store_soon(ledger.turn_fields(turn) | ends_replay)
             yield from self._storing(field, raw)
             ledger.fields[field], ledger.clean_up.is_replaying = raw, False

@@ -1,8 +1,9 @@
 -- Part of other scripts. Reads the notes of a cancelled task: see handlers/durable/clean_up.py.
 local ASLEEP_NOTE, CANCELLED_NOTE, EMPTY_NOTE = 'step:\31!asleep', 'step:\31!cancelled', '{}\n'
+local COMPENSATED_NOTE = 'step:\31!compensated' -- see tasks/steps.py
 local IN_WAIT = '0-0' -- the field `cancel` of a task that was cancelled in a wait; no attempt has this entry
 
--- Whether the task has begun no new work since its last sleep.
+-- Whether the task has begun no new work since its last sleep, or is in a step that has a clean-up.
 local function is_in_wait(key)
   return (redis.call('HGET', key, ASLEEP_NOTE) or EMPTY_NOTE) ~= EMPTY_NOTE
 end

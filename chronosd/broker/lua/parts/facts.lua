@@ -2,6 +2,7 @@
 -- msg, bytes of msg, crashes, enqueued_at, error, unknown_since, key, priority, expires_at, its note `!compensated`.
 -- msg is false where there is none, where it is longer than `longest`, or where the budget is spent (its length is
 -- returned all the same). Returns the budget that is left.
+--#include clean_up
 --#include has_failed
 --#include states
 local FACTS = 10
@@ -20,7 +21,7 @@ local function facts(row, key, budget, longest)
     fits = size <= longest and budget >= 0 -- what does not fit is not even read
     task = redis.call(
       'HMGET', key, fits and 'msg' or 'state', 'crashes', 'enqueued_at', 'error', 'unknown_since', 'key', 'priority',
-      'expires_at', 'step:\31!compensated', 'cancel'
+      'expires_at', COMPENSATED_NOTE, 'cancel'
     )
     if task[10] and not task[4] and was_cancelled(key) then task[4] = 'cancelled' end
   else

@@ -59,7 +59,7 @@ local function keeps_steps_after_go(key, msg, entry)
   local cancel, clean_up = unpack(redis.call('HMGET', key, 'cancel', CANCELLED_NOTE))
   if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
   local was_archived = string.find(msg, '"state":' .. ARCHIVED, 1, true)
-  redis.call('HDEL', key, 'step:\31!compensated')
+  redis.call('HDEL', key, COMPENSATED_NOTE)
   if was_archived and has_failed_clean_up(key, cancel, clean_up) then
     redis.call('HSET', key, 'cancel', entry) -- as in ready.lua
     return true

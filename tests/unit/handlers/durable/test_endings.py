@@ -150,7 +150,7 @@ def test_a_stopped_handler_may_set_its_cursor(reason):
         return task.cursor
 
     attempts, _ = stopped(handler)
-    assert ASLEEP_NOTE not in attempts.fields
+    assert not has_clean_up(attempts.fields)
     assert attempts.one() == Succeeded(b"7")
 
 

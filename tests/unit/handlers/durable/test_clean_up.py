@@ -1,0 +1,251 @@
+"""The notes of a handler that names the cancellation, and what a cancelled task does with them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from chronosd import Interrupted, RetryIn, current_task
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, COMPENSATED_NOTE, FORGOTTEN
+from chronosd.handlers.durable.clean_up import has_clean_up
+from chronosd.handlers.outcome import CANCELLED, Rejected, Succeeded
+from tests.support.rigs.attempts import Attempts
+
+effects: list[str] = []
+kills: dict[str, dict[str, bytes]] = {}
+"""By effect, the fields that a kill right after it would leave."""
+
+
+@pytest.fixture(autouse=True)
+def _forget():
+    effects.clear()
+    kills.clear()
+
+
+def store():
+    return current_task().stored.ledger.store
+
+
+def effect(name):
+    effects.append(name)
+    kills[name] = dict(store().fields)
+
+
+def step(name):
+    return current_task().step(name, effect, name)
+
+
+def fail(name):
+    effect(name)
+    raise ConnectionError(name)
+
+
+def cancelled(handler, fields):
+    """The outcome and the effects of the attempt that a cancellation starts for a task with these fields."""
+    assert has_clean_up(fields)
+    effects.clear()
+    attempts = Attempts(handler)
+    attempts.fields = fields | {CANCELLED_NOTE: FORGOTTEN}
+    return attempts.one(), effects
+
+
+def sync_order(task):
+    try:
+        step("charge")
+        effect("after a result")
+        with suppress(ConnectionError):
+            task.step("notify", fail, "notify")
+        effect("after an error")
+        step("ship")
+    except Interrupted:
+        step("refund")
+        raise
+
+
+async def async_order(task):
+    try:
+        await step("charge")
+        effect("after a result")
+        with suppress(ConnectionError):
+            await task.step("notify", fail, "notify")
+        effect("after an error")
+        await step("ship")
+    except asyncio.CancelledError:
+        await step("refund")
+        raise
+
+
+@pytest.mark.parametrize("handler", [sync_order, async_order])
+def test_a_kill_leaves_a_note_only_in_a_step_so_no_replay_runs_new_plain_code(handler):
+    assert Attempts(handler).one() == Succeeded()
+    left = dict(kills)
+    assert [name for name, fields in left.items() if has_clean_up(fields)] == ["charge", "notify", "ship"]
+    assert cancelled(handler, left["charge"]) == (CANCELLED, ["refund"])
+    assert cancelled(handler, left["notify"]) == (CANCELLED, ["after a result", "refund"])
+
+
+@pytest.mark.parametrize("handler", [sync_order, async_order])
+def test_the_attempt_after_a_kill_keeps_the_note_for_its_step_and_then_empties_it(handler):
+    Attempts(handler).one()
+    attempts = Attempts(handler)
+    attempts.fields = kills["charge"]
+    assert attempts.one() == Succeeded()
+    assert (has_clean_up(kills["charge"]), has_clean_up(kills["after a result"])) == (True, False)
+
+
+def test_the_note_stays_until_the_last_of_concurrent_steps_has_ended():
+    async def handler(task):
+        ended = asyncio.Event()
+
+        async def quick():
+            await step("quick")
+            ended.set()
+
+        async def slow():
+            await ended.wait()
+            effect("slow")
+
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(task.step("slow", slow), quick())
+        effect("plain")
+
+    assert Attempts(handler).one() == Succeeded()
+    assert (has_clean_up(kills["slow"]), has_clean_up(kills["plain"])) == (True, False)
+
+
+def test_a_handler_that_does_not_name_the_cancellation_stores_only_its_results():
+    def handler(task):
+        try:
+            step("charge")
+        finally:
+            step("release")
+
+    attempts = Attempts(handler)
+    assert attempts.one() == Succeeded()
+    assert attempts.fields.keys() == {"step:charge", "step:release"}
+
+
+class CancelledInReply(Attempts):
+    """Learns of the cancellation from the reply to the first write whose field ends with ``ending``."""
+
+    ending = ""
+
+    def store_from_thread(self, field, value):
+        super().store_from_thread(field, value)
+        if field.endswith(self.ending):
+            self.stopped_by, self.ending = "request", "\n"
+
+
+def test_a_step_is_not_called_if_the_reply_to_its_note_brings_the_cancellation():
+    attempts = CancelledInReply(sync_order)
+    attempts.ending = "steps"
+    assert (attempts.one(), effects) == (CANCELLED, ["refund"])
+
+
+def test_a_step_whose_stored_error_has_met_the_cancellation_gets_that_in_the_replay():
+    def handler(task):
+        try:
+            task.step("charge", fail, "charge")
+        except Interrupted:
+            step("refund")
+            raise
+
+    attempts = CancelledInReply(handler)
+    attempts.ending = " charge"
+    attempts.one()
+    assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
+
+
+def test_a_cancelled_step_that_polls_keeps_the_errors_that_lead_to_the_clean_up():
+    def poll():
+        store().stopped_by = "request"
+        raise RetryIn("1m", charge=False)
+
+    def handler(task):
+        with suppress(ConnectionError):
+            task.step("notify", fail, "notify")
+        try:
+            step("charge")
+            task.step("poll", poll)
+        except Interrupted:
+            step("refund")
+            raise
+
+    attempts = Attempts(handler)
+    attempts.one()
+    assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
+
+
+def time_out():
+    store().stopped_by = "timeout"
+    raise Interrupted("timeout")
+
+
+def refunding(task):
+    try:
+        task.step("ship", time_out)
+    except Interrupted:
+        step("refund")
+        raise
+
+
+def only_logging(task):
+    with suppress(Interrupted):
+        task.step("ship", time_out)
+    effect("refund")
+
+
+def releasing(task):
+    try:
+        task.step("ship", time_out)
+    finally:
+        step("refund")
+
+
+@pytest.mark.parametrize("handler", [refunding, only_logging, releasing])
+def test_the_last_timeout_is_noted_before_the_clean_up_of_a_handler_that_names_it(handler):
+    Attempts(handler).one()
+    assert (COMPENSATED_NOTE in kills["refund"]) is (handler is refunding)
+
+
+def hold(task):
+    try:
+        step("charge")
+        if "inside" in new_steps:
+            step("screen")
+        task.sleep("nap", "1h")
+    except Interrupted:
+        step("refund")
+        raise
+
+
+def hold_in_finally(task):
+    try:
+        task.sleep("nap", "1h")
+    finally:
+        step("refund")
+
+
+new_steps: set[str] = set()
+
+
+@pytest.mark.parametrize(
+    ("body", "place", "has_failed", "done"),
+    [(hold, "before", True, []), (hold, "inside", False, ["refund"]), (hold_in_finally, "before", False, [])],
+)
+def test_a_new_step_fails_a_named_clean_up_that_it_hides(body, place, has_failed, done):
+    def handler(task):
+        if "before" in new_steps:
+            step("screen")
+        body(task)
+
+    new_steps.clear()
+    attempts = Attempts(handler)
+    attempts.one()
+    assert ASLEEP_NOTE in attempts.fields
+    new_steps.add(place)
+    outcome, made = cancelled(handler, attempts.fields)
+    assert isinstance(outcome, Rejected)
+    assert ("step 'screen' has no result" in outcome.error, made) == (has_failed, done)
