@@ -55,6 +55,11 @@ def problems(app: Celery, config: Config) -> Iterator[str]:
 def warnings(app: Celery, config: Config, native: Sequence[Declaration]) -> Iterator[str]:
     """What the application expects, and does not get."""
     yield from _of_transport(app)
+    if app.conf.task_serializer == "auth":
+        yield (
+            "message signing does not keep others from starting tasks, because workers also accept calls with"
+            " plain JSON arguments; restrict write access to Redis"
+        )
     routes = {task.name: queue_of(app, task) for task in app.tasks.values()}
     yield from _of_queues(app, config)
     yield from _of_threads(app, config, routes)

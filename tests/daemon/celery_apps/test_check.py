@@ -86,11 +86,13 @@ def test_what_the_application_does_not_get_is_a_warning(project):
         "broker_url": "redis+socket:///absent",  # overrides broker_transport
         "task_routes": {"shop.add": "sums"},
         "worker_max_tasks_per_child": 5,
+        "task_serializer": "auth",
     }
     one = project(more=more, settings=settings, concurrency=4, preload=False)
     report = check(one)
     expected = [
         "go to Celery's broker",
+        "message signing does not keep others from starting tasks",
         "the queue sums is not in this file",
         "time limits cannot interrupt threads",
         "worker_max_tasks_per_child is ignored; set `recycle.max_tasks`",

@@ -146,6 +146,14 @@ def test_content_that_is_not_accepted_is_never_decoded(running, tasks, tmp_path)
     assert not (tmp_path / "decoded").exists()
 
 
+def test_the_error_for_an_unknown_task_points_to_the_application(running, tasks):
+    running.script("app.send_task('shop.absent', task_id='absent')")
+    error = wait_until(lambda: tasks.show_task("celery", "absent").message.last_err)
+    assert error.startswith("no handler for kind 'shop.absent'")
+    assert error.endswith("the application in the key celery must import its module")
+    tasks.delete_task("absent")
+
+
 def test_a_command_enqueues_a_celery_task_in_the_form_of_apply_async(running, tasks):
     def enqueue(args):
         done = running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery", "--json")
