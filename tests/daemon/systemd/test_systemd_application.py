@@ -121,7 +121,7 @@ def journal(host: Machine) -> str:
 
 @pytest.mark.slow
 def test_a_periodic_task_saves_a_file_that_another_user_reads(host, proxy, namespace, tmp_path):
-    install, init, check, switch, retire = blocks("systemd", "sh", SECTION)
+    install, init, check, switch, retire, upgrade = blocks("systemd", "sh", SECTION)
     (setting,) = blocks("systemd", "python", SECTION)
     deploy_application(host, proxy.url, namespace)
     host.make_environment(Path("/srv/shop/venv"), build_wheel(tmp_path))
@@ -140,6 +140,14 @@ def test_a_periodic_task_saves_a_file_that_another_user_reads(host, proxy, names
     status = json.loads(as_shop(host, "venv/bin/chronosd status --json"))
     assert str(status["pid"]) == as_root(host, "systemctl show chronosd -P MainPID").strip()
     assert host.run("sudo", "-u", "www-data", "ls", "/run/chronosd", check=False).returncode != 0
+
+    units = host.root / "etc/systemd/system"
+    for name in ("chronosd.service", "chronosd.service.d/application.conf"):
+        (units / name).write_text((units / name).read_text() + "# edited\n")
+    as_root(host, without_pip(upgrade))
+    assert (units / "chronosd.service").read_text() == (SHIPPED / "chronosd.service").read_text()
+    assert (units / "chronosd.service.d/application.conf").read_text().endswith("# edited\n")
+    assert str(status["pid"]) != as_root(host, "systemctl show chronosd -P MainPID").strip()
 
     as_shop(host, "touch database-is-down")
     assert host.run("systemctl", "restart", "chronosd", check=False).returncode != 0
