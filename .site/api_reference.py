@@ -29,6 +29,8 @@ OPTIONS = (
 
 _FROM_LIBRARIES = {"chronosd.contrib.django.setup"}
 _SAME_MEMBERS = {"AsyncClient": "Client"}
+_ONLY_RETURNED = {"Function", "Enqueued"}
+"""Programs get instances of these classes, and never call their constructors."""
 _HEADING = re.compile(r"^#{2,3} (.+)\n", re.MULTILINE)
 _ROW = re.compile(r"^\| `(\w+).*", re.MULTILINE)
 _ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):`(?:~[\w.]*\.)?([^`]+)`")
@@ -49,8 +51,10 @@ class Page(NamedTuple):
     @property
     def text(self) -> str:
         if len(self.objects) == 1:  # the object's heading is the page's
-            return f"::: {self.objects[0]}\n    options: {{heading_level: 1}}\n"
-        return f"# {self.title}\n" + "".join(f"\n::: {path}\n" for path in self.objects)
+            more = ", merge_init_into_class: false" if self.title in _ONLY_RETURNED else ""
+            return f"::: {self.objects[0]}\n    options: {{heading_level: 1{more}}}\n"
+        options = "    options: {show_bases: true}\n" if self.title == "Exceptions" else ""
+        return f"# {self.title}\n" + "".join(f"\n::: {path}\n{options}" for path in self.objects)
 
 
 def pages() -> Iterator[Page]:
@@ -88,8 +92,7 @@ class PublicApi(griffe.Extension):
                 _remove_internal_members(found)
                 _annotate_attributes(found)
             for function in filter(lambda member: member.is_function, [found, *found.all_members.values()]):
-                for parameter in function.parameters:
-                    parameter.default = _value_of(parameter.default, pkg)
+                _show_as_called(function.final_target if function.is_alias else function, pkg)
 
 
 def _as_markdown(docstring: str) -> str:
@@ -118,6 +121,16 @@ def _annotate_attributes(class_: griffe.Class) -> None:
         member = class_.members.get(parameter.name)
         if isinstance(member, griffe.Attribute) and member.annotation is None:
             member.annotation = parameter.annotation
+
+
+def _show_as_called(function: griffe.Function, package: griffe.Module) -> None:
+    """Removes from a signature what holds only for the function's implementation."""
+    for parameter in function.parameters:
+        parameter.default = _value_of(parameter.default, package)
+        if function.overloads and str(parameter.annotation) == "Any":
+            parameter.annotation = None
+    if any(decorator.callable_path == "contextlib.contextmanager" for decorator in function.decorators):
+        function.returns = str(function.returns).replace("Iterator", "AbstractContextManager")
 
 
 def _value_of(default: str | griffe.Expr | None, package: griffe.Module) -> str | griffe.Expr | None:

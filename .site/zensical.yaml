@@ -35,6 +35,7 @@ plugins:
           overloads_only: true # an implementation accepts Any
           separate_signature: true
           show_attribute_values: false # most are a constructor's own variables
+          show_bases: false # most are internal; the page of exceptions shows them
           show_if_no_docstring: true
           show_root_heading: true
           show_root_full_path: false

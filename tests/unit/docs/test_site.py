@@ -111,6 +111,14 @@ def test_the_api_reference_shows_types_and_the_values_of_defaults(site):
     assert re.findall(r"```|:(?:class|func|meth):|\bdefault: +[A-Z]+_[A-Z_]+", text) == []
 
 
+def test_the_api_reference_shows_what_a_caller_sees_and_not_the_implementation(site):
+    text = " ".join(html.unescape(re.sub(r"<[^>]*>", "", reference_of(site))).split())
+    assert "use(headers: Headers) -> AbstractContextManager[None]" in text  # a generator in the source
+    assert "kind (Any" not in text  # only the overloads have its types
+    assert re.findall(r"\b(?:BlockingClient|_Recording|ClientPair|Declaration)\b", text) == []
+    assert "Bases: EnqueueError, ValueError" in text
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "target", "missing"),
