@@ -35,8 +35,9 @@ _Errors = dict[str, BrokerError]
 class Rounds:
     """Knows which queues the next pass visits, and where it continues in each list. Instants are monotonic.
 
-    A queue that has fallen asleep has no work, so it is visited at most once more. The exception is a queue
-    that chronos-go serves too, because its locks need every round.
+    A queue is *asleep* if it has no work, and Redis will report the next write to it. Such a queue is
+    visited at most once more. The exception is a queue that chronos-go, the Go implementation, serves too:
+    every round has to restore the expiry of its unique tasks' locks.
 
     Args:
         sleeps: whether a queue has been asleep since before an instant.
