@@ -27,10 +27,7 @@ from chronosd.worker.execution.run import Run
 
 _BACKEND_PAUSE_S = 10.0
 
-_CUT_OFF = (
-    "A stop of the daemon cut the task off, and it is not run again;"
-    " raise shutdown_timeout to let such tasks finish."
-)
+_CUT_OFF = "A stop of the daemon cut the task off; raise shutdown_timeout to let such tasks finish."
 
 
 class _CurrentException(ExceptionInfo):  # type: ignore[misc]
