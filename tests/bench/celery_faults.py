@@ -65,14 +65,14 @@ def long_task(trial):
 
 
 def killed_host(trial):
-    """The time until a new worker repeats the task of a killed one: the price of a long timeout."""
+    """The time until a new worker repeats the task of a killed one."""
     first = trial.start_worker("a")
     trial.call("work.delay('long', 3600)")
     trial.wait(lambda: trial.starts("long"))
     killed_at = time.monotonic()
     trial.kill(first)
     trial.start_worker("b")
-    return time_to_start(trial, lambda: trial.starts("long")[1:], killed_at, 30)
+    return time_to_start(trial, lambda: trial.starts("long")[1:], killed_at, 60)
 
 
 def prefetch(trial):
@@ -231,7 +231,7 @@ _LATE = {"task_acks_late": True}
 SCENARIOS = {
     "delayed-task": Scenario(delayed_task, _SHORT_TIMEOUT, _LONG_TIMEOUT, _SHORT_LEASE),
     "long-task": Scenario(long_task, _SHORT_TIMEOUT | _LATE, _LONG_TIMEOUT, _SHORT_LEASE),
-    "killed-host": Scenario(killed_host, _SHORT_TIMEOUT | _LATE, _LONG_TIMEOUT, _SHORT_LEASE),
+    "killed-host": Scenario(killed_host, _LATE, _SHORT_TIMEOUT),
     "prefetch": Scenario(prefetch, remedy={"worker_disable_prefetch": True}),
     "delayed-memory": Scenario(delayed_memory, remedy={"worker_eta_task_limit": 1000}),
     "revocation": Scenario(revocation, remedy={"worker_state_db": "state"}),
@@ -277,12 +277,14 @@ def main():
     names = parser.parse_args().names or list(SCENARIOS)
     if unknown := [name for name in names if name not in SCENARIOS]:
         parser.error(f"unknown scenario {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the running trials then end and clean up
     versions = [f"{package} {version(package)}" for package in (OURS, "celery", "kombu", "redis")]
     print(f"{', '.join(versions)}, Python {sys.version.split()[0]}")
     for name in names:
         scenario = SCENARIOS[name]
         print(f"\n{name}: {scenario.observe.__doc__.splitlines()[0]}")
-        print(f"  settings: {scenario.settings or 'defaults'}; remedy: {scenario.remedy}", flush=True)
+        print(f"  settings: {scenario.settings or 'defaults'}; remedy: {scenario.remedy}")
+        print(f"  chronos.yaml: {scenario.keys or 'defaults'}", flush=True)
         for deployment, observed in compare(scenario).items():
             print(f"  {deployment}: {observed}", flush=True)
 
