@@ -114,7 +114,7 @@ class Snapshot:
 
     def frames(self) -> Iterator[FrameType]:
         """The frames of the handler and of the code around the waits."""
-        return (frame for branch in {*self._leading, *self._roots} for frame in _frames(branch))
+        return (frame for branch in {*self._leading, *self._roots} for frame in frames_of(branch))
 
     def exit_methods(self) -> Iterator[FunctionType]:
         """The ``__aexit__`` functions of the open ``async with`` blocks in those frames."""
@@ -146,7 +146,7 @@ class Snapshot:
 
     def wait_timeouts(self) -> list[float]:
         """The timeouts, in seconds, of the calls of ``asyncio.wait`` around the parked branches."""
-        frames = (frame for branch in self._leading if branch in self._joined for frame in _frames(branch))
+        frames = (frame for branch in self._leading if branch in self._joined for frame in frames_of(branch))
         waits = (frame for frame in frames if frame.f_code is asyncio.wait.__code__)
         return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
@@ -240,7 +240,7 @@ def _joined(branch: Branch) -> list[asyncio.Future[Any]]:
 
 
 def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
-    for frame in _frames(branch):
+    for frame in frames_of(branch):
         if not _is_of_asyncio(frame):
             continue
         name, variables = frame.f_code.co_name, frame.f_locals
@@ -312,7 +312,7 @@ def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[objec
 
 def _primitive(branch: Branch) -> object | None:
     """The lock, semaphore, event, condition or queue that a branch waits for."""
-    owners = (frame.f_locals.get("self") for frame in _frames(branch) if _is_of_asyncio(frame))
+    owners = (frame.f_locals.get("self") for frame in frames_of(branch) if _is_of_asyncio(frame))
     return next((owner for owner in owners if isinstance(owner, _PRIMITIVES)), None)
 
 
@@ -320,7 +320,7 @@ def _is_of_asyncio(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(("asyncio.", "anyio._backends._asyncio"))
 
 
-def _frames(branch: Branch) -> Iterator[FrameType]:
+def frames_of(branch: Branch) -> Iterator[FrameType]:
     """The frames of a suspended branch, from the outermost."""
     return (frame for frame, _ in _frames_with_owners(branch))
 

@@ -15,13 +15,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
+from itertools import chain
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, Final, NoReturn, Protocol
 
 from chronosd.broker.tasks.steps import Wait
 from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep, TaskLost
-from chronosd.handlers.durable.branches import Branch, Snapshot
+from chronosd.handlers.durable.branches import Branch, Snapshot, frames_of
 from chronosd.handlers.durable.clean_up import CleanUp, WatchedSleep, names_cancellation
 from chronosd.handlers.durable.parking import (
     LOOK_S,
@@ -214,7 +215,12 @@ class Suspension:
 
     def look_for_clean_up(self) -> None:
         """The handler calls a step or wait: see `CleanUp.is_named`."""
-        if not self.clean_up.is_named and names_cancellation(_calling_frames()):
+        if self.clean_up.is_named:
+            return
+        frames, root = _calling_frames(), self.root
+        if root is not None and self._is_in_own_thread() and asyncio.current_task() is not root:
+            frames = chain(frames, frames_of(root))  # the handler is not on the stack of its branches
+        if names_cancellation(frames):
             self.clean_up.is_named = True
 
     def note_stop_before(self, name: str) -> None:

@@ -172,6 +172,15 @@ def test_an_order_that_is_cancelled_after_a_kill_in_a_step_is_refunded(order, cl
 
 
 @pytest.mark.slow
+def test_an_order_whose_worker_is_killed_by_a_forced_cancellation_is_refunded(order, client):
+    order.deploy()
+    order.place(charge="outlast")
+    wait_until(lambda: "charge" in order.effects())
+    client.cancel(order.task, force=True)
+    assert order.effects_once_cancelled() == REFUNDED
+
+
+@pytest.mark.slow
 def test_an_order_that_is_cancelled_on_a_frozen_host_is_refunded_by_another(order, daemon, client):
     order.deploy(recover_min_idle="2s", heartbeat_interval="200ms", recover_interval="200ms")
     order.place(charge="outlast")

@@ -115,6 +115,21 @@ def test_the_note_stays_until_the_last_of_concurrent_steps_has_ended():
     assert (has_clean_up(kills["slow"]), has_clean_up(kills["plain"])) == (True, False)
 
 
+def test_a_step_in_a_branch_is_noted_if_only_the_handler_names_the_cancellation():
+    async def branch():
+        await step("charge")
+
+    async def handler(task):
+        try:
+            await asyncio.gather(branch())
+        except asyncio.CancelledError:
+            await step("refund")
+            raise
+
+    assert Attempts(handler).one() == Succeeded()
+    assert cancelled(handler, kills["charge"]) == (CANCELLED, ["refund"])
+
+
 def test_a_handler_that_does_not_name_the_cancellation_stores_only_its_results():
     def handler(task):
         try:
