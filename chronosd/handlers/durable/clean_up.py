@@ -96,6 +96,9 @@ class CleanUp:
         self._is_winding_up = False
         self.is_named = False
         """A function around one of this attempt's calls so far names the cancellation."""
+        self._was_named = bool(asleep.get("named"))
+        self._failed = set(asleep.get("failed", ()))
+        """The steps whose errors have ended the previous attempt."""
         self._running: set[str] = set()
         """The running steps for which `note_running` has asked for the note."""
         self._has_failed_after_stop = self._has_noted_timeout = False
@@ -114,6 +117,11 @@ class CleanUp:
             self._called.add(name)
             if not self.is_due:
                 self._called_in_clean_up.add(name)
+
+    def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
+        """The attempt is frozen within this code, which may show a clean-up."""
+        if names_cancellation(code):
+            self.is_needed = self.is_named = True
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a call is the wait of the last sleep, or lies beyond it."""
@@ -236,16 +244,25 @@ class CleanUp:
         """Once the handler has ended: the call that has got the cancellation too early, if there is one.
 
         That is a call before all the ``waits`` in which the task was cancelled, and outside the clean-up's
-        ``try``. A handler that has only shown refused calls is left to `missed_calls`.
+        ``try``. A handler that does not name the cancellation is left to `missed_calls`.
         """
-        if (self._expected and not self.is_named) or self._called_in_clean_up - self._places:
+        if not (self.is_named or self._was_named):
             return ""
         awaited = self._open.union(
             field.removeprefix(Field.STEP)
             for field, wait in waits.items()
             if not (wait.failed_id or wait.is_abandoned or wait.has_stopped)
         )
-        return min(self._places, default="") if awaited and awaited.isdisjoint(self._called) else ""
+        return self._place_before(awaited)
+
+    def place_before_failure(self) -> str:
+        """`early_place` for a task that was cancelled before a retry."""
+        return self._place_before(self._failed)
+
+    def _place_before(self, calls: set[str]) -> str:
+        if not calls or calls & self._called or self._called_in_clean_up - self._places:
+            return ""
+        return min(self._places, default="")
 
     @property
     def was_skipped(self) -> bool:
@@ -259,6 +276,7 @@ class CleanUp:
         at = [timer] if timer else []
         note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
         note["refused"] = [*self._refused.items()]  # orjson takes no enum as a key
+        note |= {"named": True} if self.is_named else {}
         return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
 
     def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
@@ -289,13 +307,15 @@ class CleanUp:
         if self._interrupted is None:
             return self.work_note() if was_running and not self.is_cancelled else {}
         refused = [*(self._expected if self.is_replaying else self._refused).items()]
-        return {ASLEEP_NOTE: _encoded({"cleans_up": self.is_owed, **self._interrupted, "refused": refused})}
+        note = {"cleans_up": self.is_owed, **self._interrupted, "refused": refused}
+        note |= {"named": True} if self.is_named or (self.is_replaying and self._was_named) else {}
+        return {ASLEEP_NOTE: _encoded(note)}
 
-    def failure_note(self, frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """The fields to store once an attempt has failed in steps that have these frames around them."""
+    def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
+        """The fields to store once an attempt has failed in ``steps``, with these frames around them."""
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
-        return _note_of_clean_up((), ())
+        return _note_of_clean_up((), (), failed=sorted(steps))
 
 
 class WatchedSleep(Sleep):
@@ -308,7 +328,7 @@ class WatchedSleep(Sleep):
 
     def __setattr__(self, name: str, value: object) -> None:
         if name == "__traceback__" and self.clean_up is not None:
-            self.clean_up.is_needed |= names_cancellation(frame for frame, _ in walk_tb(self.__traceback__))
+            self.clean_up.note_code_around_wait(frame for frame, _ in walk_tb(self.__traceback__))
         super().__setattr__(name, value)
 
 
@@ -352,8 +372,8 @@ def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool =
     return False
 
 
-def _note_of_clean_up(at: Iterable[str], around: Iterable[str]) -> dict[str, bytes]:
-    return {ASLEEP_NOTE: _encoded({"cleans_up": True, "at": sorted(at), "around": sorted(around)})}
+def _note_of_clean_up(at: Iterable[str], around: Iterable[str], **more: object) -> dict[str, bytes]:
+    return {ASLEEP_NOTE: _encoded({"cleans_up": True, "at": sorted(at), "around": sorted(around), **more})}
 
 
 def _read(stored: Mapping[str, bytes], field: str) -> dict[str, Any]:

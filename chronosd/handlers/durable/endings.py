@@ -41,9 +41,9 @@ _log = logging.getLogger("chronosd.worker")
 
 _CANNOT_WAIT: Final = "the clean-up has ended at %r, because it cannot wait after %s"
 _TOO_EARLY: Final = (
-    "the clean-up of the cancelled task has not run: step %r has no result, so it got the cancellation before"
-    " the replay had reached the task's wait; move the step into the `try` block or skip it for this task,"
-    " and run the task again"
+    "no step of the cancelled task's clean-up has run: step %r has no result, so it got the cancellation"
+    " before the replay had reached the task's wait; move the step into the `try` block and run the task"
+    " again, or delete the task if its clean-up has no steps"
 )
 
 
@@ -61,7 +61,8 @@ def end(ledger: Ledger, error: BaseException) -> Outcome | None:
         return _end_stopped(ledger, error)
     if ledger.clean_up.is_cancelled and not ledger.clean_up.is_due:
         return _end_clean_up(ledger, error)
-    ledger.store_soon(ledger.clean_up.failure_note(ledger.errors.frames_around_failures(error)))
+    steps, frames = ledger.errors.failed_steps(error), ledger.errors.frames_around_failures(error)
+    ledger.store_soon(ledger.clean_up.failure_note(steps, frames))
     return _end_failed(ledger, error)
 
 
@@ -144,6 +145,12 @@ def _report_clean_up(ledger: Ledger, error: BaseException) -> None:
             "the clean-up of the cancelled task has not run step %r: the replay has taken another path,"
             " or the step is called in another thread than the wait",
             missed[0],
+        )
+    elif place := ledger.clean_up.place_before_failure():
+        _log.warning(
+            "no step of the cancelled task's clean-up has run: step %r has no result, so it got the"
+            " cancellation before the replay had reached the step that had failed",
+            place,
         )
     elif ledger.clean_up.was_skipped:
         _log.warning(

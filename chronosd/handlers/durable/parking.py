@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 
 from chronosd.errors import SkipRetry, Sleep
 from chronosd.handlers.durable.branches import Branch, Snapshot, position
-from chronosd.handlers.durable.clean_up import CleanUp, names_cancellation
+from chronosd.handlers.durable.clean_up import CleanUp
 from chronosd.handlers.durable.provisional import EarlyWakes
 from chronosd.task import Task, running_task
 
@@ -288,7 +288,7 @@ class Parking:
             return
         self.has_cut_off = bool(snapshot.cut_off())
         self._ending = self._freeze(self.sleeps)
-        clean_up.is_needed |= names_cancellation([*snapshot.frames(), *snapshot.exit_methods()])
+        clean_up.note_code_around_wait([*snapshot.frames(), *snapshot.exit_methods()])
         if self._attempt.refusal is None and not clean_up.is_cancelled:
             self._warn_of_time_limits(snapshot)
         if self._root is None:

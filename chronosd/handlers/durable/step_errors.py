@@ -346,6 +346,11 @@ class StepErrors:
         causes = _linked(error, lambda cause: is_cancellation(cause) or bool(self._failures(cause)))
         return [cause for cause in causes if self._failures(cause)] if self._raised else []
 
+    def failed_steps(self, error: BaseException) -> set[str]:
+        """The names of the calls that have raised `failures_behind`."""
+        origins = (raised for cause in self.failures_behind(error) for raised in self._failures(cause))
+        return {raised.field.partition(" ")[2] for raised in origins}
+
     def frames_around_failures(self, error: BaseException) -> Iterator[FrameType]:
         """The frames that `failures_behind` and ``error`` have passed outside steps; none without those."""
         failures = self.failures_behind(error)

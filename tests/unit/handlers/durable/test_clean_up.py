@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -264,3 +264,68 @@ def test_a_new_step_fails_a_named_clean_up_that_it_hides(body, place, has_failed
     outcome, made = cancelled(handler, attempts.fields)
     assert isinstance(outcome, Rejected)
     assert ("step 'screen' has no result" in outcome.error, made) == (has_failed, done)
+
+
+def cancelled_after_a_new_step(body):
+    """`cancelled` for an async handler that has made one attempt, and then gets a new first step."""
+
+    async def handler(task):
+        if new_steps:
+            await step("screen")
+        await body(task)
+
+    new_steps.clear()
+    attempts = Attempts(handler)
+    attempts.one()
+    new_steps.add("before")
+    return cancelled(handler, attempts.fields)
+
+
+def test_a_new_step_does_not_fail_a_task_that_is_only_woken_as_a_precaution():
+    async def body(task):
+        await asyncio.gather(task.sleep("nap", "1h"), asyncio.to_thread(task.sleep, "rest", "1h"))
+
+    assert cancelled_after_a_new_step(body) == (CANCELLED, [])
+
+
+@asynccontextmanager
+async def refunded_by_generator():
+    try:
+        yield
+    except asyncio.CancelledError:
+        await step("refund")
+        raise
+
+
+class RefundedByExit:
+    async def __aenter__(self):
+        pass
+
+    async def __aexit__(self, kind, *_):
+        if kind is asyncio.CancelledError:
+            await step("refund")
+
+
+@pytest.mark.parametrize("manager", [refunded_by_generator, RefundedByExit])
+def test_a_new_step_fails_the_clean_up_of_a_context_manager(manager):
+    async def body(task):
+        async with manager():
+            await task.sleep("nap", "1h")
+
+    outcome, _ = cancelled_after_a_new_step(body)
+    assert "step 'screen' has no result" in outcome.error
+
+
+def test_a_new_step_that_hides_the_clean_up_of_a_retry_is_logged(caplog):
+    async def body(task):
+        try:
+            await task.step("charge", fail, "charge")
+        except asyncio.CancelledError:
+            effect("noticed")
+            raise
+
+    attempts = Attempts(body)
+    attempts.one()
+    assert (cancelled(body, attempts.fields), caplog.text) == ((CANCELLED, ["noticed"]), "")
+    assert cancelled_after_a_new_step(body) == (CANCELLED, [])
+    assert "step 'screen' has no result" in caplog.text
