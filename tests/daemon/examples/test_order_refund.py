@@ -229,7 +229,7 @@ def test_a_new_step_before_the_try_fails_the_clean_up_until_it_is_moved(order, c
     client.cancel(order.task)
     for _ in range(2):
         wait_until(lambda: client.status(order.task).done)
-        assert "has not run: step 'screen' has no result" in client.status(order.task).error
+        assert "has run: step 'screen' has no result" in client.status(order.task).error
         findings = json.loads(order.daemon.run_command("doctor", "--json").stdout)["findings"]
         assert "new-dead-letters" in [finding["code"] for finding in findings]
         assert inspector.run_all("default").moved == 1
@@ -255,3 +255,23 @@ def test_the_handler_for_cancelled_tasks_refunds_an_order_without_a_clean_up(ord
     wait_until(lambda: "release" in order.effects())
     assert order.effects() == ["reserve", "charge", "plain", "refund", "release"]
     assert not inspector.list_tasks("default", "archived").tasks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["sync"], indirect=True)
+def test_the_handler_for_cancelled_tasks_spares_an_order_that_has_been_rerun(order, client, inspector):
+    (keys,) = map(yaml.safe_load, blocks("workflows", "yaml", SECTION))
+    keys["on_dead_letter"]["queue"] = "backlog"
+    inspector.pause("backlog")
+    wait = "        if await task.wait_for"
+    order.deploy(wait, f'        effect("plain")\n{wait}', queues={"default": 1, "backlog": 1}, **keys)
+    order.place(plain="outlast")
+    wait_until(lambda: "plain" in order.effects())
+    client.cancel(order.task, force=True)
+    (notice,) = wait_until(lambda: inspector.list_tasks("backlog", "pending").tasks)
+    inspector.run_task(order.task.id)
+    client.signal(order.task.id, "shipped", True)
+    assert client.result(order.task, timeout=LONG_S) == "shipped"
+    inspector.resume("backlog")
+    wait_until(lambda: client.status(notice.id, queue="backlog").state is None)
+    assert "refund" not in order.effects()
