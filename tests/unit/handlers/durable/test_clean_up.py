@@ -329,3 +329,67 @@ def test_a_new_step_that_hides_the_clean_up_of_a_retry_is_logged(caplog):
     assert (cancelled(body, attempts.fields), caplog.text) == ((CANCELLED, ["noticed"]), "")
     assert cancelled_after_a_new_step(body) == (CANCELLED, [])
     assert "step 'screen' has no result" in caplog.text
+
+
+def test_a_cancellation_in_the_replay_keeps_the_note_that_the_handler_names_it():
+    def handler(task):
+        if new_steps:
+            step("screen")
+        hold(task)
+
+    new_steps.clear()
+    attempts = Attempts(handler)
+    attempts.one()
+    new_steps.add("before")
+    attempts.stopped_by = "request"
+    attempts.one()
+    outcome, _ = cancelled(handler, attempts.fields)
+    assert "step 'screen' has no result" in outcome.error
+
+
+def test_the_steps_of_a_clean_up_leave_the_note_of_the_sleep_as_it_is():
+    attempts = Attempts(hold)
+    attempts.one()
+    cancelled(hold, attempts.fields)
+    assert kills["refund"][ASLEEP_NOTE] == attempts.fields[ASLEEP_NOTE]
+
+
+def test_the_attempt_after_a_kill_cleans_up_in_place_once_it_has_begun_a_step():
+    def charge():
+        effect("charge")
+        if current_task().attempt == 2:
+            store().stopped_by = "request"
+            raise Interrupted("request")
+
+    def handler(task):
+        try:
+            task.step("charge", charge)
+        except Interrupted:
+            step("refund")
+            raise
+
+    attempts = Attempts(handler)
+    attempts.one()
+    attempts.fields = kills["charge"]
+    attempts.one()
+    assert effects == ["charge", "charge", "refund"]
+
+
+def test_a_failure_in_plain_code_empties_the_note_of_a_step_that_is_still_running():
+    async def handler(task):
+        began = asyncio.Event()
+
+        async def hang():
+            began.set()
+            await asyncio.Event().wait()
+
+        async def plain():
+            await began.wait()
+            raise ConnectionError
+
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(task.step("hang", hang), plain())
+
+    attempts = Attempts(handler)
+    attempts.one()
+    assert attempts.fields[ASLEEP_NOTE] == FORGOTTEN
