@@ -42,6 +42,8 @@ class _Life:
     def store_from_thread(self, name: str, value: bytes) -> None:
         """See `chronosd.handlers.durable.ledger.Store`."""
         self.fields[name] = value
+        if name == Field.STEPS:  # it only sends the notes that precede a step
+            return
         self.stored.append(name.partition(" ")[2] if is_error_field(name) else name.removeprefix(Field.STEP))
         if len(self.stored) == self.kill_after:
             self.stopped_by = "lost"

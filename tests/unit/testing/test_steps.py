@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
@@ -148,3 +149,11 @@ def test_a_step_may_be_cancelled_before_it_begins() -> None:
         return "without it"
 
     assert run(handler) == Succeeded(b'"without it"')
+
+
+def test_a_handler_that_names_the_cancellation_is_interrupted_only_after_its_steps() -> None:
+    async def concurrent(task: Task[Any]) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(*(task.step(name, asyncio.sleep, 0) for name in "ab"))
+
+    assert_idempotent(concurrent)
