@@ -152,8 +152,10 @@ def test_a_step_may_be_cancelled_before_it_begins() -> None:
 
 
 def test_a_handler_that_names_the_cancellation_is_interrupted_only_after_its_steps() -> None:
-    async def concurrent(task: Task[Any]) -> None:
+    def enqueues(task: Task[Any]) -> None:
         with suppress(asyncio.CancelledError):
-            await asyncio.gather(*(task.step(name, asyncio.sleep, 0) for name in "ab"))
+            task.client.enqueue("mail", {"n": 1})
+            task.step("charge", charge, "o1")
 
-    assert_idempotent(concurrent)
+    with pytest.raises(AssertionError, match="interrupted after step 'charge'"):
+        assert_idempotent(enqueues)
