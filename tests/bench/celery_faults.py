@@ -119,8 +119,8 @@ def child_processes(trial):
     """The outcome of a task that uses multiprocessing.Pool."""
     trial.start_worker()
     trial.call("use_processes.apply_async(task_id='parent')")
-    outcome = trial.wait(lambda: trial.outcome("parent"))
-    return f"{outcome['status']}: {outcome['result']}"
+    outcome = trial.watch(30, lambda: trial.outcome("parent"))
+    return f"{outcome['status']}: {outcome['result']}" if outcome else "no result within 30 s"
 
 
 def silent_connection(trial):
