@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from chronosd import Interrupted, RetryIn, current_task
-from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, COMPENSATED_NOTE, FORGOTTEN
-from chronosd.handlers.durable.clean_up import has_clean_up
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, COMPENSATED_NOTE, FORGOTTEN, Wait
+from chronosd.handlers.durable.clean_up import CleanUp, has_clean_up
 from chronosd.handlers.outcome import CANCELLED, Rejected, Succeeded
 from tests.support.rigs.attempts import Attempts
 
@@ -393,3 +393,50 @@ def test_a_failure_in_plain_code_empties_the_note_of_a_step_that_is_still_runnin
     attempts = Attempts(handler)
     attempts.one()
     assert attempts.fields[ASLEEP_NOTE] == FORGOTTEN
+
+
+def test_a_kill_in_the_clean_up_after_the_last_timeout_asks_for_no_second_clean_up():
+    Attempts(refunding).one()
+    assert not has_clean_up(kills["refund"])
+
+
+def test_a_timeout_that_is_retried_does_not_mark_a_step_that_was_about_to_begin():
+    class TimedOutWhileVerifying(Attempts):
+        is_verified = False
+
+        async def store(self, field, value):
+            self.stopped_by = "timeout"
+
+    async def handler(task):
+        task.stored.ledger.suspension.retries_timeout = True
+        with suppress(asyncio.CancelledError):
+            await step("ship")
+
+    attempts = TimedOutWhileVerifying(handler)
+    attempts.one()
+    assert (effects, COMPENSATED_NOTE in attempts.fields) == ([], False)
+
+
+def test_a_step_that_ends_during_the_clean_up_does_not_empty_the_note():
+    clean_up = CleanUp({}, {})
+    assert clean_up.note_running("ship")
+    clean_up.is_cancelled = True
+    assert not clean_up.end_running("ship")
+
+
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_a_step_that_fails_after_the_cancellation_asks_for_a_clean_up_unless_one_has_begun(is_in_place):
+    clean_up = CleanUp({}, {})
+    clean_up.is_in_place = is_in_place
+    clean_up.note_failure_after_stop()
+    assert has_clean_up(clean_up.end()) is not is_in_place
+
+
+def test_a_child_whose_failure_was_caught_is_not_the_wait_that_the_replay_must_reach():
+    clean_up = CleanUp({CANCELLED_NOTE: FORGOTTEN}, {})
+    clean_up.is_named = True
+    clean_up.note_call("quote", is_frozen=False)
+    clean_up.note_call("screen", is_frozen=False)
+    assert clean_up.stops("screen", None)
+    waits = {"step:quote": Wait("child", failed_id="child:0"), "step:approval": Wait()}
+    assert clean_up.early_place(waits) == "screen"
