@@ -80,9 +80,11 @@ NOT_UNIX = NOT_LINUX | {"NOT_UNIX": "1"}
 
 @pytest.fixture(params=["unix", "windows"])
 def elsewhere(request, daemon, proxy):
+    # other packages' plugins know that this is Linux, and may import the names that were removed
+    no_plugins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     if request.param == "unix":
-        return daemon(env=NOT_LINUX)
-    return daemon(env=NOT_UNIX, redis_url=proxy.url)
+        return daemon(env=NOT_LINUX | no_plugins)
+    return daemon(env=NOT_UNIX | no_plugins, redis_url=proxy.url)
 
 
 @pytest.mark.parametrize(
@@ -176,7 +178,7 @@ def test_the_other_commands_work(elsewhere):
 
 def test_clients_and_test_tools_work_and_the_fixtures_with_a_server_need_unix(elsewhere):
     (elsewhere.directory / "test_app.py").write_text(TESTS)
-    words = "-m pytest -q -rN -p no:xdist -p no:hypothesispytest --basetemp tmp test_app.py"
+    words = "-m pytest -q -rN -p chronosd.pytest_plugin --basetemp tmp test_app.py"
     *_, line, summary = manage(elsewhere, *words.split()).stdout.splitlines()
     if "NOT_UNIX" in elsewhere.environment:
         assert summary.startswith("2 passed, 2 errors")
