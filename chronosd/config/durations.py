@@ -184,10 +184,10 @@ def span(seconds: float) -> str:
 
 def format_size(size: int) -> str:
     """Returns a size in the form that `parse_size` reads, in the largest unit without a fraction."""
-    for prefix in "TGMK":
-        unit = _SIZE_UNITS[f"{prefix.lower()}ib"]
+    for name in ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "kB"):
+        unit = _SIZE_UNITS[name.lower()]
         if size and size % unit == 0:
-            return f"{size // unit}{prefix}iB"
+            return f"{size // unit}{name}"
     return f"{size}B"
 
 

@@ -119,7 +119,19 @@ def test_what_is_no_size_is_refused_with_one_sentence(text: object) -> None:
         parse_size(text)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("size", "text"), [(1 << 20, "1MiB"), (1536, "1536B"), (0, "0B"), (3 << 40, "3TiB")])
+@pytest.mark.parametrize(
+    ("size", "text"),
+    [
+        (1 << 20, "1MiB"),
+        (1536, "1536B"),
+        (0, "0B"),
+        (3 << 40, "3TiB"),
+        (200_000_000, "200MB"),
+        (256_000_000, "256MB"),
+        (1000 << 20, "1000MiB"),
+        (50_000, "50kB"),
+    ],
+)
 def test_a_size_is_shown_in_the_largest_unit_that_divides_it(size: int, text: str) -> None:
     assert format_size(size) == text
     assert parse_size(text) == size
