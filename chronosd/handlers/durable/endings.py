@@ -27,6 +27,7 @@ from chronosd.broker.tasks.steps import COMPENSATED_NOTE, FORGOTTEN
 from chronosd.errors import RetryIn, SkipRetry
 from chronosd.handlers.durable.clean_up import is_cancellation
 from chronosd.handlers.durable.ledger import Ledger
+from chronosd.handlers.durable.step_errors import frames_outside_steps
 from chronosd.handlers.outcome import (
     CANCELLED,
     Failed,
@@ -61,8 +62,9 @@ def end(ledger: Ledger, error: BaseException) -> Outcome | None:
         return _end_stopped(ledger, error)
     if ledger.clean_up.is_cancelled and not ledger.clean_up.is_due:
         return _end_clean_up(ledger, error)
-    steps, frames = ledger.errors.failed_steps(error), ledger.errors.frames_around_failures(error)
-    ledger.store_soon(ledger.clean_up.failure_note(steps, frames))
+    if failures := ledger.errors.failures_behind(error):
+        steps, frames = ledger.errors.steps_of(failures), frames_outside_steps([error, *failures])
+        ledger.store_soon(ledger.clean_up.failure_note(steps, frames))
     return _end_failed(ledger, error)
 
 

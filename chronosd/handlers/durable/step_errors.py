@@ -17,7 +17,7 @@ import threading
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import takewhile
@@ -346,16 +346,10 @@ class StepErrors:
         causes = _linked(error, lambda cause: is_cancellation(cause) or bool(self._failures(cause)))
         return [cause for cause in causes if self._failures(cause)] if self._raised else []
 
-    def failed_steps(self, error: BaseException) -> set[str]:
-        """The names of the calls that have raised `failures_behind`."""
-        origins = (raised for cause in self.failures_behind(error) for raised in self._failures(cause))
+    def steps_of(self, failures: Iterable[BaseException]) -> set[str]:
+        """The names of the calls that have raised these results of `failures_behind`."""
+        origins = (raised for failure in failures for raised in self._failures(failure))
         return {raised.field.partition(" ")[2] for raised in origins}
-
-    def frames_around_failures(self, error: BaseException) -> Iterator[FrameType]:
-        """The frames that `failures_behind` and ``error`` have passed outside steps; none without those."""
-        failures = self.failures_behind(error)
-        for passed in (error, *failures) if failures else ():
-            yield from takewhile(_is_outside_steps, (frame for frame, _ in walk_tb(passed.__traceback__)))
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
         """Whether the result of `forget` for this error includes an error that the handler has acted on."""
@@ -464,6 +458,12 @@ def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool
             waiting.append(current.__context__ if current.__cause__ is None else current.__cause__)
             waiting += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
             waiting += [held for held in current.args if isinstance(held, BaseException)]
+
+
+def frames_outside_steps(errors: Iterable[BaseException]) -> Iterator[FrameType]:
+    """The frames that these errors have passed outside the functions of steps."""
+    for error in errors:
+        yield from takewhile(_is_outside_steps, (frame for frame, _ in walk_tb(error.__traceback__)))
 
 
 def _is_outside_steps(frame: FrameType) -> bool:
