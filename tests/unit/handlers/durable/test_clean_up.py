@@ -8,8 +8,10 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from chronosd import Interrupted, RetryIn, current_task
+from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, COMPENSATED_NOTE, FORGOTTEN, Wait
 from chronosd.handlers.durable.clean_up import CleanUp, has_clean_up
+from chronosd.handlers.durable.waits import Waiting
 from chronosd.handlers.outcome import CANCELLED, Rejected, Succeeded
 from tests.support.rigs.attempts import Attempts
 
@@ -113,6 +115,32 @@ def test_the_note_stays_until_the_last_of_concurrent_steps_has_ended():
 
     assert Attempts(handler).one() == Succeeded()
     assert (has_clean_up(kills["slow"]), has_clean_up(kills["plain"])) == (True, False)
+
+
+def test_a_wait_that_ends_the_replay_keeps_the_note_of_a_step_that_is_beginning():
+    class SlowToStoreNotes(Attempts):
+        async def store(self, field, value):
+            self.fields[field] = value
+            if field == Field.STEPS:
+                await has_waited.wait()
+
+    def look(_):
+        yield from ()
+        return b"null"
+
+    async def wait(task):
+        await task.stored.waits.wait("approval", "run", Waiting(look, bytes))
+        has_waited.set()
+
+    async def handler(task):
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(step("charge"), wait(task))
+
+    Attempts(async_order).one()
+    attempts, has_waited = SlowToStoreNotes(handler), asyncio.Event()
+    attempts.fields = kills.pop("charge")
+    assert attempts.one() == Succeeded()
+    assert has_clean_up(kills["charge"])
 
 
 def test_a_step_in_a_branch_is_noted_if_only_the_handler_names_the_cancellation():
