@@ -144,8 +144,6 @@ def test_a_reader_deploys_the_project_and_reloads_it(reader, tmp_path):
     handlers = reader.read("Write a task", "python") + reader.read("Add a schedule", "python")
     install, reload = reader.read("Deploy it")
     with reader.site(), Machine(tmp_path / "systemd") as server:
-        for name, value in server.environ.items():
-            server.run("systemctl", "set-environment", f"{name}={value}")
         (reader.directory / "site/menu.html").write_text("Soup")
         server.run("chronosd", "init", "/root/pagewatch")
         (server.root / "root/pagewatch/tasks.py").write_text("\n".join(handlers))

@@ -76,9 +76,7 @@ def host(tmp_path) -> Iterator[Machine]:
     """A host without chronosd."""
     with Machine(tmp_path / "systemd", is_installed=False) as one:
         OF_THE_SESSION.add(one.pid)
-        for name, value in one.environ.items():
-            one.run("systemctl", "set-environment", f"{name}={value}")
-        one.run("sh", "-ec", "useradd --system shop; id www-data || useradd --system www-data")
+        one.run("useradd", "--system", "shop")
         yield one
         OF_THE_SESSION.discard(one.pid)
 

@@ -26,9 +26,6 @@ def host(tmp_path) -> Iterator[Machine]:
     """A systemd of this test's own, on which the section "Install" has been followed."""
     with Machine(tmp_path / "systemd") as one:
         OF_THE_SESSION.add(one.pid)
-        for name, value in one.environ.items():
-            one.run("systemctl", "set-environment", f"{name}={value}")
-        one.run("sh", "-c", "id www-data || useradd --system www-data")
         yield one
         OF_THE_SESSION.discard(one.pid)
 

@@ -48,7 +48,8 @@ class NoSystemd(Exception):
 class Machine:
     """The private systemd. ``root`` is how its files are reached from outside: no absolute links there.
 
-    Without *is_installed*, it has nothing of chronosd: no environment, units or user.
+    It has a web server's user, ``www-data``. Without *is_installed*, it has nothing of chronosd: no
+    environment, units or user.
     """
 
     def __init__(self, work: Path, *, is_installed: bool = True) -> None:
@@ -118,6 +119,9 @@ class Machine:
             raise NoSystemd(f"the private systemd is {state}:\n{self.run('journalctl', '-n', '50').stdout}")
         (self.root / "usr/local/bin/sudo").write_text(_SUDO)
         (self.root / "usr/local/bin/sudo").chmod(0o755)
+        for name, value in self.environ.items():
+            self.run("systemctl", "set-environment", f"{name}={value}")
+        self.run("sh", "-c", "id www-data || useradd --system www-data")
         if self._is_installed:
             self._install()
         return self
