@@ -34,6 +34,7 @@ def warned(tmp_path, monkeypatch, own_application):
         ("recycle: {max_memory: %s}", "512", "536870912", "512 bytes is too low"),
         ("max_payload: %s", "100MiB", "47MiB", "max_payload: capped at 47MiB"),
         ("max_payload: %s", "64", "64B", "64 means bytes"),
+        ("max_payload: %s", "1000", "1000B", "as in 1000KiB or 1000B"),
         (CRON, "*/90 * * * *", "*/60 */24 * * *", "*/90 matches only minute 0,"),
         (CRON, "*/45 * * * *", "*/30 * * * *", "only minute 0,45,"),
         (CRON, "0 */36 * * *", "@daily", "only hour 0,"),
