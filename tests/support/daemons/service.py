@@ -38,8 +38,7 @@ class Service:
         self._drop_ins = machine.root / f"etc/systemd/system/{unit}.service.d"
         self._made_at = time.time()
         self.write_config()
-        variables = machine.environ | {VARIABLE: f"/var/lib/{self.name}/ledger"}
-        self.drop_in("tests", *(f"Environment={name}={value}" for name, value in variables.items()))
+        self.drop_in("tests", f"Environment={VARIABLE}=/var/lib/{self.name}/ledger")
 
     def write_config(self, **keys: Any) -> None:
         """Writes the file that the unit names: a small set of defaults with *keys* over them."""
