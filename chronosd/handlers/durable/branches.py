@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextvars import Context
 from functools import cached_property
 from itertools import pairwise
-from types import FrameType, FunctionType, MethodType
+from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
 from typing import Any, TypeAlias
 
 from chronosd.handlers.frames import is_of_handlers
@@ -321,7 +321,7 @@ def _is_of_asyncio(frame: FrameType) -> bool:
 
 
 def frames_of(branch: Branch) -> Iterator[FrameType]:
-    """The frames of a suspended branch, from the outermost."""
+    """The frames of a suspended branch, from the outermost. A running branch has only that one."""
     return (frame for frame, _ in _frames_with_owners(branch))
 
 
@@ -338,11 +338,24 @@ def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
             awaitable = None if asyncio.isfuture(awaitable) else next(inner, None)
             continue
         yield frame, awaitable
-        awaitable = getattr(awaitable, "cr_await", None) or getattr(
-            awaitable, "ag_await", getattr(awaitable, "gi_yieldfrom", None)
-        )
+        awaitable = _awaited_in(frame, awaitable)
         if awaitable is None and frame.f_code.co_name == "stepped":  # chronosd.worker.execution.stepping
             awaitable = frame.f_locals.get("coroutine")
+
+
+def _awaited_in(frame: FrameType, owner: Any) -> Any:
+    """What the coroutine or generator of a frame awaits; None while it runs.
+
+    Before Python 3.13, a running one can answer with a stray pointer, which crashes the process. No call
+    may return between the check and the read, because another thread could resume the owner there.
+    """
+    if isinstance(owner, AsyncGeneratorType):  # its `ag_running` is also true while it awaits
+        return None if frame.f_back else owner.ag_await
+    if hasattr(owner, "cr_running"):
+        return None if owner.cr_running else getattr(owner, "cr_await", None)
+    if hasattr(owner, "gi_running"):
+        return None if owner.gi_running else getattr(owner, "gi_yieldfrom", None)
+    return getattr(owner, "ag_await", None)  # a compiled async generator
 
 
 def _is_resumable(value: object) -> bool:

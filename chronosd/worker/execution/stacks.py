@@ -10,8 +10,8 @@ import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from types import FrameType
-from typing import Any
 
+from chronosd.handlers.durable.branches import frames_of
 from chronosd.worker.execution.run import Run
 from chronosd.worker.execution.stepping import stepped
 
@@ -27,7 +27,7 @@ def stacks(runs: Iterable[Run], entries: Collection[tuple[str, str]]) -> str:
     for run in runs:
         if run.aio is None or (entries and (run.message.queue, run.entry.decode()) not in entries):
             continue
-        frames = list(_frames(run.aio.get_coro()))[:_MAX_FRAMES]
+        frames = [frame for frame in frames_of(run.aio) if frame.f_code is not stepped.__code__][:_MAX_FRAMES]
         parts.append(_part(f"Task {run.message.id} of kind {run.message.kind}, waiting", frames[::-1]))
         if len(parts) >= _MAX_PARTS:
             break
@@ -50,17 +50,3 @@ def _threads() -> Iterator[str]:
 def _part(title: str, frames: Iterable[FrameType]) -> str:
     lines = [f'  File "{f.f_code.co_filename}", line {f.f_lineno} in {f.f_code.co_name}' for f in frames]
     return "\n".join([f"{title} (most recent call first):", *lines]) + "\n\n"
-
-
-def _frames(awaited: Any) -> Iterator[FrameType]:
-    """From the outermost coroutine to the one that waits, as far as each tells what it awaits."""
-    while awaited is not None:
-        if getattr(awaited, "gi_code", None) is stepped.__code__:
-            awaited = awaited.gi_frame.f_locals["coroutine"]
-        for frame, following in (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom")):
-            if getattr(awaited, frame, None) is not None:
-                yield getattr(awaited, frame)
-                awaited = getattr(awaited, following)
-                break
-        else:  # a future, or an async generator, which tells no more
-            return

@@ -1,0 +1,93 @@
+"""The frames of an attempt's branches."""
+
+from __future__ import annotations
+
+import asyncio
+import types
+
+import pytest
+
+from chronosd.handlers.durable.branches import frames_of
+
+READS = 2000
+"""Before Python 3.13, reading a running coroutine crashes only at some values of its call's counter."""
+
+
+def names(branch=None):
+    return tuple(frame.f_code.co_name for frame in frames_of(branch or asyncio.current_task()))
+
+
+class Reader:
+    """Python cannot specialize a call of this object, so the call's counter passes through all its values."""
+
+    def __call__(self):
+        return names()
+
+
+async def coroutine():
+    read, found = Reader(), set()
+    for _ in range(READS):
+        found.add(read())
+    return found
+
+
+async def async_generator():
+    read, found = Reader(), set()
+    for _ in range(READS):
+        found.add(read())
+    yield found
+
+
+@pytest.mark.parametrize(
+    ("name", "start"), [("coroutine", coroutine), ("async_generator", lambda: anext(async_generator()))]
+)
+def test_a_branch_that_reads_its_own_frames_gets_the_outermost_and_does_not_crash(name, start):
+    async def main():
+        return await asyncio.create_task(start())
+
+    assert asyncio.run(main()) == {(name,)}
+
+
+def test_a_branch_that_reads_its_own_frames_while_it_is_cancelled_does_not_crash():
+    """An exception that is thrown into a task passes its outer coroutines without resuming them."""
+
+    @types.coroutine
+    def inner():
+        read, found = Reader(), set()
+        try:
+            yield
+        except asyncio.CancelledError:
+            for _ in range(READS):
+                found.add(read())
+        return found
+
+    async def outer():
+        asyncio.current_task().cancel()
+        return await inner()
+
+    assert asyncio.run(outer()) == {("outer",)}
+
+
+def test_a_suspended_branch_has_the_frames_of_coroutines_and_both_sorts_of_generators():
+    @types.coroutine
+    def innermost(future):
+        yield from future
+
+    async def items(future):
+        yield await innermost(future)
+
+    async def outermost(future):
+        async for _ in items(future):
+            pass
+
+    async def main():
+        future = asyncio.get_running_loop().create_future()
+        branch = asyncio.create_task(outermost(future))
+        unstarted = names(branch)
+        await asyncio.sleep(0)
+        suspended = names(branch)
+        future.set_result(None)
+        await branch
+        return unstarted, suspended
+
+    assert asyncio.run(main()) == (("outermost",), ("outermost", "items", "innermost"))
