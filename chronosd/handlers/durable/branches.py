@@ -205,7 +205,7 @@ def errors_in(branch: Branch) -> list[BaseException]:
 def gather_of(branch: Branch) -> object | None:
     """For a branch that consists of a single call: identifies the only ``gather`` that gets its result."""
     callbacks = getattr(branch, "_callbacks", None) or []
-    frame = getattr(branch.get_coro(), "cr_frame", None)
+    frame = getattr(_coroutine(branch), "cr_frame", None)
     if len(callbacks) != 1 or frame is None or not is_of_handlers(frame):
         return None
     callback: object = callbacks[0][0]
@@ -214,7 +214,12 @@ def gather_of(branch: Branch) -> object | None:
 
 def position(branch: Branch) -> str:
     """The name of a branch's coroutine, for the log."""
-    return str(getattr(branch.get_coro(), "__qualname__", branch.get_name()))
+    return str(getattr(_coroutine(branch), "__qualname__", branch.get_name()))
+
+
+def _coroutine(branch: Branch) -> Any:
+    """None once a branch has ended: early releases of Python 3.12 crash if it has ended eagerly."""
+    return None if branch.done() else branch.get_coro()
 
 
 def _awaited(branch: Branch) -> asyncio.Future[Any] | None:
@@ -327,7 +332,7 @@ def frames_of(branch: Branch) -> Iterator[FrameType]:
 
 def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
     """The frames of a suspended branch, each with its coroutine or generator."""
-    awaitable: Any = branch.get_coro()
+    awaitable = _coroutine(branch)
     for _ in range(_MAX_FRAMES):
         if awaitable is None:
             return

@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from chronosd.handlers.durable.branches import frames_of
+from chronosd.handlers.durable.branches import frames_of, gather_of, position
 
 READS = 2000
 """Before Python 3.13, reading a running coroutine crashes only at some values of its call's counter."""
@@ -20,8 +20,8 @@ def names(branch=None):
 class Reader:
     """Python cannot specialize a call of this object, so the call's counter passes through all its values."""
 
-    def __call__(self):
-        return names()
+    def __call__(self, branch=None):
+        return names(branch)
 
 
 async def coroutine():
@@ -66,6 +66,33 @@ def test_a_branch_that_reads_its_own_frames_while_it_is_cancelled_does_not_crash
         return await inner()
 
     assert asyncio.run(outer()) == {("outer",)}
+
+
+def test_a_running_generator_that_reads_its_own_frames_does_not_crash():
+    """Only Python 3.11 runs a generator as a task, so a plain object stands in for the task."""
+
+    def generator():
+        read, found = Reader(), set()
+        for _ in range(READS):
+            found.add(read(branch))
+        yield found
+
+    running = generator()
+    branch = types.SimpleNamespace(get_coro=lambda: running, done=lambda: False)
+    assert next(running) == {("generator",)}
+
+
+def test_a_branch_that_has_ended_eagerly_has_no_frames_and_does_not_crash():
+    async def nothing():
+        pass
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+        branch = asyncio.create_task(nothing(), name="ended")
+        await branch
+        return names(branch), gather_of(branch), position(branch)
+
+    assert asyncio.run(main()) == ((), None, "ended")
 
 
 def test_a_suspended_branch_has_the_frames_of_coroutines_and_both_sorts_of_generators():
