@@ -218,7 +218,7 @@ def position(branch: Branch) -> str:
 
 
 def _coroutine(branch: Branch) -> Any:
-    """None once a branch has ended: early releases of Python 3.12 crash if it has ended eagerly."""
+    """None for a finished branch: on Python 3.12.1, ``get_coro`` crashes if the task finished eagerly."""
     return None if branch.done() else branch.get_coro()
 
 
@@ -326,7 +326,7 @@ def _is_of_asyncio(frame: FrameType) -> bool:
 
 
 def frames_of(branch: Branch) -> Iterator[FrameType]:
-    """The frames of a suspended branch, from the outermost. A running branch has only that one."""
+    """The frames of a suspended branch, outermost first. A running branch gives only its outermost frame."""
     return (frame for frame, _ in _frames_with_owners(branch))
 
 
@@ -349,10 +349,11 @@ def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
 
 
 def _awaited_in(frame: FrameType, owner: Any) -> Any:
-    """What the coroutine or generator of a frame awaits; None while it runs.
+    """The object that a frame's coroutine or generator awaits; None while the frame is running.
 
-    Before Python 3.13, a running one can answer with a stray pointer, which crashes the process. No call
-    may return between the check and the read, because another thread could resume the owner there.
+    Before Python 3.13, reading ``cr_await``, ``gi_yieldfrom`` or ``ag_await`` of a running frame's owner can
+    cause a segmentation fault. Do not add a call between the check and the read: Python can switch threads
+    after a call, and another thread could then resume the frame.
     """
     if isinstance(owner, AsyncGeneratorType):  # its `ag_running` is also true while it awaits
         return None if frame.f_back else owner.ag_await
