@@ -78,7 +78,7 @@ class Children:
         wait = wait._replace(failed_id=failed_id, error=error)
         failure = self._failure(name, wait)
         # If the handler catches it, every attempt takes that path.
-        yield from self._steps.store_wait(name, wait)
+        yield from self._steps.store_failure(name, wait)
         raise failure
 
     def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:

@@ -274,8 +274,6 @@ class Waits:
             except Sleep as wanted:
                 sleep = wanted
             except SubtaskFailed:
-                for field, raw in ({} if turn.number else ledger.turn_fields(turn)).items():
-                    await drive_async(self._storing(field, raw))
                 await ledger.order.wait(turn, has_failed=True)
                 raise
             else:
@@ -334,6 +332,13 @@ class Waits:
         self._ledger.count(name, raw)
         yield from self._storing(Field.STEP + name, raw)
         self._ledger.waits[Field.STEP + name] = wait
+
+    def store_failure(self, name: str, wait: Wait) -> Calls[None]:
+        """Stores the failure of a child together with its turn, so that a crash cannot separate them."""
+        ledger = self._ledger
+        if ledger.is_async():
+            ledger.store_soon(ledger.turn_fields(ledger.order.unfinished(wait.race or name)))
+        yield from self.store_wait(name, wait)
 
     def _storing(self, field: str, raw: bytes) -> Calls[None]:
         if (store := self._ledger.store) is not None:
