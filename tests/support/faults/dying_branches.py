@@ -38,7 +38,7 @@ async def work(fails: bool) -> None:
 
 @handler("dying:branches")
 async def branches(last_write: int) -> list[str]:
-    """Has a branch for each sort of outcome. The steps come last, but usually end first."""
+    """Returns the order in which its branches have ended. The steps begin last, but usually end first."""
     task, ended = current_task(), []
 
     async def note(name, call) -> None:
