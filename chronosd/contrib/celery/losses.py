@@ -12,15 +12,13 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 from celery import states
 from celery.backends.base import DisabledBackend
-from celery.backends.redis import RedisBackend
-from celery.canvas import Signature, maybe_signature
 from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker import request as request_module
 from celery.worker.request import Request
 
 from chronosd.broker.tasks.adapted import Stop
 from chronosd.client.client import Client
-from chronosd.contrib.celery.messages import task_ids
+from chronosd.contrib.celery import chords
 from chronosd.errors import RetryIn
 from chronosd.worker.execution.error_reports import is_logged
 from chronosd.worker.execution.run import Run
@@ -117,7 +115,7 @@ def _had_succeeded(request: Request, client: Client) -> bool:
         raise RetryIn(_BACKEND_PAUSE_S, f"cannot report the loss of its worker: {error!r}") from error
     if stored.get("status") != states.SUCCESS:
         return False
-    _complete_chord(request, stored["result"], client)
+    chords.complete(request, stored["result"], client)
     return True
 
 
@@ -134,24 +132,3 @@ def _stored_result(request: Request) -> dict[str, Any]:
     return (
         {} if isinstance(backend, DisabledBackend) else dict(backend.get_task_meta(request.id, cache=False))
     )
-
-
-def _complete_chord(request: Request, result: Any, client: Client) -> None:
-    """The worker may have died between storing a member's result and counting it.
-
-    Counting it again is safe only if the backend keeps members in a set, and the callback is not sent yet.
-    """
-    backend = request.task.backend
-    if not (request.chord and isinstance(backend, RedisBackend) and backend._chord_zset):
-        return
-    if _is_unsent(maybe_signature(request.chord, app=request.app), client):
-        backend.on_chord_part_return(request._context, states.SUCCESS, result)
-
-
-def _is_unsent(callback: Signature, client: Client) -> bool:
-    """False if that cannot be told, as for a chain, or a task without a result."""
-    task = callback.app.tasks.get(callback.task)
-    if callback.subtask_type or task is None or callback.options.get("ignore_result", task.ignore_result):
-        return False
-    is_queued = any(client.status(task_id).state is not None for task_id in task_ids(callback.id))
-    return not is_queued and task.backend.get_state(callback.id) == states.PENDING

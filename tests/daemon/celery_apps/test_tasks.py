@@ -249,6 +249,44 @@ def test_a_kill_after_the_result_is_stored_keeps_it_and_ends_the_chord_once(proj
     assert one.notes("task_failure", member) == []
 
 
+DIES_SENDING = """
+    from celery.canvas import Signature
+
+    app.conf.update(result_chord_join_timeout={join_timeout_s}, broker_connection_timeout=0.5)
+
+    def dying(self, *args, usual=Signature.delay, **kwargs):
+        if ledger.entries("died"):
+            return usual(self, *args, **kwargs)
+        if {has_sent}:
+            usual(self, *args, **kwargs)
+        note("died")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    Signature.delay = dying
+"""
+
+
+@pytest.mark.parametrize(
+    ("member", "callback", "has_sent"),
+    [
+        ("early", "record.si('callback')", False),
+        ("late", "record.si('callback')", False),
+        ("late", "record.si('callback') | add.si(1, 1)", False),
+        ("early", "record.si('callback')", True),
+    ],
+)
+def test_a_kill_while_a_chord_sends_its_callback_runs_it_once(project, tasks, member, callback, has_sent):
+    # Celery's claim on the callback lasts twice this timeout; nothing needs to wait for it once that is sent
+    more = DIES_SENDING.format(join_timeout_s=3600 if has_sent else 1, has_sent=has_sent)
+    one = project(more=more, workers=1, retry={"base": "10ms"}).start()
+    state = one.script(f"found = outcome(chord([{member}.s(0)], {callback}).apply_async())[0]")
+    assert state == "SUCCESS"
+    wait_gone(tasks, one.ledger.entries("start")[0].id)
+    assert one.stop() == 0
+    assert len(one.ledger.entries("died")) == 1
+    assert [entry.note for entry in one.ledger.entries("start")].count("callback") == 1
+
+
 def test_a_failure_stays_final_when_the_platform_terminates_every_process(project, inspector):
     more = """
         import subprocess

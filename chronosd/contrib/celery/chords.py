@@ -1,0 +1,57 @@
+"""Finishes a chord in Celery's Redis backend after the worker of one of its members has died."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import states
+from celery.backends.redis import RedisBackend
+from celery.canvas import maybe_signature
+from celery.worker.request import Request
+
+from chronosd.client.client import Client
+from chronosd.contrib.celery.messages import task_ids
+from chronosd.errors import RetryIn
+
+
+def wait_for_claim(request: Request, client: Client) -> None:
+    """Raises RetryIn while the claim of a dead worker would keep this member from sending the callback.
+
+    In Celery 5.7, the last member claims the callback for some seconds before it sends it. An attempt that
+    finds the claim sends nothing, and no other member is left to do so.
+    """
+    backend = request.task.backend
+    if not (request.chord and request.group and isinstance(backend, RedisBackend)):
+        return
+    try:
+        key = backend.get_key_for_group(request.group, ".c")
+        if backend.client.get(key) in (None, b"done", "done") or _is_sent(request, client):
+            return
+        left_ms = backend.client.pttl(key)
+    except Exception:  # the attempt itself deals with a backend that cannot be read
+        return
+    if left_ms >= 0:
+        reason = "not started: its chord is still claimed by the worker that was lost"
+        raise RetryIn((left_ms + 1) / 1000, reason, charge=False)
+
+
+def complete(request: Request, result: Any, client: Client) -> None:
+    """The worker may have died between storing a member's result and counting it.
+
+    Counting it again is safe only if the backend keeps members in a set, and the callback is not sent yet.
+    """
+    backend = request.task.backend
+    if not (request.chord and isinstance(backend, RedisBackend) and backend._chord_zset):
+        return
+    if _is_sent(request, client) is False:
+        backend.on_chord_part_return(request._context, states.SUCCESS, result)
+
+
+def _is_sent(request: Request, client: Client) -> bool | None:
+    """Whether the chord's callback was sent; None if unknown, as for a chain, or a task without a result."""
+    callback = maybe_signature(request.chord, app=request.app)
+    task = callback.app.tasks.get(callback.task)
+    if callback.subtask_type or task is None or callback.options.get("ignore_result", task.ignore_result):
+        return None
+    is_queued = any(client.status(task_id).state is not None for task_id in task_ids(callback.id))
+    return is_queued or task.backend.get_state(callback.id) != states.PENDING
