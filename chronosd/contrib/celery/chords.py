@@ -9,30 +9,34 @@ from celery.backends.redis import RedisBackend
 from celery.canvas import maybe_signature
 from celery.worker.request import Request
 
+from chronosd import log
 from chronosd.client.client import Client
 from chronosd.contrib.celery.messages import task_ids
-from chronosd.errors import RetryIn
+
+_log = log.get_logger("chronosd.worker")
 
 
-def wait_for_claim(request: Request, client: Client) -> None:
-    """Raises RetryIn while the claim of a dead worker would keep this member from sending the callback.
+def seconds_to_wait(request: Request, client: Client) -> float:
+    """For how long the claim of a dead worker would keep this member from sending an unsent callback.
 
     In Celery 5.7, the last member claims the callback for some seconds before it sends it. An attempt that
-    finds the claim sends nothing, and no other member is left to do so.
+    finds the claim sends nothing, and no other member is left to do so. If the callback may have been sent,
+    the member must not wait, because it would then send it again.
     """
     backend = request.task.backend
     if not (request.chord and request.group and isinstance(backend, RedisBackend)):
-        return
+        return 0.0
     try:
         key = backend.get_key_for_group(request.group, ".c")
-        if backend.client.get(key) in (None, b"done", "done") or _is_sent(request, client):
-            return
-        left_ms = backend.client.pttl(key)
+        left_ms: int = backend.client.pttl(key)
+        if left_ms < 0 or backend.client.get(key) in (b"done", "done"):
+            return 0.0
+        is_sent = _is_sent(request, client)
     except Exception:  # the attempt itself deals with a backend that cannot be read
-        return
-    if left_ms >= 0:
-        reason = "not started: its chord is still claimed by the worker that was lost"
-        raise RetryIn((left_ms + 1) / 1000, reason, charge=False)
+        return 0.0
+    if is_sent is None:
+        _log.error("a chord's callback may be lost: its worker died while sending it", chord=request.group)
+    return (left_ms + 1) / 1000 if is_sent is False else 0.0
 
 
 def complete(request: Request, result: Any, client: Client) -> None:

@@ -250,8 +250,10 @@ def test_a_kill_after_the_result_is_stored_keeps_it_and_ends_the_chord_once(proj
 
 
 DIES_SENDING = """
+    import logging
     from celery.canvas import Signature
 
+    logging.getLogger("chronosd.errors").addFilter(lambda record: note("reported"))
     app.conf.update(result_chord_join_timeout={join_timeout_s}, broker_connection_timeout=0.5)
 
     def dying(self, *args, usual=Signature.delay, **kwargs):
@@ -263,28 +265,49 @@ DIES_SENDING = """
         os.kill(os.getpid(), signal.SIGKILL)
 
     Signature.delay = dying
+
+    @app.task(ignore_result=True)
+    def quiet():
+        pass
 """
 
 
-@pytest.mark.parametrize(
-    ("member", "callback", "has_sent"),
-    [
-        ("early", "record.si('callback')", False),
-        ("late", "record.si('callback')", False),
-        ("late", "record.si('callback') | add.si(1, 1)", False),
-        ("early", "record.si('callback')", True),
-    ],
-)
-def test_a_kill_while_a_chord_sends_its_callback_runs_it_once(project, tasks, member, callback, has_sent):
-    # Celery's claim on the callback lasts twice this timeout; nothing needs to wait for it once that is sent
+def dying_in_chord(project, *, has_sent):
+    """Celery's claim lasts 5 s, or else two hours: nothing may wait for it once the callback is sent."""
     more = DIES_SENDING.format(join_timeout_s=3600 if has_sent else 1, has_sent=has_sent)
-    one = project(more=more, workers=1, retry={"base": "10ms"}).start()
-    state = one.script(f"found = outcome(chord([{member}.s(0)], {callback}).apply_async())[0]")
-    assert state == "SUCCESS"
-    wait_gone(tasks, one.ledger.entries("start")[0].id)
+    return project(more=more, workers=1, retry={"base": "10ms"}).start()
+
+
+def callbacks_run(one, inspector):
+    wait_gone(inspector, one.ledger.entries("start")[0].id)
     assert one.stop() == 0
     assert len(one.ledger.entries("died")) == 1
-    assert [entry.note for entry in one.ledger.entries("start")].count("callback") == 1
+    return [entry.note for entry in one.ledger.entries("start")].count("callback")
+
+
+@pytest.mark.parametrize(("member", "has_sent"), [("early", False), ("late", False), ("early", True)])
+def test_a_kill_while_a_chord_sends_its_callback_runs_it_once(project, inspector, member, has_sent):
+    one = dying_in_chord(project, has_sent=has_sent)
+    ended = one.script(f"found = outcome(chord([{member}.s(0)])(record.si('callback')))")
+    assert (ended, callbacks_run(one, inspector)) == (["SUCCESS", None], 1)
+    assert len(one.ledger.entries("reported")) == (member == "late")
+
+
+def test_a_member_that_waits_for_its_chord_keeps_the_cause_of_death(project, inspector):
+    one = dying_in_chord(project, has_sent=False)
+    one.script("chord([quiet.s().set(task_id='member')])(record.si('callback'))")
+    assert "SIGKILL" in archived(inspector, "member").message.last_err
+
+
+def test_a_chord_does_not_repeat_a_callback_that_it_may_have_sent(project, inspector):
+    one = dying_in_chord(project, has_sent=True)
+    has_claims = one.script("""
+        outcome(chord([early.s(0)], record.si("callback") | add.si(1, 1)).apply_async())
+        found = hasattr(app.backend, "_chord_claim_extend_script")
+    """)
+    assert callbacks_run(one, inspector) == 1
+    errors = one.log_records("a chord's callback may be lost: its worker died while sending it")
+    assert len(errors) == has_claims
 
 
 def test_a_failure_stays_final_when_the_platform_terminates_every_process(project, inspector):
