@@ -42,13 +42,18 @@ def seconds_to_wait(request: Request, client: Client) -> float:
 def complete(request: Request, result: Any, client: Client) -> None:
     """The worker may have died between storing a member's result and counting it.
 
-    Counting it again is safe only if the backend keeps members in a set, and the callback is not sent yet.
+    Counting it again is safe only if the backend ignores a repetition, and the callback is not sent yet.
     """
     backend = request.task.backend
-    if not (request.chord and isinstance(backend, RedisBackend) and backend._chord_zset):
+    if not (request.chord and isinstance(backend, RedisBackend) and _counts_once(backend)):
         return
     if _is_sent(request, client) is False:
         backend.on_chord_part_return(request._context, states.SUCCESS, result)
+
+
+def _counts_once(backend: RedisBackend) -> bool:
+    """An ordered chord keeps its members in a set. Since Celery 5.7, a script does that for every chord."""
+    return bool(backend._chord_zset) or hasattr(backend, "_chord_part_return_script")
 
 
 def _is_sent(request: Request, client: Client) -> bool | None:

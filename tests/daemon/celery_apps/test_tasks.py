@@ -223,20 +223,25 @@ def test_a_task_that_outlasts_its_time_limit_is_killed_and_reported(running):
     assert running.script("found = outcome(unstoppable.delay())") == ["FAILURE", "TimeLimitExceeded"]
 
 
+DIES_AFTER = """
+    from celery.backends.redis import RedisBackend
+
+    def dying(self, *args, usual=RedisBackend.{method}, **kwargs):
+        usual(self, *args, **kwargs)
+        if not ledger.entries("died"):
+            note("died")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    RedisBackend.{method} = dying
+"""
+UNORDERED = """
+    app.conf.result_backend_transport_options = {"result_chord_ordered": False}
+"""
+
+
 @pytest.mark.parametrize("method", ["store_result", "on_chord_part_return"])
 def test_a_kill_after_the_result_is_stored_keeps_it_and_ends_the_chord_once(project, method):
-    more = f"""
-        from celery.backends.redis import RedisBackend
-
-        def dying(self, *args, usual=RedisBackend.{method}, **kwargs):
-            usual(self, *args, **kwargs)
-            if not ledger.entries("died"):
-                note("died")
-                os.kill(os.getpid(), signal.SIGKILL)
-
-        RedisBackend.{method} = dying
-    """
-    one = project(more=more, workers=1).start()
+    one = project(more=DIES_AFTER.format(method=method), workers=1).start()
     member, ended = one.script("""
         result = chord([early.s(0)])(record.si("callback"))
         outcome(result)
@@ -247,6 +252,18 @@ def test_a_kill_after_the_result_is_stored_keeps_it_and_ends_the_chord_once(proj
     assert one.stop() == 0
     assert [entry.note for entry in one.ledger.entries("start")] == ["early", "callback"]
     assert one.notes("task_failure", member) == []
+
+
+def test_an_unordered_chord_counts_a_killed_member_once(project, inspector):
+    one = project(more=UNORDERED + DIES_AFTER.format(method="on_chord_part_return"), workers=1).start()
+    one.script("""
+        members = [add.s(1, 1).set(task_id="killed"), add.s(2, 2).set(task_id="last", countdown=3600)]
+        chord(members)(total.s().set(task_id="callback"))
+    """)
+    wait_gone(inspector, "killed")
+    assert one.run_command("task", "run", "celery", "last").returncode == 0
+    assert one.script("found = outcome(app.AsyncResult('callback'))") == ["SUCCESS", 6]
+    assert len(one.ledger.entries("died")) == 1
 
 
 DIES_SENDING = """
@@ -272,9 +289,9 @@ DIES_SENDING = """
 """
 
 
-def dying_in_chord(project, *, has_sent):
+def dying_in_chord(project, *, has_sent, more=""):
     """Celery's claim lasts 5 s, or else two hours: nothing may wait for it once the callback is sent."""
-    more = DIES_SENDING.format(join_timeout_s=3600 if has_sent else 1, has_sent=has_sent)
+    more += DIES_SENDING.format(join_timeout_s=3600 if has_sent else 1, has_sent=has_sent)
     return project(more=more, workers=1, retry={"base": "10ms"}).start()
 
 
@@ -291,6 +308,19 @@ def test_a_kill_while_a_chord_sends_its_callback_runs_it_once(project, inspector
     ended = one.script(f"found = outcome(chord([{member}.s(0)])(record.si('callback')))")
     assert (ended, callbacks_run(one, inspector)) == (["SUCCESS", None], 1)
     assert len(one.ledger.entries("reported")) == (member == "late")
+
+
+def test_a_kill_while_an_unordered_chord_sends_its_callback(project, inspector):
+    """Before 5.7, Celery would count the member twice, so the callback stays unsent."""
+    one = dying_in_chord(project, has_sent=False, more=UNORDERED)
+    has_claims = one.script("""
+        result = chord([early.s(0)])(record.si("callback"))
+        if found := hasattr(app.backend, "_chord_claim_extend_script"):
+            outcome(result)
+        else:
+            outcome(result.parent.results[0])
+    """)
+    assert callbacks_run(one, inspector) == has_claims
 
 
 def test_a_member_that_waits_for_its_chord_keeps_the_cause_of_death(project, inspector):
