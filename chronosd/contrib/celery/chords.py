@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from celery import states
@@ -11,9 +12,30 @@ from celery.worker.request import Request
 
 from chronosd import log
 from chronosd.client.client import Client
-from chronosd.contrib.celery.messages import task_ids
+from chronosd.contrib.celery.messages import CALLBACK_OF, OwnChord, own_chord, task_ids
+
+_STARTED = ".started"
+"""The suffix of the backend's key that says that a chord's callback has started."""
+
+_STARTED_KEPT_S = 86400
 
 _log = log.get_logger("chronosd.worker")
+
+
+def begin(request: Request) -> None:
+    """Call it before each attempt. A member's callback gets a label, and a labelled task notes its start.
+
+    The callback's state cannot prove that it is unsent: it is also PENDING after ``Ignore`` or ``forget``.
+    """
+    match request.group and request.message.payload:
+        case [_, _, {"chord": {"options": {"task_id": callback_id}}}]:
+            own_chord.set(OwnChord(request.group, callback_id))
+        case _:
+            own_chord.set(None)
+    group_id = request.message.properties.get(CALLBACK_OF)
+    if group_id and isinstance(backend := request.app.backend, RedisBackend):
+        with suppress(Exception):  # the callback must run even while the backend is down
+            backend.client.set(backend.get_key_for_group(group_id, _STARTED), 1, ex=_STARTED_KEPT_S)
 
 
 def seconds_to_wait(request: Request, client: Client) -> float:
@@ -62,5 +84,15 @@ def _is_sent(request: Request, client: Client) -> bool | None:
     task = callback.app.tasks.get(callback.task)
     if callback.subtask_type or task is None or callback.options.get("ignore_result", task.ignore_result):
         return None
-    is_queued = any(client.status(task_id).state is not None for task_id in task_ids(callback.id))
-    return is_queued or task.backend.get_state(callback.id) != states.PENDING
+    if not (ids := task_ids(callback.id)):
+        return None
+    # in this order, because a callback notes its start before it leaves its queue
+    is_queued = any(client.status(task_id).state is not None for task_id in ids)
+    return is_queued or _has_started(request) or task.backend.get_state(callback.id) != states.PENDING
+
+
+def _has_started(request: Request) -> bool:
+    backend = request.app.backend
+    if not isinstance(backend, RedisBackend):
+        return False
+    return bool(backend.client.exists(backend.get_key_for_group(request.group, _STARTED)))

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Collection, Mapping
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 from kombu.message import Message
 from kombu.utils import json
@@ -18,6 +19,18 @@ from kombu.utils import json
 from chronosd.broker.tasks.options import check_name
 from chronosd.errors import InvalidTask
 from chronosd.values.opaque import OPAQUE, RETRIES
+
+CALLBACK_OF = "chronosd_callback_of"
+"""A property of a chord's callback, with the id of its group: see :mod:`chronosd.contrib.celery.chords`."""
+
+
+class OwnChord(NamedTuple):
+    group_id: str
+    callback_id: str
+
+
+own_chord: ContextVar[OwnChord | None] = ContextVar("chronosd_celery_chord", default=None)
+"""The chord of which the running attempt is a member."""
 
 
 def payload_of(message: Mapping[str, Any]) -> dict[str, Any]:

@@ -235,7 +235,7 @@ DIES_AFTER = """
     RedisBackend.{method} = dying
 """
 UNORDERED = """
-    app.conf.result_backend_transport_options = {"result_chord_ordered": False}
+    app.conf.result_backend_transport_options["result_chord_ordered"] = False
 """
 
 
@@ -338,6 +338,56 @@ def test_a_chord_does_not_repeat_a_callback_that_it_may_have_sent(project, inspe
     assert callbacks_run(one, inspector) == 1
     errors = one.log_records("a chord's callback may be lost: its worker died while sending it")
     assert len(errors) == has_claims
+
+
+LEAVES_NO_STATE = """
+    import time
+    from celery.canvas import Signature
+
+    app.conf.result_chord_join_timeout = 3600  # a member that waited for the claim would not end
+
+    def dying(self, *args, usual=Signature.delay, **kwargs):
+        sent = usual(self, *args, **kwargs)
+        if self.task != callback.name or ledger.entries("died"):
+            return sent
+        while not ledger.entries("released"):
+            time.sleep(0.01)
+        note("died")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    Signature.delay = dying
+
+    @app.task(bind=True)
+    def callback(self, how):
+        note("start", self.request.id, "callback")
+        if how == "ignore":
+            raise Ignore
+        if how == "replace":
+            return self.replace(add.si(1, 1).set(countdown=3600) | add.s(1))
+"""
+
+
+@pytest.mark.parametrize("how", ["ignore", "replace", "forget"])
+def test_a_chord_does_not_repeat_a_callback_that_has_left_no_state(project, inspector, how):
+    one = project(more=LEAVES_NO_STATE, workers=2, retry={"base": "10ms"}).start()
+    one.script(f"chord([early.s(0)])(callback.si({how!r}).set(task_id='callback'))")
+    wait_until(lambda: one.ledger.starts()["callback"])
+    wait_gone(inspector, "callback")
+    assert one.script("(result := app.AsyncResult('callback')).forget(); found = result.state") == "PENDING"
+    one.ledger.write("released", "-")
+    wait_gone(inspector, one.ledger.entries("start")[0].id)
+    wait_gone(inspector, "callback")
+    assert callbacks_run(one, inspector) == 1
+
+
+def test_a_chord_does_not_repeat_a_callback_whose_id_no_task_can_have(project, inspector):
+    one = dying_in_chord(project, has_sent=True)
+    one.script("""
+        chord([early.s(0)])(record.si("callback").set(task_id="report" + chr(7), countdown=3600))
+        until(lambda: ledger.entries("died"))
+    """)
+    assert callbacks_run(one, inspector) == 0
+    assert inspector.queue_stats("celery").scheduled == 1
 
 
 def test_a_failure_stays_final_when_the_platform_terminates_every_process(project, inspector):
