@@ -14,28 +14,34 @@ from chronosd import log
 from chronosd.client.client import Client
 from chronosd.contrib.celery.messages import CALLBACK_OF, OwnChord, own_chord, task_ids
 
-_STARTED = ".started"
-"""The suffix of the backend's key that says that a chord's callback has started."""
+_RAN = ".ran"
+"""The suffix of the backend's key that says that a chord's callback has run."""
 
-_STARTED_KEPT_S = 86400
+_RAN_KEPT_S = 86400
 
 _log = log.get_logger("chronosd.worker")
 
 
-def begin(request: Request) -> None:
-    """Call it before each attempt. A member's callback gets a label, and a labelled task notes its start.
-
-    The callback's state cannot prove that it is unsent: it is also PENDING after ``Ignore`` or ``forget``.
-    """
+def watch_for_callback(request: Request) -> None:
+    """Call it before each attempt. If the attempt sends its chord's callback, the transport labels that."""
     match request.group and request.message.payload:
         case [_, _, {"chord": {"options": {"task_id": callback_id}}}]:
             own_chord.set(OwnChord(request.group, callback_id))
         case _:
             own_chord.set(None)
+
+
+def note_run(request: Request) -> None:
+    """Call it before an attempt ends. If the task is a chord's callback, this records that it has run.
+
+    Its state cannot prove that, because it is PENDING again after ``Ignore``, ``replace`` or ``forget``.
+    """
     group_id = request.message.properties.get(CALLBACK_OF)
-    if group_id and isinstance(backend := request.app.backend, RedisBackend):
-        with suppress(Exception):  # the callback must run even while the backend is down
-            backend.client.set(backend.get_key_for_group(group_id, _STARTED), 1, ex=_STARTED_KEPT_S)
+    if not group_id or request.ignore_result:  # `_is_sent` does not ask about a callback without a result
+        return
+    if isinstance(backend := request.app.backend, RedisBackend):
+        with suppress(Exception):  # an outage of the backend must not change the callback's outcome
+            backend.client.set(backend.get_key_for_group(group_id, _RAN), 1, ex=_RAN_KEPT_S)
 
 
 def seconds_to_wait(request: Request, client: Client) -> float:
@@ -86,13 +92,13 @@ def _is_sent(request: Request, client: Client) -> bool | None:
         return None
     if not (ids := task_ids(callback.id)):
         return None
-    # in this order, because a callback notes its start before it leaves its queue
+    # in this order, because a callback notes its run before it leaves its queue
     is_queued = any(client.status(task_id).state is not None for task_id in ids)
-    return is_queued or _has_started(request) or task.backend.get_state(callback.id) != states.PENDING
+    return is_queued or _has_run(request) or task.backend.get_state(callback.id) != states.PENDING
 
 
-def _has_started(request: Request) -> bool:
+def _has_run(request: Request) -> bool:
     backend = request.app.backend
     if not isinstance(backend, RedisBackend):
         return False
-    return bool(backend.client.exists(backend.get_key_for_group(request.group, _STARTED)))
+    return bool(backend.client.exists(backend.get_key_for_group(request.group, _RAN)))

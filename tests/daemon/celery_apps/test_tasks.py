@@ -380,6 +380,47 @@ def test_a_chord_does_not_repeat_a_callback_that_has_left_no_state(project, insp
     assert callbacks_run(one, inspector) == 1
 
 
+def test_a_subtask_of_a_member_does_not_pass_for_the_callback(project, inspector):
+    more = """
+    @app.task(bind=True)
+    def fans_out(self):
+        note("start", self.request.id)
+        add.apply_async((1, 1), task_id="subtask")
+"""
+    one = dying_in_chord(project, has_sent=False, more=more)
+    ended, kept_s = one.script("""
+        result = chord([fans_out.s()])(record.si("callback"))
+        key = app.backend.get_key_for_group(result.parent.id, ".ran")
+        until(lambda: app.backend.client.exists(key))
+        found = [outcome(result), app.backend.client.ttl(key)]
+    """)
+    assert (ended, callbacks_run(one, inspector)) == (["SUCCESS", None], 1)
+    assert 0 < kept_s <= 86400
+
+
+@pytest.mark.parametrize(("outage", "ignore_result"), [("swallow", True), ("refuse", False)])
+def test_a_callback_that_stores_nothing_outlasts_the_backend(
+    project, inspector, proxy, outage, ignore_result
+):
+    more = f"""
+        @app.task(bind=True, ignore_result={ignore_result})
+        def callback(self):
+            note("start", self.request.id)
+            raise Ignore
+    """
+    one = project(more=more, backend_url=proxy.url, settings={"redis_socket_timeout": 3600}).start()
+    one.script("""
+        waiting = callback.si().set(task_id="callback", countdown=3600)
+        outcome(chord([add.s(1, 1).set(task_id="member")])(waiting).parent.results[0])
+    """)
+    wait_gone(inspector, "member")
+    proxy.mode = outage
+    inspector.run_task("callback", "celery")
+    wait_gone(inspector, "callback")
+    assert one.ledger.starts()["callback"] == 1
+    assert not one.log_records("task failed, will retry")
+
+
 def test_a_chord_does_not_repeat_a_callback_whose_id_no_task_can_have(project, inspector):
     one = dying_in_chord(project, has_sent=True)
     one.script("""
