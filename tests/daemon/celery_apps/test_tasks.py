@@ -421,6 +421,28 @@ def test_a_callback_that_stores_nothing_outlasts_the_backend(
     assert not one.log_records("task failed, will retry")
 
 
+def test_a_stop_while_a_callback_records_its_run_keeps_its_outcome(project, inspector):
+    more = """
+        from celery.backends.redis import RedisBackend
+
+        def stalling(self, group_id, key="", usual=RedisBackend.get_key_for_group):
+            if key == ".ran":
+                note("stalled")
+                wait_for_file("never")
+            return usual(self, group_id, key)
+
+        RedisBackend.get_key_for_group = stalling
+    """
+    one = project(more=more).start()
+    one.script("""
+        result = chord([add.s(1, 1)])(total.s().set(task_id="callback"))
+        until(lambda: ledger.entries("stalled"))
+        result.revoke(terminate=True)
+    """)
+    wait_gone(inspector, "callback")
+    assert one.script("found = outcome(app.AsyncResult('callback'))") == ["SUCCESS", 2]
+
+
 def test_a_chord_does_not_repeat_a_callback_whose_id_no_task_can_have(project, inspector):
     one = dying_in_chord(project, has_sent=True)
     one.script("""
