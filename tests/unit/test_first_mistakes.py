@@ -11,6 +11,7 @@ from chronosd.cli.toolkit.output import print_json
 from chronosd.config.load import parse
 from chronosd.config.pitfalls import pitfalls
 from chronosd.testing import RecordingClient
+from tests.support.waiting import LONG_S
 
 
 def test_the_result_of_a_recorded_task_names_the_inline_fixture():
@@ -45,7 +46,7 @@ def test_a_client_s_warning_of_the_ignored_variable_begins_with_the_file(tmp_pat
 @pytest.mark.parametrize("declarations", [False, True])
 def test_the_error_for_a_stopped_embedded_server_begins_with_the_remedy(tmp_path, declarations):
     with (
-        Client(f"embedded://{tmp_path}", declarations=declarations, timeout=0.2) as client,
+        Client(f"embedded://{tmp_path}", declarations=declarations, timeout=LONG_S) as client,
         pytest.raises(BrokerUnavailable, match=r"^start `chronosd run` first"),
     ):
         client.enqueue("k")
