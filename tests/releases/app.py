@@ -478,3 +478,16 @@ def body_reader(task):
             error.response.headers["Retry-After"],
             len(error.response.text),
         ]
+
+
+async def _pay_slowly(task):
+    note(f"{task.id}: pay")
+    await asyncio.Event().wait()
+
+
+async def slow_payer(task):
+    try:
+        await task.step("pay", _pay_slowly, task)
+    except asyncio.CancelledError:
+        await task.step("refund", note, f"{task.id}: refund")
+        raise

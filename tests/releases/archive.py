@@ -1,8 +1,8 @@
 """Packs a project directory, and unpacks it as if its daemon had been killed two hours ago.
 
 The files stay as the release wrote them, with two exceptions. Packing removes the directories of the
-recording machine from the server's data and Celery's results. Unpacking moves instants, so that no TTL or
-retention runs out as the recording ages.
+recording machine from the server's data. Unpacking moves instants, so that no TTL or retention runs out
+as the recording ages.
 """
 
 import io
@@ -28,6 +28,9 @@ _WAITING_SINCE = re.compile(rb'(?<="since":)[\d.]+(?=,"waits":)')
 """In the journal of a task."""
 _START = re.compile(rb"(?<=s from )\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d")
 """In the definition of an interval. A recorded start that is near the recording must be in UTC."""
+_KEY_WITH_INSTANTS = re.compile(rb"}:ended$|:beat:")
+"""A history has instants in its ids and records, and beat in its state."""
+_INNER_INSTANT = re.compile(rb"(?<![\w.])\d{10,13}(\.\d+)?\b")
 
 
 def pack(directory, archive):
@@ -41,9 +44,7 @@ def pack(directory, archive):
                 continue
             content = path.read_bytes()
             if path.suffix == ".aof":
-                content = _with_words(content, lambda word: paths.sub(b"", word))
-            elif path.parent.name == "results":  # Celery's, with tracebacks
-                content = paths.sub(b"", content)
+                content = _with_commands(content, lambda words: [paths.sub(b"", word) for word in words])
             assert not paths.search(content), path
             member = tarfile.TarInfo(str(path.relative_to(directory)))
             member.size, member.mode, member.mtime = len(content), path.stat().st_mode & 0o777, now
@@ -57,7 +58,7 @@ def unpack(archive, directory):
         for member in tar:
             path, content = directory / member.name, tar.extractfile(member).read()
             if path.suffix == ".aof":
-                content = _with_words(content, lambda word: _shifted(word, packed_at, shift_s))
+                content = _with_commands(content, lambda words: _shifted_command(words, packed_at, shift_s))
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
             path.chmod(member.mode)
@@ -66,6 +67,12 @@ def unpack(archive, directory):
         with project.database() as database:
             database.execute("UPDATE chronosd_outbox SET created_at = created_at + ?", (shift_s,))
     return project
+
+
+def _shifted_command(words, packed_at, shift_s):
+    if len(words) > 1 and _KEY_WITH_INSTANTS.search(words[1]):
+        return [_INNER_INSTANT.sub(lambda at: _shifted(at[0], packed_at, shift_s), word) for word in words]
+    return [_shifted(word, packed_at, shift_s) for word in words]
 
 
 def _shifted(word, packed_at, shift_s):
@@ -89,11 +96,11 @@ def _shifted_start(start, packed_at, shift_s):
     return f"{datetime.fromtimestamp(shifted_at, UTC):%Y-%m-%dT%H:%M:%S}".encode()
 
 
-def _with_words(append_only_file, change):
-    """The commands of the file, with ``change`` applied to each of their words."""
+def _with_commands(append_only_file, change):
+    """The commands of the file, with ``change`` applied to the words of each."""
     reader, commands = hiredis.Reader(), []
     for start in range(0, len(append_only_file), 1 << 16):  # the reader copies its buffer for each command
         reader.feed(append_only_file[start : start + (1 << 16)])
         while command := reader.gets():
-            commands.append(hiredis.pack_command(tuple(map(change, command))))
+            commands.append(hiredis.pack_command(tuple(change(command))))
     return b"".join(commands)

@@ -3,13 +3,19 @@
 import time
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, signals
+from celery.exceptions import Ignore
 
 HERE = Path(__file__).parent
 
-app = Celery("shop", backend=f"file://{HERE}/results")
+# the embedded server, whose full path may be too long for a socket
+app = Celery("shop", backend="redis+socket:///proc/self/cwd/.chronosd/server.sock")
 app.conf.broker_transport = "chronosd.contrib.celery:Transport"
 app.conf.accept_content = ["json", "pickle"]
+app.conf.beat_schedule = {
+    name: {"task": "celery_app.echo", "schedule": every_s, "args": [name], "options": {"task_id": name}}
+    for name, every_s in (("hourly", 3600), ("every three hours", 3 * 3600))
+}
 
 
 def is_upgraded():
@@ -63,3 +69,16 @@ hang_with_acks_late = app.task(_hang, name="hang_with_acks_late", bind=True, ack
 @app.task
 def errback(request, error, traceback):
     note(f"{request.id}: {type(error).__name__}")
+
+
+@app.task(bind=True)
+def ignore(self, values):
+    note(self.request.id)
+    raise Ignore
+
+
+@signals.after_task_publish.connect(sender="celery_app.ignore")
+def hang_after_sending(**_):
+    """The chord's member is killed here, before Celery notes that the callback was sent."""
+    while not is_upgraded():
+        time.sleep(1)
