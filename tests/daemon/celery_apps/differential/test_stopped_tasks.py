@@ -169,6 +169,25 @@ def test_the_errback_of_a_stopped_task_does_not_wait_behind_the_backlog(deploy):
     assert errors_of_errbacks(side, "held") == ["TimeLimitExceeded"]
 
 
+FAILURES = """
+@signals.task_failure.connect
+def failure(sender, task_id, exception, einfo, **_):
+    note("failure", task_id, f"{sender.name} {type(exception).__name__} {einfo.type.__name__}")
+"""
+
+
+def test_a_time_limit_sends_task_failure(deploy):
+    side = deploy(WATCHED + BACKLOG + FAILURES).start()
+    task_id, failures = side.script("""
+        result = run_to_limit(lambda limit: hold.s().set(time_limit=limit, link_error=errback.s()))
+        outcome(record.delay())
+        found = [result.id, notes("failure", result.id)]
+    """)
+    failures = side.differs("a time limit is reported once", celery=failures[:1], chronosd=failures)
+    assert failures == ["shop.hold TimeLimitExceeded TimeLimitExceeded"]
+    assert errors_of_errbacks(side, task_id) == ["TimeLimitExceeded"]
+
+
 @slow
 def test_the_success_of_an_earlier_call_with_the_same_id_does_not_hide_a_time_limit(deploy):
     side = deploy(WATCHED + BACKLOG).start()
