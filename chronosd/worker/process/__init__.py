@@ -5,6 +5,7 @@
     main          the process, from the fork to the exit
     in_process    a worker in the application's process, in place of ``main``
     companion     a process that runs an adapter's code, and no tasks
+    adapted       guards a pool of native handlers against an adapter's tasks
     preload       prepares a template process, and resets the workers that it forks
     lifecycle     the lifespan, the gate and the drain
     orders        the supervisor's orders to a worker

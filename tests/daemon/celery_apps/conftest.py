@@ -4,6 +4,7 @@ from contextlib import ExitStack
 import pytest
 
 from chronosd import Inspector
+from tests.support.apps.celery_deployment import OnChronosd
 from tests.support.apps.celery_project import CeleryProject
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S
@@ -19,6 +20,15 @@ def project(tmp_path, redis_url, namespace):
             return stack.enter_context(CeleryProject(tmp_path / uuid.uuid4().hex[:6], **options))
 
         yield make
+
+
+@pytest.fixture
+def program(tmp_path, redis_url, namespace):
+    """Makes a daemon for a program. It is not started."""
+    with ExitStack() as stack:
+        yield lambda source, **keys: stack.enter_context(
+            OnChronosd(tmp_path / "shop", source, redis_url=redis_url, namespace=namespace, **keys)
+        )
 
 
 @pytest.fixture(scope="module")

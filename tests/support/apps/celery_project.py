@@ -123,6 +123,12 @@ class CeleryProject(Daemon):
         assert ended.returncode == 0, ended.stderr + self.log_tail()
         return json.loads(ended.stdout)
 
+    def check_warnings(self) -> list[str]:
+        """The warnings of a ``chronosd check`` that succeeds."""
+        ended = self.run_command("check", "--json")
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return [warning["message"] for warning in json.loads(ended.stdout)["warnings"]]
+
     def notes(self, what: str, task_id: str) -> list[str]:
         """The texts of the ledger's entries."""
         return [entry.note for entry in self.ledger.entries(what) if entry.id == task_id]
