@@ -1,0 +1,40 @@
+"""Reports a task that keeps a daemon's new workers from starting, and the command that ends it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any
+
+from chronosd.broker.admin.daemons import AwaitedTask
+from chronosd.config.durations import span
+from chronosd.inspector.doctor.finding import Finding
+from chronosd.inspector.waiting import end_wait_for
+
+_OUTAGE_S = 300.0
+"""A longer wait is an error. The supplied alert has the same limit."""
+
+
+def awaited_findings(status: Mapping[str, Any]) -> list[Finding]:
+    """A finding for each awaited task in a daemon's status. Other versions have none, or further keys."""
+    names = [field.name for field in fields(AwaitedTask)]
+    tasks = (AwaitedTask(*(task[name] for name in names)) for task in status.get("awaited_tasks", ()))
+    return [awaited_finding(task) for task in tasks]
+
+
+def awaited_finding(task: AwaitedTask, daemon: str = "the daemon") -> Finding:
+    """``daemon`` is how the sentence refers to the daemon that waits."""
+    subject = f"this task of kind {task.kind!r}" if task.id else "a task"
+    wait = f"has waited {span(task.awaited_s)} for {subject}, which started {span(task.running_s)} ago"
+    if task.is_reload:
+        problem = f"{daemon} starts no task, because its reload {wait}"
+    else:
+        problem = f"a worker of {daemon} starts no task, because its replacement {wait}"
+    return Finding(
+        "reload-waits" if task.is_reload else "recycling-waits",
+        problem,
+        end_wait_for(task),
+        task.queue,
+        task.id,
+        is_error=task.awaited_s > _OUTAGE_S,
+    )
