@@ -2,7 +2,8 @@
 
 The commands are only read, but the application is imported into this process. Start with `plan.plan`::
 
-    shell         splits a line of a Procfile, unit or script, and expands its variables
+    forms         turns a command from a Procfile, a unit, a YAML file or the like into a script
+    shell         splits a script into words, and expands its variables
     commands      finds Celery's commands in those words, and reads their flags with Celery's parser
     application   imports the application as the command would
     document      the keys, their YAML, and the notes for the user
