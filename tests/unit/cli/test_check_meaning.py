@@ -30,6 +30,8 @@ def warned(tmp_path, monkeypatch, own_application):
     [
         ("janitor: {archived_retention: %s}", "30", "30s", "archived_retention: 30 means seconds"),
         ("janitor: {archived_retention: %s}", "'${DAYS}'", "0", "30 means seconds"),
+        ("history: {keep: %s}", "30", "30s", "keep: 30 means seconds"),
+        ("janitor: {max_memory: %s}", "192", "192MiB", "max_memory: 192 means bytes"),
         ("forward_interval: %s", "100", "0.1", "as in 100ms"),
         ("recycle: {max_memory: %s}", "512", "536870912", "512 bytes is too low"),
         ("max_payload: %s", "100MiB", "47MiB", "max_payload: capped at 47MiB"),
