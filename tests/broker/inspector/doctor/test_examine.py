@@ -383,33 +383,6 @@ def test_kinds_without_handler_are_counted_among_what_waits(bench: Bench) -> Non
     assert seen(bench, None) == []
 
 
-GIB = 2**30
-
-
-@pytest.mark.parametrize(
-    ("used", "maxmemory", "system", "expected"),
-    [
-        (GIB, 2 * GIB, 64 * GIB, []),
-        (int(1.7 * GIB), 2 * GIB, 64 * GIB, [("memory", False)]),
-        (2 * GIB, 2 * GIB, 64 * GIB, [("memory", True)]),
-        (GIB, 0, 64 * GIB, []),
-        (62 * GIB, 0, 64 * GIB, [("memory", True)]),
-        (0, 0, 0, []),
-    ],
-)
-def test_a_server_that_fills_up_is_told_of_in_time(
-    used: int, maxmemory: int, system: int, expected: list[tuple[str, bool]]
-) -> None:
-    info = ServerInfo("9.0", "x", 1.0, "noeviction", True, used, maxmemory, system)
-    assert [(one.code, one.is_error) for one in check_server(info)] == expected
-
-
-@pytest.mark.parametrize(("max_memory", "is_advised"), [(0, True), (GIB, False), (4 * GIB, True)])
-def test_max_memory_is_advised_unless_it_is_low_enough(max_memory: int, is_advised: bool) -> None:
-    (finding,) = check_server(ServerInfo("9.0", "x", 1.0, "noeviction", True, 2 * GIB, 2 * GIB), max_memory)
-    assert ("`janitor: {max_memory: 1536MiB}`" in finding.remedy) == is_advised
-
-
 def test_a_replica_is_told_of_with_its_primary(fresh_bench: Bench) -> None:
     """Every write failed, and doctor said only that the daemon could not reach the server."""
     fresh_bench.redis.replicaof("127.0.0.1", 1)

@@ -1,7 +1,7 @@
--- Purpose  Estimates the memory of a queue's dead letters, from an evenly spaced sample.
--- KEYS     1 archived (zset)
+-- Purpose  Estimates the memory of a queue's tasks in one state, from an evenly spaced sample.
+-- KEYS     1 scheduled, retry, archived or completed (zset)
 -- ARGV     1 task key prefix  2 the most tasks to read
--- Returns  {the number of dead letters, their bytes}
+-- Returns  {the number of tasks, their bytes}
 -- Note     MEMORY USAGE would need another permission. The estimate omits the allocator's rounding, so it is low.
 local set, prefix = KEYS[1], ARGV[1]
 local OVERHEAD = 150 -- of a key and a member of the set, beyond their names
