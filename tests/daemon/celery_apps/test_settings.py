@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.apps.celery_project import LIFECYCLE
+
 WARNINGS = """
     import os
     from pathlib import Path
@@ -88,7 +90,7 @@ def test_only_settings_whose_effect_is_lost_have_a_warning_also_under_their_old_
 
 @pytest.mark.slow
 def test_a_daemon_logs_the_warning_and_runs(project):
-    one = project(settings=options(global_keyprefix="staging:")).start()
+    one = project(settings=options(global_keyprefix="staging:"), **LIFECYCLE).start()
     assert one.script("found = outcome(add.delay(1, 2))") == ["SUCCESS", 3]
     (record,) = one.log_records("adapter warning")
     assert "global_keyprefix is ignored" in record["warning"]

@@ -42,7 +42,7 @@ def busy(daemon, client):
 
     def start(more="", **keys):
         one = daemon(config=KEYS | keys, handlers=HANDLERS + more).start()
-        client.enqueue("hold", id="first")
+        client.enqueue("hold", task_id="first")
         wait_until(one.ledger.starts)
         return one
 
@@ -145,7 +145,7 @@ def test_each_report_names_the_awaited_task_and_its_command_completes_the_reload
     # as on another host
     (found,) = wait_until(lambda: [one for one in inspector.examine().findings if one.task_id == "first"])
     assert (found.code, found.commands) == ("reload-waits", (cancel,))
-    client.enqueue("hold", id="second")
+    client.enqueue("hold", task_id="second")
     assert cancel in one.run_command("task", "show", "second").stdout
 
     assert one.run_command(*shlex.split(cancel)[1:]).returncode == 0

@@ -24,6 +24,9 @@ from tests.support.waiting import LONG_S, wait_until
 
 TRANSPORT = "chronosd.contrib.celery:Transport"
 
+LIFECYCLE = {"worker_pool": "prefork", "overlap_workers": False}
+"""The keys that `init` writes, and that `check` asks of an application with receivers."""
+
 CELERY_MODULES = ("celery.app.amqp", "celery.app.task", "celery.backends.redis", "celery.canvas")
 """For the fork server. None of these makes an application."""
 

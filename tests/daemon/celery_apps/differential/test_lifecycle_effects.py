@@ -67,15 +67,20 @@ def test_one_process_is_a_lock_during_a_deployment(moved, keys):
 
 
 LOCK_AND_PORT = """
-import socket
+from prometheus_client import start_http_server
 
 @signals.worker_init.connect
 def prepare(**_):
     global server
     Path("lock").unlink(missing_ok=True)
     note("init")
-    server = socket.create_server(("127.0.0.1", app.conf.shop_port))
+    server, _ = start_http_server(app.conf.shop_port, "127.0.0.1")
     note("listening")
+
+@signals.worker_shutdown.connect
+def close(**_):
+    server.shutdown()
+    note("closed")
 
 @signals.worker_shutting_down.connect
 def warn(**_):
@@ -97,7 +102,7 @@ def test_worker_init_clears_no_lock_of_a_running_task_and_gets_its_port(moved):
     one.script("started(locked.delay())")
     one.redeploy()
     assert wait_until(lambda: one.notes("has_lock", "-")) == ["True"]
-    assert len(one.notes("listening", "-")) == 2
+    assert (len(one.notes("closed", "-")), len(one.notes("listening", "-"))) == (1, 2)
     socket.create_connection(("127.0.0.1", port), LONG_S).close()
 
 
