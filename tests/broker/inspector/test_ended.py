@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.config.load import parse
-from chronosd.inspector.ended import coverage
+from chronosd.inspector.ended import OUTCOMES, coverage
 from tests.support.queues.ended import add, record
 
 
@@ -47,6 +47,13 @@ def test_filters(bench, other, inspector, wanted, expected):
     add(bench, [record("b", ended_at=20.0, key="7", args='{"to":"R&D"}')])
     add(other, [record("c", ended_at=30.0, kind="send2", outcome="archived", ending="Timeout")])
     assert ids(inspector.ended_tasks(**wanted)) == list(expected)
+
+
+def test_the_filter_failed_finds_every_failure(bench, inspector):
+    for outcome in OUTCOMES:
+        add(bench, [record(outcome, outcome=outcome)])
+    assert set(ids(inspector.ended_tasks(outcome="failed"))) == {"archived", "discarded", "failed"}
+    assert ids(inspector.ended_tasks(outcome="archived")) == ["archived"]
 
 
 @pytest.mark.parametrize(("limit", "within_s"), [(37, 1000), (10_000, 0)])

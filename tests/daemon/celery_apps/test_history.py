@@ -80,3 +80,30 @@ def test_with_a_mask_on_the_log_a_record_has_only_the_type_of_its_error(project,
         ("shop.expected_failure", "failed", 1, "ValueError"),
         ("shop.fail_unless", "archived", 1, "KeyError"),
     ]
+
+
+def test_a_search_finds_an_argument_as_the_caller_has_written_it(project, inspector):
+    names = ["O'Brien", "OBrien", 'Joe\'s "Diner"', "C:\\new\\Müller's", "two\nlines"]
+    one = project(history={"keep": "1d"}, workers=1)
+    ids = one.script(f"""
+        def send(name):
+            plain = echo.apply_async((name,), ignore_result=True)
+            own = echo.apply_async((name,), ignore_result=True, argsrepr=repr((name,)))
+            return [plain.id, own.id]
+
+        found = {{name: send(name) for name in {names!r}}}
+    """)
+    for name in names:
+        pending = inspector.search_tasks("celery", "pending", text=name).tasks
+        assert {task.id for task in pending} == set(ids[name]), name
+    one.start()
+    endings(inspector, 2 * len(names))
+    for name in names:
+        assert {task.id for task in inspector.ended_tasks(text=name).tasks} == set(ids[name]), name
+
+
+def test_an_ignored_result_is_not_recorded(project, inspector):
+    more = "@app.task(ignore_result=True)\ndef log_in():\n    return 'token'"
+    one = project(history={"keep": "1d"}, workers=1, more=more).start()
+    one.script("log_in.delay(), app.send_task(log_in.name), add.apply_async((1, 2), ignore_result=True)")
+    assert [ending[1:] for ending in endings(inspector, 3)] == [("succeeded", 1, "")] * 3
