@@ -19,6 +19,7 @@ REFUSED = {
     "channel.queue_delete('celery')": "chronosd queue purge",
     "channel.basic_get('celery')": "chronosd run",
     "channel.client.lrange('celery', 0, -1)": "chronosd.Inspector",
+    "channel.client.lindex('celery', 0)": "the index -1",
     "add.apply_async((1, 2), queue=Broadcast('everywhere'))": "one queue for each host",
     "add.apply_async((1, 2), exchange='news', routing_key='sport', exchange_type='topic')": "no queue",
     "Producer(channel).publish({'hello': 1}, routing_key='celery')": "a separate kombu connection",
@@ -66,6 +67,24 @@ def test_the_length_of_a_queue_is_real(project):
         ]
     """)
     assert found == [2, 2, 2, 2, 0]
+
+
+@pytest.mark.parametrize("is_celery", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_end_of_a_queue_s_list_is_its_oldest_message(project, client, redis_url, namespace, is_celery):
+    broker = {"broker_url": redis_url.replace("unix://", "redis+socket://"), "broker_transport": None}
+    queue = f"{namespace}.jobs"  # kombu's global_keyprefix does not cover LINDEX
+    client.enqueue("native", {}, queue=queue)
+    found = project(settings=broker if is_celery else {}).script(f"""
+        queue, lists = {queue!r}, app.broker_connection().channel().client
+        found = [lists.lindex(queue, -1)]
+        for task_id in ("old", "new"):
+            echo.apply_async(("long" * 20_000,), queue=queue, task_id=task_id)
+        oldest = json.loads(lists.lindex(queue, -1).decode())
+        found += [oldest["headers"]["id"], sorted(oldest), lists.lindex(queue + "\\x06\\x163", -1)]
+        if {is_celery}:
+            lists.delete(queue, "_kombu.binding." + queue)
+    """)
+    assert found == [None, "old", ["body", "content-encoding", "content-type", "headers", "properties"], None]
 
 
 def test_a_server_that_is_down_is_an_operational_error_also_for_health_checks(project, proxy, redis_url):
