@@ -206,20 +206,20 @@ def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, ins
     page = tab()
     base = log_in(page, running, "dead")
     expect(page.locator(".letter", has_text="the bank is down")).to_contain_text(
-        "1 cancelled, handled or compensated"
+        "1 cancelled, handled, compensated or done"
     )
     expect(page.locator(".letter", has_text="remind").get_by_role("button")).to_have_text(["Delete"])
 
     def run_all(button, *, with_decisions):
         page.goto(f"{base.rstrip('/')}/queues/default?state=archived")
         page.get_by_role("button", name="Run all…").click()
-        page.get_by_label("Also run 2 dead letters that were cancelled, handled or compensated").set_checked(
-            with_decisions
-        )
+        page.get_by_label(
+            "Also run 2 dead letters that were cancelled, handled, compensated or done"
+        ).set_checked(with_decisions)
         page.get_by_role("button", name=button).click()
 
     run_all("Run 1 dead letter", with_decisions=False)
-    expect(page.locator(".notice")).to_contain_text("2 left out as cancelled, handled or compensated")
+    expect(page.locator(".notice")).to_contain_text("2 left out as cancelled, handled, compensated or done")
     wait_until(lambda: effects(running) == ["cancel done", "charge plain"])
     run_all("Run 0 dead letters", with_decisions=True)
     wait_until(lambda: "charge done" in effects(running))
