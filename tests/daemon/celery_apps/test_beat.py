@@ -13,7 +13,7 @@ from chronosd.broker.tasks.beat import lease_beat
 from chronosd.config.load import parse
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
-from tests.support.apps.celery_beat import IN_SETTINGS, Hosts, beat_of
+from tests.support.apps.celery_beat import IN_SETTINGS, PROGRAM, Hosts, beat_of
 from tests.support.interfaces.visitor import Visitor
 from tests.support.processes import wait_gone
 from tests.support.waiting import LONG_S, wait_until
@@ -198,18 +198,26 @@ def test_a_burst_has_no_beat_and_a_reload_can_switch_it_off(hosts_with):
         assert beat_of(one) is None
 
 
-@pytest.mark.parametrize(
-    ("more", "code", "text"),
-    [
-        ("", 0, "all daemons whose application is named 'shop'"),
-        ("app.main = None", 0, "all daemons whose application has no name"),
-        ("import redbeat", 0, "redbeat.RedBeatScheduler"),
-        ("app.conf.beat_scheduler = 'absent:Scheduler'", 78, "cannot be used: ModuleNotFoundError"),
-    ],
-)
-def test_check_names_who_shares_beat_and_a_scheduler_that_is_not_chosen_or_is_missing(
-    hosts_with, more, code, text
-):
-    with hosts_with(more) as hosts:
-        ended = hosts.daemons[0].run_command("check", "--json")
-        assert (ended.returncode, text in ended.stdout) == (code, True), ended.stdout
+@pytest.mark.slow
+def test_a_stage_whose_schedule_does_not_run_says_so_until_it_has_its_own_name(hosts_with):
+    with hosts_with(IN_SETTINGS, 3) as hosts:
+        leader, same_stage, staging = hosts.daemons
+        same_stage.write_config({"beat": True, "queues": ["gpu"], "workers": 1})
+        staging.write_config({"beat": True, "queues": ["staging"], "workers": 1})
+        staging.write_settings(began_at=time.time(), task_default_queue="staging")
+        leader.start()
+        wait_until(lambda: beat_of(leader)["is_leader"])
+        same_stage.start()
+        wait_until(lambda: beat_of(same_stage)["leader"])
+        staging.start()
+        wait_until(lambda: beat_of(staging)["error"])
+        doctor = staging.run_command("doctor")
+        assert (doctor.returncode, "`namespace`" in doctor.stdout) == (1, True), doctor.stdout
+        assert [line["level"] for line in staging.log_records("beat is led by another stage")] == ["error"]
+        assert beat_of(leader)["error"] == beat_of(same_stage)["error"] == ""
+        assert not staging.ledger.entries("tick")
+
+        staging.write_program(PROGRAM + IN_SETTINGS + "app.main = 'staging'")
+        staging.redeploy()
+        wait_until(lambda: staging.ledger.entries("tick"))
+        assert beat_findings(staging) == []

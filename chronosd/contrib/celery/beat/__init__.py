@@ -7,6 +7,7 @@ never finds that occurrence due again. A process leads only once::
     process     waits for the lease, and runs the scheduler
     lease       keeps the lease, and ends a process that has lost it
     schedulers  makes the application's scheduler store each occurrence first
+    stages      notices that the leader belongs to another stage of the application
     separate    in a separate ``celery beat``: makes the daemons wait, and waits for Redis
     findings    what ``chronosd check`` says of the scheduler
 """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chronosd.broker.commands import send
+from chronosd.broker.commands import redis_command, send
 from chronosd.broker.tasks.beat import lease_beat
 from tests.support.waiting import LONG_S, wait_until
 
@@ -17,12 +17,12 @@ def ask(client):
 
 
 def test_the_state_passes_to_the_next_holder_and_a_former_one_cannot_change_it(ask):
-    assert ask("a", "take") == ask("a", "take") == (True, "", "")
+    assert ask("a", "take") == ask("a", "take") == (True, "", "", "")
     ask("a", "keep", leader="A", state="first")
-    assert ask("b", "take") == (False, "A", "")
+    assert ask("b", "take") == (False, "A", "", "")
     ask("a", "keep", 0)
-    assert ask("b", "take") == (True, "", "first")
-    assert ask("c", "take") == (False, "", "")
+    assert ask("b", "take") == (True, "", "first", "")
+    assert ask("c", "take") == (False, "", "", "")
     ask("b", "keep", 0)
     assert not ask("a", "keep", state="outdated").is_held
     assert ask("c", "take").state == "first"
@@ -42,6 +42,15 @@ def test_a_lease_from_before_the_clock_was_set_back_is_void(ask):
 def test_seizing_displaces_the_holder_and_deletes_the_state(ask):
     ask("a", "take", state="first")
     ask("outside", "seize", leader="O")
-    assert ask("a", "keep") == ask("b", "take") == (False, "O", "")
+    assert ask("a", "keep") == ask("b", "take") == (False, "O", "", "")
     ask("outside", "seize", 0.001)
-    wait_until(lambda: ask("b", "take") == (True, "", ""))
+    wait_until(lambda: ask("b", "take") == (True, "", "", ""))
+
+
+def test_a_stage_is_shown_only_while_its_owner_holds_the_lease(ask, client):
+    ask("a", "take", stage="production")
+    ask("a", "keep")
+    assert ask("b", "take", stage="staging").stage == "production"
+    key = client.core.namespace.beat("shop")
+    client.core.drive(send(redis_command("HSET", key, "owner", "c")))  # as version 0.8 takes it
+    assert ask("b", "take", stage="staging") == (False, "", "", "")

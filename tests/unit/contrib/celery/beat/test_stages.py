@@ -1,0 +1,48 @@
+"""When a daemon that stands by reports that its schedule does not run."""
+
+import pytest
+
+from chronosd.broker.tasks.beat import LEASE_S, BeatLease
+from chronosd.contrib.celery.beat.stages import PATIENCE_S, Stage, StageWatch
+
+PRODUCTION = Stage("prod", served=["prod", "mail"], targets=["prod", "mail"])
+STAGING = Stage("staging", served=["staging", "mail"], targets=["staging", "mail"])
+
+
+def led_by(stage):
+    return BeatLease(is_held=False, leader="web1", state="", stage=stage)
+
+
+def lasting_error(own, stored):
+    watch = StageWatch(own)
+    watch.error(led_by(stored), 0)
+    return watch.error(led_by(stored), PATIENCE_S)
+
+
+def test_the_error_names_both_queues_and_the_remedy():
+    error = lasting_error(STAGING, PRODUCTION.encode())
+    assert [text for text in ("'staging' does not run", "'prod'", "`namespace`") if text not in error] == []
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        pytest.param(PRODUCTION._replace(served=["gpu"]), id="a host with other queues"),
+        pytest.param(PRODUCTION._replace(targets=["reports"]), id="a release with other entries"),
+        pytest.param(Stage("main", ["main", "prod"], ["main"]), id="a release that renames the queue"),
+        pytest.param(Stage("gpu", ["gpu"], PRODUCTION.targets), id="a default that no entry uses"),
+    ],
+)
+def test_the_daemons_of_one_stage_have_no_error_whichever_leads(other):
+    assert lasting_error(other, PRODUCTION.encode()) == lasting_error(PRODUCTION, other.encode()) == ""
+
+
+@pytest.mark.parametrize("stored", ["", "7", "[]", '["prod", 1, 2]'])
+def test_a_leader_of_an_unknown_stage_is_no_error(stored):
+    assert lasting_error(STAGING, stored) == ""
+
+
+def test_the_lease_of_a_killed_predecessor_is_no_error():
+    watch, killed = StageWatch(STAGING), led_by(PRODUCTION.encode())
+    seen = [(killed, 0), (killed, LEASE_S), (led_by(STAGING.encode()), PATIENCE_S), (killed, 2 * PATIENCE_S)]
+    assert [watch.error(lease, now) for lease, now in seen] == [""] * 4
