@@ -134,6 +134,11 @@ CASES = {
             {**UP, ARCHIVED: "0x29 2x30", f"{LETTERS}handled": "0x30 1x30", COMPENSATED: "0x30 1x30"},
             *((29, 41), (31, 38), OF_KIND),
         ),
+        Case(
+            "one failure is handled, and another task has failed after its work",
+            {**UP, ARCHIVED: "0x29 2x30", f"{LETTERS}handled": "0x30 1x30", f"{LETTERS}done": "0x30 1x30"},
+            *((29, 41), (31, 38), OF_KIND),
+        ),
         Case("tasks expire", {**UP, ARCHIVED: "0x30", EXPIRED: "0+5x30"}, (30,)),
     ],
     "ChronosDeadLettersGrow": [
