@@ -69,6 +69,7 @@ class CeleryProject(Daemon):
         backend_url: the server for Celery's results; by default the daemon's.
         settings: Celery's.
         more: source code to append to the application.
+        env: further environment variables of all processes.
     """
 
     def __init__(
@@ -80,9 +81,10 @@ class CeleryProject(Daemon):
         backend_url: str = "",
         settings: dict[str, Any] | None = None,
         more: str = "",
+        env: dict[str, str] | None = None,
         **keys: Any,
     ) -> None:
-        super().__init__(directory, redis_url=redis_url, namespace=namespace, config=keys)
+        super().__init__(directory, redis_url=redis_url, namespace=namespace, config=keys, env=env)
         shutil.copy(Path(__file__).with_name("celery_app.py"), directory / "shop.py")
         (directory / "more.py").write_text(textwrap.dedent(more))
         self._backend_url = (backend_url or redis_url).replace("unix://", "redis+socket://")
