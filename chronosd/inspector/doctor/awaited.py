@@ -26,15 +26,9 @@ def awaited_finding(task: AwaitedTask, daemon: str = "the daemon") -> Finding:
     """``daemon`` is how the sentence refers to the daemon that waits."""
     subject = f"this task of kind {task.kind!r}" if task.id else "a task"
     wait = f"has waited {span(task.awaited_s)} for {subject}, which started {span(task.running_s)} ago"
+    remedy, is_error = end_wait_for(task), task.awaited_s > _OUTAGE_S
     if task.is_reload:
         problem = f"{daemon} starts no task, because its reload {wait}"
-    else:
-        problem = f"a worker of {daemon} starts no task, because its replacement {wait}"
-    return Finding(
-        "reload-waits" if task.is_reload else "recycling-waits",
-        problem,
-        end_wait_for(task),
-        task.queue,
-        task.id,
-        is_error=task.awaited_s > _OUTAGE_S,
-    )
+        return Finding("reload-waits", problem, remedy, task.queue, task.id, is_error=is_error)
+    problem = f"a worker of {daemon} starts no task, because its replacement {wait}"
+    return Finding("recycling-waits", problem, remedy, task.queue, task.id, is_error=is_error)
