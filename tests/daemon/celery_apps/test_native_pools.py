@@ -59,7 +59,8 @@ def test_the_pool_that_check_advises_has_its_own_atexit_functions_and_no_signals
     keys = KEYS | keys | {"overlap_workers": False}
     one = program(PROGRAM, **keys)
     (warning,) = one.check_warnings()
-    one.write_config(keys | yaml.safe_load(re.search("`(pools: .*)`", warning)[1]))
+    assert "such a pool does not call <lambda>" in warning
+    one.write_config(keys | yaml.safe_load(re.search("`(pools: .*?)`", warning)[1]))
     assert one.check_warnings() == []
     run_ported(one.start())
     task_id = one.script("found = started(legacy.delay('go')).id")
