@@ -41,3 +41,12 @@ def test_beat_needs_a_celery_application():
     assert not config_of("handlers: [shop]\nbeat: false").beat
     with pytest.raises(ConfigError, match="beat: needs the key `celery`"):
         config_of("handlers: [shop]\nbeat: true")
+
+
+@pytest.mark.parametrize("key", ["worker_pool: solo", "pools: {gpu: {queues: [celery], worker_pool: solo}}"])
+def test_worker_pool_needs_the_key_celery_and_has_no_effect_if_that_is_null(key):
+    text = f"handlers: [app]\n{key}\n"
+    with pytest.raises(ConfigError, match="worker_pool: needs the key `celery`"):
+        config_of(text)
+    config = config_of(text + "celery: null")
+    assert [pool.worker_pool for pool in pools_of(config).values()] == [None]
