@@ -2,6 +2,7 @@
 
 import shlex
 import signal
+import time
 
 import httpx
 import pytest
@@ -24,6 +25,8 @@ VERSION = "1"
 async def model():
     ledger.write("load", "-", note=VERSION)
     atexit.register(ledger.write, "exit", "-", note=VERSION)
+    while VERSION == "slow" and not os.path.exists("loaded"):
+        time.sleep(0.01)
     if VERSION == "broken":
         raise MemoryError("the model is too large")
     yield
@@ -97,6 +100,22 @@ def test_a_failed_check_drains_nothing_and_a_failed_start_brings_the_previous_co
     assert events(one) == ["load 1", "start 1", "exit 1", "load broken", "load 1", "start 1"]
 
 
+@slow
+def test_a_broken_second_request_does_not_cancel_a_slow_start_and_leave_no_workers(busy, client):
+    one = busy()
+    (one.directory / "go").touch()
+    deploy(one, "slow")
+    one.ask("reload")
+    wait_until(lambda: "load slow" in events(one))
+    time.sleep(5)  # after this time, a request cancels a reload with an overlap
+    deploy(one, "3", "import missing")
+    one.ask("reload")
+    (one.directory / "loaded").touch()
+    client.enqueue("hold")
+    wait_until(lambda: len(one.ledger.starts()) == 2)
+    assert events(one)[-1] == "start slow"
+
+
 def test_only_a_taken_port_postpones_the_check_of_the_imports(busy):
     listen = f"import socket\nserver = socket.create_server(('127.0.0.1', {free_ports(1)[0]}))"
     one = busy(listen)
@@ -165,6 +184,14 @@ def test_a_recycled_worker_exits_first_and_a_long_wait_for_it_is_reported(busy, 
     (one.directory / "go").touch()
     wait_until(lambda: events(one).count("load 1") == 2)
     assert [event for event in events(one) if event != "start 1"] == ["load 1", "exit 1", "load 1"]
+
+
+@slow
+def test_a_memory_limit_below_a_new_workers_size_does_not_recycle_it_before_a_task(daemon):
+    one = daemon(config=KEYS | {"recycle": {"max_memory": "1MiB"}}, handlers=HANDLERS).start()
+    until_s = one.ask("status")["uptime_s"] + 3  # the limit is checked every second
+    wait_until(lambda: one.ask("status")["uptime_s"] > until_s)
+    assert one.ask("status")["recycled"] == {}
 
 
 def test_scaling_up_waits_for_the_worker_that_scaling_down_has_removed(busy, client):
