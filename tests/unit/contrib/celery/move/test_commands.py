@@ -177,3 +177,8 @@ def test_a_password_is_not_taken_for_a_placeholder(monkeypatch):
 )
 def test_flags_outside_the_command_are_reported(text, unread):
     assert commands_in(text)[0].unread == unread
+
+
+def test_the_other_keys_of_a_service_are_not_taken_for_programs():
+    (command,) = commands_in("command: nice celery -A shop worker\nrestart: always\nvolumes:\n  - .:/app")
+    assert command.others == ["nice"]
