@@ -51,6 +51,7 @@ def worker(tmp_path: Path) -> Iterator[Callable[[], SupervisedWorker]]:
         one = SupervisedWorker(
             spec, Child(os.getpid(), -1), ours, Stacks.create("test"), started_at=0.0, phase=Phase.RUNNING
         )
+        one.slots = config.concurrency
         made.append(one)
         return one
 
@@ -232,11 +233,13 @@ def test_a_worker_that_does_not_read_or_does_not_run_is_not_told(
     runner: SyncRunner, ns: Namespace, client: Client, worker: Callable[[], SupervisedWorker]
 ) -> None:
     """Its link would fill up, and what matters (a lost lease) would find no room."""
-    stuck, draining, well = worker(), worker(), worker()
+    stuck, draining, without_slots, well = worker(), worker(), worker(), worker()
+    without_slots.slots = 0
     stuck.board.cells[Cell.LOOP_BEAT] = time.monotonic_ns() - 5_000_000_000
     draining.phase = Phase.STOPPING
     client.enqueue("k", {}, queue="ten")
-    once(runner, limits(ns, [stuck, draining, well]))
+    once(runner, limits(ns, [stuck, draining, without_slots, well]))
+    assert without_slots.spec.link.receive() == []
     assert (stuck.spec.link.receive(), draining.spec.link.receive()) == ([], [])
     assert well.spec.link.receive() == [{"t": "offer", "queues": {"ten": 1}}]
     once(runner, limits(ns, [stuck]))
