@@ -245,8 +245,11 @@ import multiprocessing
 
 @app.task
 def squares():
-    with multiprocessing.get_context("fork").Pool(2) as children:
-        return children.map(abs, [-1, -2])
+    children = multiprocessing.get_context("fork").Pool(2)
+    found = children.map(abs, [-1, -2])
+    children.close()  # not `terminate`: under Celery, the children inherit its handler of SIGTERM
+    children.join()
+    return found
 
 @signals.worker_shutdown.connect
 def flush(**_):
