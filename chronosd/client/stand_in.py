@@ -133,6 +133,7 @@ class _Redirected(Core):
         own = original.drafter
         drafter = Drafter(own.namespace.prefix, own.max_payload, declarations=own.catalog.applies)
         drafter.on_names = own.on_names
+        drafter.compresses_messages = own.compresses_messages
         given = replace(original.settings, url=url, password=None, confirm=None, drafter=drafter)
         super().__init__(given, "chronosd-client")
         self.original = original

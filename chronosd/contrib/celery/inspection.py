@@ -31,7 +31,7 @@ from chronosd.client.client import Client
 from chronosd.config.command_line import command
 from chronosd.contrib.celery.errors import NotSupported
 from chronosd.contrib.celery.messages import message_of, task_ids
-from chronosd.errors import BrokerUnavailable
+from chronosd.errors import BrokerUnavailable, MessageError
 from chronosd.task import State
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ _PUBLICATION_PAUSE_S = 0.1
 
 
 class Inspection:
-    """One control command. Its methods raise BrokerError and NotSupported."""
+    """One control command. Its methods raise BrokerError, MessageError and NotSupported."""
 
     def __init__(self, app: Celery, client: Client, control: Mapping[str, Any]) -> None:
         self._app, self._core, self._namespace = app, client.core, client.core.namespace
@@ -178,7 +178,10 @@ class Inspection:
 
     def _message(self, task: HeldTask) -> Message:
         accept = prepare_accept_content(self._app.conf.accept_content)
-        return message_of(task.payload, accept, is_redelivered=task.attempt > 1)
+        try:
+            return message_of(task.payload, accept, is_redelivered=task.attempt > 1)
+        except MessageError as error:
+            raise MessageError(f"task {task.id} in the queue {task.queue}: {error}") from None
 
     def _timer_entry(self, task: HeldTask, daemon: Daemon) -> dict[str, Any]:
         eta = self._message(task).headers.get("eta") if task.state is State.SCHEDULED else None

@@ -16,6 +16,7 @@ from chronosd import log
 from chronosd.contrib.celery.attempt import WorkerContext
 from chronosd.contrib.celery.losses import state_of
 from chronosd.contrib.celery.messages import message_of, task_ids
+from chronosd.errors import MessageError, SkipRetry
 from chronosd.handlers.outcome import Reported, describe
 from chronosd.task import FINAL_SETS, Task
 from chronosd.worker.execution.run import AdaptedRun
@@ -40,6 +41,8 @@ def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
         message = message_of(task.args, worker.accept, is_redelivered=False)
         adapted.subject = str(message.headers["id"]), str(message.headers["task"])
         _report(worker, app, task, message)
+    except MessageError as error:
+        raise SkipRetry(str(error)) from None
     except Exception as error:  # each backend has its own
         if _FULL not in (text := describe(error)):
             raise

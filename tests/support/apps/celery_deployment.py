@@ -92,6 +92,7 @@ class Deployment(CeleryProject):
         **options: Any,
     ) -> None:
         keys = {"queues": ["celery"], "workers": workers, "concurrency": threads or None}
+        keys["compress_messages"] = True  # as `init` writes it; `CeleryProject` has the plain form
         super().__init__(directory, **keys | options)
         self._flags = ["-P", "threads" if threads else "prefork", "-c", str(threads or workers), *flags]
         self.write_program(program)

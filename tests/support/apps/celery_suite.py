@@ -97,6 +97,7 @@ class _Part:
         if worker == "chronosd":
             settings["broker_transport"] = "chronosd.contrib.celery:Transport"
             config = {"redis": self._url, "queues": ["celery"], "celery": _APP, "workers": 1}
+            config["compress_messages"] = True
             (self._directory / "chronos.yaml").write_text(yaml.safe_dump(config))
         (self._directory / "integration-tests-config.json").write_text(json.dumps(settings))
         self._worker = self._start(_COMMANDS[worker], "worker.log")
