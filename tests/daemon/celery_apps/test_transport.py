@@ -146,7 +146,7 @@ def test_a_notification_of_a_dead_letter_has_the_reprs_without_the_message(proje
 
 
 def test_with_the_manual_s_longer_timeout_delay_waits_for_a_slow_server(project, proxy, redis_url, inspector):
-    (recipe,) = blocks("celery", "python", "Errors of `delay`")
+    (recipe,) = blocks("celery-reference", "python", "Errors of `delay`")
     one = project(redis_url=proxy.url, backend_url=redis_url)
     proxy.mode = "mute"
     with ThreadPoolExecutor(1) as thread:

@@ -46,6 +46,7 @@ TESTED_ELSEWHERE = {
     "README",
     "celery",
     "celery-porting",
+    "celery-reference",
     "celery-settings",
     "django",
     "fastapi",

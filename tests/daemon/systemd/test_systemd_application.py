@@ -1,6 +1,6 @@
-"""The manual's section for an existing application, followed by a Django project with Celery and beat.
+"""The manual's steps for an existing application, followed by a Django project with Celery and beat.
 
-The commands come from the page, and the unit and the drop-in from a built wheel. Only pip is replaced (see
+The commands come from the pages, and the unit and the drop-in from a built wheel. Only pip is replaced (see
 `Machine.make_environment`), and the application's old units merely sleep.
 """
 
@@ -24,6 +24,8 @@ from tests.support.waiting import LONG_S, wait_until
 pytestmark = pytest.mark.systemd
 
 SECTION = "An existing application"
+MOVE = "Run a Celery application unchanged"
+OLD_UNITS = ("shop", "celery", "celery-reports", "celerybeat")
 
 PROJECT = {
     "__init__.py": "from shop.celery import app\n",
@@ -87,7 +89,7 @@ def as_root(host: Machine, script: str) -> str:
 
 def as_shop(host: Machine, script: str) -> str:
     """Runs commands as one runs manage.py."""
-    prepare = "cd /srv/shop; set -a; . /etc/shop/environment"
+    prepare = blocks("celery", "sh", MOVE)[1].splitlines()[-1]
     return host.run("sudo", "-u", "shop", "sh", "-ec", f"{prepare}; {script}").stdout
 
 
@@ -100,9 +102,9 @@ def deploy_application(host: Machine, url: str, namespace: str) -> None:
     (host.root / "etc/shop/environment").write_text(
         f"DJANGO_SETTINGS_MODULE=shop.settings\nCELERY_BROKER_URL={url}\nCHRONOSD_NAMESPACE={namespace}\n"
     )
-    for unit in ("shop", "celery", "celerybeat"):
+    for unit in OLD_UNITS:
         (host.root / f"etc/systemd/system/{unit}.service").write_text(OLD_UNIT)
-    as_root(host, "chown -R shop: /srv/shop; systemctl enable --now shop celery celerybeat")
+    as_root(host, f"chown -R shop: /srv/shop; systemctl enable --now {' '.join(OLD_UNITS)}")
 
 
 def build_wheel(directory: Path) -> Path:
@@ -119,12 +121,14 @@ def journal(host: Machine) -> str:
 
 @pytest.mark.slow
 def test_a_periodic_task_saves_a_file_that_another_user_reads(host, proxy, namespace, tmp_path):
-    install, init, check, switch, retire, upgrade = blocks("systemd", "sh", SECTION)
-    (setting,) = blocks("systemd", "python", SECTION)
+    _pip, _shell, init, install, check, switch, _inspect, retire, _look = blocks("celery", "sh", MOVE)
+    (setting,) = blocks("celery", "python", MOVE)
+    (deploy,) = blocks("celery", "sh", "Deploy a change")
+    _, upgrade = blocks("systemd", "sh", SECTION)
     deploy_application(host, proxy.url, namespace)
     host.make_environment(Path("/srv/shop/venv"), build_wheel(tmp_path))
 
-    as_root(host, without_pip(install))
+    as_root(host, install)
     assert setting.splitlines()[-1] in as_shop(host, init)
     (host.root / "srv/shop/shop/settings.py").write_text(PROJECT["settings.py"] + setting)
     as_shop(host, check)
@@ -134,7 +138,7 @@ def test_a_periodic_task_saves_a_file_that_another_user_reads(host, proxy, names
     assert as_root(host, "sudo -u www-data cat /srv/shop/media/invoices/2027/1.txt") == "Shop: 12 EUR"
 
     # The shell has no RUNTIME_DIRECTORY, and the daemon's umask no longer protects its socket.
-    as_root(host, "systemctl reload chronosd")
+    as_root(host, deploy)
     status = json.loads(as_shop(host, "venv/bin/chronosd status --json"))
     assert str(status["pid"]) == as_root(host, "systemctl show chronosd -P MainPID").strip()
     assert host.run("sudo", "-u", "www-data", "ls", "/run/chronosd", check=False).returncode != 0

@@ -62,11 +62,12 @@ main()
 
 
 def known_differences() -> set[str]:
-    """The first column of the manual's table."""
-    table = (
-        (CHECKOUT / "chronosd/docs/celery.md").read_text().split("| known difference |")[1].split("\n\n")[0]
-    )
-    return {row.split("|")[1].strip() for row in table.splitlines()[2:]}
+    """The first column of the manual's tables."""
+    pages = [CHECKOUT / "chronosd/docs" / name for name in ("celery.md", "celery-reference.md")]
+    tables = [
+        text.split("\n\n")[0] for page in pages for text in page.read_text().split("| known difference |")[1:]
+    ]
+    return {row.split("|")[1].strip() for table in tables for row in table.splitlines()[2:]}
 
 
 class Deployment(CeleryProject):
@@ -102,7 +103,7 @@ class Deployment(CeleryProject):
 
     def differs(self, difference: str, *, celery: Any, chronosd: Any) -> Any:
         """The value to expect on this side."""
-        assert difference in known_differences(), f"celery.md has no row {difference!r}"
+        assert difference in known_differences(), f"the manual has no row {difference!r}"
         return celery if self.is_celery else chronosd
 
 
