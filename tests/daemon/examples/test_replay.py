@@ -17,7 +17,6 @@ DEAD_LETTERS = {
     "slow": "compensated",
     "notify": None,
     "convert": None,
-    "settle": "compensated",
     "order": "cancelled",
 }
 """Their decisions. The other examples succeed."""
