@@ -118,3 +118,15 @@ def test_declarations_name_all_old_daemons(old_findings, tmp_path):
     )
     (problem,) = old_findings(Expected(config=config))
     assert problem.endswith("by name: old-1, old-2")
+
+
+def test_compress_messages_names_the_daemons_that_cannot_read_them(old_findings, bench, tmp_path):
+    bench.run(server.announce(bench.namespace, "last-release", 30, limits={}, level=4))
+    bench.run(server.announce(bench.namespace, "current", 30, limits={}))
+
+    def problems(keys):
+        config = parse(f"queues: [q]\ncelery: shop:app\n{keys}", source="chronos.yaml", base=tmp_path)
+        return [problem.rpartition(": ")[2] for problem in old_findings(Expected(config=config))]
+
+    assert problems("") == []
+    assert problems("compress_messages: true") == ["last-release, new-1, old-1, old-2"]
