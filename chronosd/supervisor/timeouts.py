@@ -10,6 +10,15 @@ interpreter lock, or was stopped. A worker is killed only after two equal findin
 because one check may read the board in the middle of a change. After the first finding, the worker is asked
 where its coroutines wait. After the second, it is marked for the kill, and the stacks of all its threads are
 requested. The kill follows once the stacks are written; they are logged and stored with the task.
+
+In these cases, the daemon does not wait for the other tasks of a worker with a stuck task:
+
+- If a task still runs one second after it was cancelled with ``force``, the worker is killed within
+  ``kill_grace``.
+- If the stuck handler blocks the event loop, the worker is killed immediately.
+- If something else blocks the event loop, such as a thread that holds the GIL, it is killed after 10 s.
+- If a pool has more than twice as many old workers with stuck tasks as it has ``workers``, they are killed
+  immediately, the oldest first.
 """
 
 from __future__ import annotations

@@ -3,6 +3,14 @@
 Without an argument, stdin may be meant for another reader, such as the loop around the command. Input is
 therefore consumed only if the parent process is known to have another stdin. A script should not depend on
 that, so an omitted value gets a note unless stdin is a terminal.
+
+These are the cases of stdin:
+
+- A terminal, or no input within 2 s, gives ``true``.
+- A pipe or file for this command alone gives the input.
+- A file that the calling script has begun to read, or shared input that looks like ids, such as ``job-1``,
+  gives ``true``, and the input stays unread.
+- Any other input that is shared with the calling script makes the command fail.
 """
 
 from __future__ import annotations

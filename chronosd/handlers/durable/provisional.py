@@ -3,6 +3,16 @@
 A branch that queues for another task's semaphore, or a thread beside the one that waits, cannot be told from
 one that will never go on. Such a sleep is *provisional*: the task also wakes after 1, 4, 16 s and so on, and
 then stays awake for 1, 3, 7 s, so that a long queue cannot starve it. A new result starts the series again.
+
+When one branch reaches a wait while another is in plain code, that other branch decides:
+
+- If it needs a lock or semaphore that a waiting branch holds with ``async with``, the task waits as usual.
+- If it needs any other lock or semaphore, the task waits provisionally.
+- If something awaits it, and it needs an event or a queue, or stays busy for 5 s, the task waits
+  provisionally too.
+
+During a wait of three days in a thread, the extra attempts occupy a worker's slot for about 17 minutes in
+total. They do not occur in tests that run without a worker.
 """
 
 from __future__ import annotations

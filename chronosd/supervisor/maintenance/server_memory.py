@@ -8,6 +8,9 @@ Above that limit the oldest dead letters are deleted, but only where they are th
 
 On a cluster this applies to each node. Dead letters of queues that this daemon does not serve count as other
 data.
+
+The deletion begins with the queue whose dead letters take the most memory. While all queues are idle, the
+usage is read only if the last reading was 80 % or more, and then once a minute.
 """
 
 from __future__ import annotations

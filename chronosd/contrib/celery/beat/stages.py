@@ -2,6 +2,10 @@
 
 Stages that share a namespace and ``app.main`` share the lease, so only one of their schedules runs. The
 lease's key cannot tell them apart: with a new key, an upgrade would have two leaders.
+
+A daemon takes its leader for another stage if their ``task_default_queue`` differs, neither lists the other's
+default queue under ``queues``, and its own schedule needs a queue to which the leader sends nothing. It
+reports that after ten seconds.
 """
 
 from __future__ import annotations
