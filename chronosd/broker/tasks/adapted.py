@@ -71,11 +71,30 @@ class StoppedTask(NamedTuple):
     stack: str
 
 
+class Mark(StrEnum):
+    """What a run learns from its task's start mark, unless that is a `Stop`: see lua/mark_started.lua."""
+
+    MARKED = "marked"
+    """This run's start is marked. It is the first, or the task may start twice."""
+    MARKED_AFTER_DEATH = "redelivered"
+    """The same, and the earlier run's process has died beside a living supervisor."""
+    NOT_OWNED = "lost"
+    """Nothing is marked, because this run has lost the task."""
+    ALREADY_STARTED = "repeated"
+    """An earlier run was lost after its start, and the task must not start twice."""
+    ALREADY_ENDED = "ended"
+    """An earlier run has lost its lease, but its outcome counts."""
+
+
+_MARKS = {mark.value: mark for mark in Mark}
+
+
 class Start(NamedTuple):
     """Whether a run may do its task's work."""
 
-    mark: str
-    """See lua/mark_started.lua."""
+    mark: Mark | Stop
+    detail: str
+    """For a `Stop`, the time limit in seconds or the exception."""
     is_revoked: bool
 
 
@@ -109,7 +128,9 @@ def start(
 ) -> Attempts[Start]:
     """Sends `mark_started`, and reads the revocation in the same round trip. Raises BrokerError."""
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
-    return Start(*checked((yield from insist(commands, monotonic() + timeout_s, confirm=confirm))))
+    reply, is_revoked = checked((yield from insist(commands, monotonic() + timeout_s, confirm=confirm)))
+    word, _, detail = reply.partition(" ")
+    return Start(_MARKS.get(word) or Stop(word), detail, is_revoked)
 
 
 def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operation[None]:

@@ -4,9 +4,10 @@ import pytest
 
 from chronosd.broker.admin import actions
 from chronosd.broker.tasks import adapted, finish
-from chronosd.broker.tasks.adapted import Stop, StoppedTask
+from chronosd.broker.tasks.adapted import Mark, Stop, StoppedTask
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.task import State
+from tests.support.waiting import LONG_S
 
 
 def mark(bench, run, is_once=True):
@@ -81,8 +82,8 @@ def test_a_loss_that_an_older_daemon_has_archived_counts_as_reported(bench):
     assert not claim_end(bench, run)
 
 
-def hand_over(bench, run, stop, reporter="reporter", consumer="c1"):
-    task = StoppedTask(bench.queue.name, run.entry.decode(), consumer, 1.0, stop, "", "the stack")
+def hand_over(bench, run, stop, reporter="reporter", consumer="c1", detail=""):
+    task = StoppedTask(bench.queue.name, run.entry.decode(), consumer, 1.0, stop, detail, "the stack")
     return bench.run(adapted.hand_over(bench.queue, task, reporter))
 
 
@@ -118,3 +119,30 @@ def test_without_a_reporter_the_next_attempt_learns_of_the_stop(bench, stop, is_
     mark(bench, run, is_once)
     assert hand_over(bench, run, stop, reporter="") == "a"
     assert mark(bench, next_attempt(bench, run), is_once) == expected
+
+
+def test_each_reply_of_the_script_has_a_type(bench):
+    def start(run, is_once=True):
+        command = adapted.mark_started(bench.queue, run.task_id, run.entry, is_once=is_once)
+        return bench.runner.drive(adapted.start(command, bench.queue.namespace.revoked("a"), LONG_S, None))
+
+    first = bench.take()
+    assert start(first).mark is Mark.MARKED
+    hand_over(bench, first, Stop.DIED, reporter="")
+    second = next_attempt(bench, first)
+    assert start(first).mark is Mark.NOT_OWNED
+    assert start(second, is_once=False).mark is Mark.MARKED_AFTER_DEATH
+    assert start(next_attempt(bench, second)).mark is Mark.ALREADY_STARTED
+
+    ended = bench.take("ended")
+    start(ended)
+    later = next_attempt(bench, ended)
+    claim_end(bench, ended)
+    assert start(later).mark is Mark.ALREADY_ENDED
+
+    exited = bench.take("exited")
+    start(exited)
+    hand_over(bench, exited, Stop.EXITED, detail="SystemExit: 3")
+    stop, detail, _ = start(exited)
+    assert stop is Stop.EXITED
+    assert detail == "SystemExit: 3"
