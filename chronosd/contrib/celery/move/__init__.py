@@ -11,6 +11,4 @@ The commands are only read, but the application is imported into this process. S
     workers       the queues and pools
     advice        what to do about the flags that no key replaces
     plan          puts the file together, and validates it
-
-The old upper-case names of settings come from Celery's ``_TO_OLD_KEY``.
 """

@@ -1,0 +1,139 @@
+"""The private names of Celery and kombu that the adapter uses, and the versions with which it is tested.
+
+Any release of those libraries may rename them, and most are first used by a rare event, such as a revocation.
+So ``check`` and the start look for all of them. They only warn, because the application may never need the
+name. The adapter uses no private name of billiard.
+
+Formats are not checked: the tracer's result, the revoke message, and the key of a chord's claim (``.c``).
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from operator import attrgetter
+from types import CodeType
+from typing import Any, NamedTuple
+
+import celery
+
+OLDEST_CELERY = (5, 3)
+NEWEST_CELERY = (5, 7)
+NEWEST_PYTHON = (3, 15)
+
+
+class PrivateName(NamedTuple):
+    """A name that begins with an underscore, or that belongs to one of Celery's internal modules."""
+
+    module: str
+    path: str
+    """``name`` or ``Class.name``."""
+    needed_for: str
+    since: tuple[int, int] = OLDEST_CELERY
+    """The first tested version of Celery that has it."""
+
+
+PRIVATE_NAMES = (
+    PrivateName("celery._state", "_get_active_apps", "sending tasks"),
+    PrivateName("celery._state", "_set_task_join_will_block", "starting workers"),
+    PrivateName("celery._state", "get_current_app", "sending tasks"),
+    PrivateName("celery._state", "get_current_task", "hiding arguments in retries and logs"),
+    PrivateName("celery.app.defaults", "_TO_OLD_KEY", "`init --celery`"),
+    PrivateName("celery.app.task", "Task.__trace__", "running tasks"),
+    PrivateName("celery.app.trace", "build_tracer", "starting workers"),
+    PrivateName("celery.app.trace", "logger", "starting workers"),
+    PrivateName("celery.app.trace", "setup_worker_optimizations", "importing tasks"),
+    PrivateName("celery.app.trace", "task_has_custom", "starting workers"),
+    PrivateName("celery.backends.redis", "RedisBackend._chord_part_return_script", "chords", since=(5, 7)),
+    PrivateName("celery.backends.redis", "RedisBackend._chord_zset", "chords"),
+    PrivateName("celery.beat", "PersistentScheduler._open_schedule", "the key `beat`"),
+    PrivateName("celery.beat", "Scheduler._do_sync", "the key `beat`"),
+    PrivateName("celery.beat", "Service._is_stopped", "a separate `celery beat`"),
+    PrivateName("celery.bootsteps", "Blueprint._finalize_steps", "bootsteps"),
+    PrivateName("celery.utils.dispatch.signal", "Signal._live_receivers", "the worker's signals"),
+    PrivateName("celery.worker.request", "Request._announce_revoked", "terminating tasks"),
+    PrivateName("celery.worker.request", "Request._context", "reporting lost and cancelled tasks"),
+    PrivateName("celery.worker.request", "logger", "reporting lost and stopped tasks"),
+    PrivateName("celery.worker.state", "revoked", "revoking tasks"),
+    PrivateName("kombu.message", "Message._decoded_cache", "`inspect`"),
+    PrivateName("kombu.transport.virtual.base", "AbstractChannel._size", "counting a queue's tasks"),
+    PrivateName("kombu.transport.virtual.base", "Channel._inplace_augment_message", "sending tasks"),
+    PrivateName("kombu.transport.virtual.base", "Channel._lookup", "sending tasks to an exchange"),
+    PrivateName("kombu.transport.virtual.base", "Channel._next_delivery_tag", "sending tasks"),
+)
+
+
+def warnings() -> Iterator[str]:
+    """Reports versions that are newer than any tested one, and the private names that are missing."""
+    version = celery.VERSION[:2]
+    if version > NEWEST_CELERY:
+        yield _untested("Celery", version, NEWEST_CELERY)
+    if sys.version_info[:2] > NEWEST_PYTHON:
+        yield _untested("Python", sys.version_info[:2], NEWEST_PYTHON)
+    yield from map(_describe, _missing())
+
+
+@contextmanager
+def explaining_errors() -> Iterator[None]:
+    """Puts the warning into the error, if a missing name ends the start before any warning is shown."""
+    try:
+        yield
+    except AttributeError as error:
+        for name in _missing():
+            if name.path.rpartition(".")[2] == error.name:
+                raise AttributeError(_describe(name)) from error
+        raise
+
+
+def _missing() -> list[PrivateName]:
+    return [name for name in PRIVATE_NAMES if celery.VERSION[:2] >= name.since and not _exists(name)]
+
+
+def _describe(name: PrivateName) -> str:
+    return (
+        f"{name.module}.{name.path} is missing, but chronosd uses it for {name.needed_for}; upgrade chronosd,"
+        " or go back to an earlier release of Celery and kombu"
+    )
+
+
+def _untested(program: str, version: tuple[int, int], newest: tuple[int, int]) -> str:
+    return (
+        f"{program} {version[0]}.{version[1]} is newer than any version with which chronosd was tested;"
+        f" upgrade chronosd, or use {program} {newest[0]}.{newest[1]}"
+    )
+
+
+def _exists(name: PrivateName) -> bool:
+    try:
+        attrgetter(name.path)(sys.modules[name.module])
+    except (KeyError, AttributeError):  # the module is not imported, or only instances have the attribute
+        return _is_in_code(name)
+    return True
+
+
+def _is_in_code(name: PrivateName) -> bool:
+    """Reads the module's code without running it, so that workers import nothing that they do not need."""
+    try:
+        if (spec := find_spec(name.module)) is None:
+            return False
+        loader: Any = spec.loader
+        code = loader.get_code(name.module)
+        class_name, _, attribute = name.path.rpartition(".")
+        if not class_name:
+            return attribute in code.co_names
+        return any(
+            attribute in part.co_names
+            for part in _nested(code)
+            if part.co_qualname.partition(".")[0] == class_name
+        )
+    except Exception:  # an application's import hook need not provide code, which proves nothing
+        return True
+
+
+def _nested(code: CodeType) -> Iterator[CodeType]:
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _nested(constant)
