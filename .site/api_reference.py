@@ -28,6 +28,8 @@ OPTIONS = (
 """The types of ``**options``. Programs do not import them, so api.md does not list them."""
 
 _FROM_LIBRARIES = {"chronosd.contrib.django.setup"}
+_PLUGIN = "chronosd.contrib.pytest_plugin"
+"""Programs do not call its fixtures, so their signatures would mislead."""
 _SAME_MEMBERS = {"AsyncClient": "Client"}
 _ONLY_RETURNED = {"Function", "Enqueued"}
 """Programs get instances of these classes, and never call their constructors."""
@@ -66,14 +68,14 @@ def pages() -> Iterator[Page]:
     for name in classes:
         yield Page(name, [f"chronosd.{name}"])
     yield Page("Exceptions", [f"chronosd.{name}" for name in _names("Exceptions")])
-    for module in (title for title in _SECTIONS if title.startswith("chronosd.")):
+    for module in (title for title in _SECTIONS if title.startswith("chronosd.") and title != _PLUGIN):
         paths = [f"{module}.{name}" for name in _names(module) if name not in top_level]
         yield Page(module, [path for path in paths if path not in _FROM_LIBRARIES])
 
 
 def _names(section: str) -> list[str]:
-    """Those in the section's table or, if it has none, the functions that its text names."""
-    return _ROW.findall(_SECTIONS[section]) or re.findall(r"`(\w+)\(", _SECTIONS[section])
+    """Those in the section's table with one name per row or, if it has none, all that it names."""
+    return _ROW.findall(_SECTIONS[section]) or re.findall(r"`(\w+)[(`]", _SECTIONS[section])
 
 
 class PublicApi(griffe.Extension):

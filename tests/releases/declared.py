@@ -6,6 +6,7 @@ import inspect
 import re
 import sys
 import typing
+from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import distribution
 from importlib.util import find_spec
@@ -20,6 +21,7 @@ MODULES = (
     "chronosd.contrib.celery",
     "chronosd.contrib.django",
     "chronosd.contrib.outbox",
+    "chronosd.headers",
     "chronosd.hooks",
     "chronosd.testing",
     "chronosd.trace",
@@ -33,6 +35,7 @@ def declared():
     schema = json_schema()
     return {
         *_python(),
+        *_django_backends(),
         *_yaml("yaml ", schema, schema.get("$defs", {})),
         *_command("command chronosd", root_command),
         *_package(),
@@ -58,6 +61,16 @@ def _python():
                 yield from class_facts(path, value, is_result=module_name == "chronosd.inspector")
             elif inspect.isfunction(value):
                 yield from function_facts(path, value)
+
+
+def _django_backends():
+    """They are not in ``__all__``, because they need Django 6."""
+    module = import_module("chronosd.contrib.django")
+    for name in ("TaskBackend", "ImmediateBackend", "DummyBackend"):
+        with suppress(ImportError):  # the module knows the name, but Django is older
+            if not hasattr(module, name):
+                continue
+        yield f"python {module.__name__}.{name}"
 
 
 def class_facts(path, cls, *, is_result=False):

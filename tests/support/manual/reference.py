@@ -22,28 +22,15 @@ from tests.support.manual.documents import DOCUMENTS
 CLASSES = ("Client", "Function", "Enqueued", "Task", "Chain", "Group", "Inspector", "Worker")
 CONSTRUCTED = ("Client", "AsyncClient", "Inspector", "Worker", "Kind")
 """The classes whose rows show the parameters of their constructors."""
-MODULES = (".inspector", ".testing", ".headers", ".hooks", ".contrib.outbox", ".contrib.django")
+MODULES = (".testing", ".headers", ".hooks", ".contrib.outbox", ".contrib.django", ".contrib.celery")
 INTERNAL_MEMBERS = {
     "Chain": {"check", "first", "links", "steps"},
     "Function": {"declaration"},
     "Group": {"callback", "check", "end", "link"},
     "Task": {"earlier", "stored"},
 }
-DESCRIBED_ELSEWHERE = {
-    "Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"},
-    "Inspector": {
-        "cancel",
-        "close",
-        "from_config",
-        "limit_key",
-        "namespace",
-        "pause_key",
-        "resume_key",
-        "schedule",
-        "sharing",
-    },
-}
-"""Fields that the row of their class lists, and members that `Inspector` shares with `Client`."""
+DESCRIBED_ELSEWHERE = {"Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"}}
+"""Fields that the row of their class lists."""
 COMMON_OPTIONS = {"--config", "--json", "--namespace", "--redis"}
 ORDERED_BY_CODE = {"Commands"}
 """Tables whose rows have the code's order. The others keep the page's order, and get new rows at the end."""
@@ -59,7 +46,7 @@ def tables():
             "chronosd": _module(chronosd, lambda value: not _is_exception(value)),
             "Exceptions": _module(chronosd, _is_exception),
             **{f"chronosd{name}": _module(import_module(f"chronosd{name}")) for name in MODULES},
-            **{name: _members(getattr(chronosd, name)) for name in CLASSES},
+            **{name: _members(getattr(chronosd, name)) for name in CLASSES if name != "Inspector"},
         },
         "commands": {
             "Commands": dict(_commands(root_command, [])),

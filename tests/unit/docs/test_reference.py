@@ -1,10 +1,10 @@
 """The reference pages of the manual list what the code has, and nothing else."""
 
-import inspect
+import re
 
 import pytest
 
-from chronosd import Client, Inspector, State, headers, tracebacks
+from chronosd import Inspector, State, headers, inspector, tracebacks
 from chronosd.broker import message
 from chronosd.broker.keys import MAX_NAME
 from chronosd.broker.tasks import task_log, workflow
@@ -16,7 +16,7 @@ from chronosd.handlers.durable import ledger, step_errors
 from chronosd.handlers.loading import report
 from chronosd.values import payload, payload_checks
 from tests.support.manual.documents import DOCUMENTS, blocks
-from tests.support.manual.reference import DESCRIBED_ELSEWHERE, tables, updated
+from tests.support.manual.reference import tables, updated
 
 HOW = "run `python -m tests.support.manual.reference`, then describe the new rows in chronosd/docs/{}.md"
 
@@ -29,14 +29,13 @@ def test_the_reference_tables_match_the_code():
         assert all(sections.values())
 
 
-@pytest.mark.parametrize("name", sorted(DESCRIBED_ELSEWHERE["Inspector"]))
-def test_the_row_of_a_client_s_member_also_describes_the_inspector_s(name):
-    def parameters(class_):
-        member = getattr(class_, name)
-        return list(inspect.signature(member).parameters) if callable(member) else None
-
-    assert parameters(Inspector) == parameters(Client)
-    assert f"`{name}`" in DOCUMENTS["api"].partition("### Inspector\n")[2].partition("\n|")[0]
+@pytest.mark.parametrize(
+    ("heading", "names"), [("### Inspector", dir(Inspector)), ("## chronosd.inspector", inspector.__all__)]
+)
+def test_the_tables_of_the_inspector_name_each_member_and_type(heading, names):
+    table = DOCUMENTS["api"].partition(f"\n{heading}\n")[2].partition("\n|")[2].partition("\n\n")[0]
+    public = [name for name in names if not name.startswith("_") and name != "Inspector"]
+    assert sorted(re.findall(r"`(\w+)`", table)) == sorted(public)
 
 
 def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
