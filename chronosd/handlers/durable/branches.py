@@ -1,8 +1,8 @@
 """Finds the asyncio tasks of an attempt, its branches, and tells whether they can go on without a wait.
 
 A task factory would slow down every handler, and asyncio has no public way to ask what a task waits for. So
-this module reads private attributes and frames, and no other one does. Whatever it does not recognise counts
-as busy, which only delays a sleep.
+this module reads asyncio's private attributes and the frames of coroutines. Whatever it does not recognise
+counts as busy, which only delays a sleep.
 """
 
 from __future__ import annotations
