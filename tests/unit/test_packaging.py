@@ -97,7 +97,7 @@ def test_the_metadata_and_the_links_on_pypi_follow_the_address(checkout):
     assert all(link.startswith("https://docs.example/chronosd/") for link in links)
     assert links >= {
         "https://docs.example/chronosd/tutorial/",
-        "https://docs.example/chronosd/celery/#run-a-celery-application-unchanged",
+        "https://docs.example/chronosd/install/#tested-versions",
         "https://docs.example/chronosd/console.png",
     }
 
