@@ -172,14 +172,6 @@ def two_beats(trial):
     return f"runs: {sum(began_at <= at < began_at + 20 for at in trial.starts('periodic'))}"
 
 
-def pending_bytes(trial):
-    """The growth of the server's used_memory for each of 10,000 pending tasks with one short argument."""
-    trial.call("work.delay('first')")
-    before = trial.redis.info("memory")["used_memory"]
-    trial.call(f"for number in range({BACKLOG}): work.delay(number)")
-    return f"{(trial.redis.info('memory')['used_memory'] - before) / BACKLOG:,.0f} bytes"
-
-
 _CALL_WHILE_FROZEN = """
 import threading
 work.delay("first")
@@ -249,7 +241,6 @@ SCENARIOS = {
         {"beat_scheduler": "redbeat.RedBeatScheduler"},
         {"beat": True},
     ),
-    "pending-bytes": Scenario(pending_bytes),
     "frozen-server": Scenario(frozen_server),
 }
 

@@ -1,12 +1,14 @@
-"""Runs fault_code/shop.py on `celery worker` or on chronosd, for tests.bench.celery_faults."""
+"""Runs an application on Celery or on chronosd, for tests.bench.celery_faults and celery_costs."""
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -22,6 +24,23 @@ from tests.support.waiting import LONG_S
 CODE = Path(__file__).with_name("fault_code")
 
 
+@dataclass(frozen=True)
+class Installation:
+    """An interpreter, and the PYTHONPATH on which it finds chronosd and the application `shop`."""
+
+    python: str
+    path: tuple[Path, ...]
+
+
+FAULTY_SHOP = Installation(sys.executable, (CODE, CHECKOUT))
+
+
+@contextmanager
+def tcp_server(folder, binary=None):
+    with server(folder, aof=False, binary=binary) as port:
+        yield f"redis://127.0.0.1:{port}/0"
+
+
 class Trial(ExitStack):
     """One deployment on a fresh server, which is the broker and the result backend.
 
@@ -29,19 +48,21 @@ class Trial(ExitStack):
         side: `celery` or `chronosd`.
         settings: the application's settings.
         keys: further keys of chronos.yaml.
+        installation: what the workers and producers run.
+        serve: a context manager that runs the server in a folder, and yields its URL.
     """
 
-    def __init__(self, side, settings, keys):
+    def __init__(self, side, settings, keys, *, installation=FAULTY_SHOP, serve=tcp_server):
         super().__init__()
-        self.is_celery, self._settings, self._keys = side != OURS, settings, keys
+        self.is_celery, self._settings, self._keys = side != OURS, settings, {"workers": 1} | keys
+        self._installation, self._serve = installation, serve
         self._running = []
 
     def __enter__(self):
         with ExitStack() as stack:
-            self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="faults-")))
-            port = stack.enter_context(server(self.folder, aof=False))
-            self.url = f"redis://127.0.0.1:{port}/0"
-            self.redis = stack.enter_context(redis.Redis("127.0.0.1", port))
+            self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trial-")))
+            self.url = stack.enter_context(self._serve(self.folder))
+            self.redis = stack.enter_context(redis.Redis.from_url(self.url))
             self.ledger = Ledger(self.folder / "ledger")
             self.push(stack.pop_all())
         return self
@@ -50,14 +71,16 @@ class Trial(ExitStack):
         """Writes the folder of one host. Returns the options for starting a process there."""
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
-        settings = {"broker_url": broker_url, "result_backend": self.url, **self._settings}
+        settings = {"broker_url": _for_celery(broker_url), "result_backend": _for_celery(self.url)}
+        settings |= self._settings
         if not self.is_celery:
             settings["broker_transport"] = "chronosd.contrib.celery:Transport"
-            keys = {"celery": "shop:app", "redis": broker_url, "queues": ["celery"], "workers": 1}
+            settings["broker_url"] = broker_url  # the prefix `redis+` would override the transport
+            keys = {"celery": "shop:app", "redis": broker_url, "queues": ["celery"]}
             (folder / "chronos.yaml").write_text(yaml.safe_dump(keys | self._keys))
         env = {
             "PATH": os.environ["PATH"],
-            "PYTHONPATH": os.pathsep.join(map(str, [CODE, CHECKOUT])),
+            "PYTHONPATH": os.pathsep.join(map(str, self._installation.path)),
             "RUNTIME_DIRECTORY": str(folder / "run"),
             "TMPDIR": str(folder),
             "SHOP_SETTINGS": json.dumps(settings),
@@ -67,7 +90,7 @@ class Trial(ExitStack):
 
     def call(self, code):
         """Runs code in a producer, which has the application's names. Returns what it has printed."""
-        words = [sys.executable, "-c", f"from shop import *\n{code}"]
+        words = [self._installation.python, "-c", f"from shop import *\n{code}"]
         options = self._prepare("producer", self.url)
         done = subprocess.run(words, capture_output=True, text=True, timeout=LONG_S, check=False, **options)
         if done.returncode:
@@ -75,15 +98,16 @@ class Trial(ExitStack):
         return done.stdout.strip()
 
     def start_worker(self, host="a", broker_url=None):
-        """Starts `celery worker` or a daemon, with one process for tasks."""
-        command = f"celery -A shop worker -c 1 -n celery@{host}" if self.is_celery else "chronosd run"
-        return self.start(command, host, broker_url)
+        """Starts `celery worker` or a daemon, with as many processes for tasks as the key `workers` says."""
+        celery = f"celery -A shop worker -c {self._keys['workers']} -n celery@{host}"
+        return self.start(celery if self.is_celery else "chronosd run", host, broker_url)
 
-    def start(self, command, host, broker_url=None):
+    def start(self, command, host, broker_url=None, **streams):
         options = self._prepare(host, broker_url or self.url)
         with (self.folder / "log").open("ab") as log:
-            words = [sys.executable, "-m", *command.split()]
-            process = subprocess.Popen(words, stdout=log, stderr=log, start_new_session=True, **options)
+            words = [self._installation.python, "-m", *shlex.split(command)]
+            options |= {"stdout": log, "stderr": log, **streams}
+            process = self.enter_context(subprocess.Popen(words, start_new_session=True, **options))
         self._running.append(process)
         self.callback(self.kill, process)
         return process
@@ -121,13 +145,13 @@ class Trial(ExitStack):
         ends_at = time.monotonic() + seconds
         while not (value := until()) and time.monotonic() < ends_at:
             if any(process.poll() is not None for process in self._running):
-                self._fail("a process exited")
+                self.fail("a process exited")
             time.sleep(0.05)
         return value
 
     def wait(self, condition):
         """Waits for something that must happen on both sides."""
-        return self.watch(LONG_S, condition) or self._fail(f"{condition.__qualname__} stayed false")
+        return self.watch(LONG_S, condition) or self.fail(f"{condition.__qualname__} stayed false")
 
     def settle(self, read, seconds):
         """Waits until the value of `read` has not changed for that time, and returns it."""
@@ -136,8 +160,12 @@ class Trial(ExitStack):
             value = read()
         return value
 
-    def _fail(self, reason):
+    def fail(self, reason):
         raise RuntimeError(f"{reason}: {(self.folder / 'log').read_text()[-1500:]}")
+
+
+def _for_celery(url):
+    return url.replace("unix://", "redis+socket://")
 
 
 def family(process):

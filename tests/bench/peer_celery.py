@@ -8,7 +8,6 @@ all tasks waiting. The server is the broker and, except in `celery-empty`, also 
     workers_cpu_us   the CPU time of all the worker's processes for each task, in that period
     total_cpu_us     the same, with the server's CPU time
     memory_mib       the PSS of all the worker's processes at the end of that period
-    delay_cpu_us     the producer's CPU time for each call of `delay`; omitted for waiting tasks
 
 The row `baseline` is the first row again, with the source of the chronosd that `--baseline` names.
 """
@@ -64,7 +63,7 @@ def sample(trial, server_pid):
 
 def backlog(trial):
     tasks, server_pid = trial.shape.tasks, trial.server_pid()
-    delay_s = float(trial.call("enqueue"))
+    trial.enqueue()
     trial.start()
     trial.wait(lambda: ended(trial))
     warm_at = time.monotonic() + MEASURE_S / 5  # a slow worker would need long for its first tenth
@@ -77,13 +76,12 @@ def backlog(trial):
     seconds, count, workers_s, server_s = (now - then for now, then in zip(last, first, strict=True))
     if not count:
         raise RuntimeError("no task ended during the measurement; raise --scale")
-    figures = {
+    return {
         "tasks_per_s": count / seconds,
         "workers_cpu_us": workers_s / count * 1e6,
         "total_cpu_us": (workers_s + server_s) / count * 1e6,
         "memory_mib": trial.pss_mib(),
     }
-    return figures if trial.shape.wait_s else figures | {"delay_cpu_us": delay_s * 1e6}
 
 
 def package_of(python):

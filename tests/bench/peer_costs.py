@@ -35,6 +35,7 @@ PACKAGES = {
     "huey": ["huey", "redis"],
     "celery": ["celery[redis]"],
 }
+CONSOLE_PACKAGES = _PROJECT["optional-dependencies"]["web"]
 PRODUCERS = ("dramatiq", "huey", "celery")
 ENQUEUES = 2_000
 BACKLOG = 20_000

@@ -117,7 +117,7 @@ def quietly(*words: str, cwd: Path | None = None) -> None:
 
 
 @contextmanager
-def server(folder: Path, *, aof: bool) -> Iterator[int]:
+def server(folder: Path, *, aof: bool, binary: Path | None = None) -> Iterator[int]:
     """A fresh server on a free port of its own; the same for every queue."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -125,7 +125,7 @@ def server(folder: Path, *, aof: bool) -> Iterator[int]:
     options = {"port": str(port), "bind": "127.0.0.1", "dir": str(folder), "save": "", "loglevel": "warning"}
     options |= {"appendonly": "yes" if aof else "no", "maxmemory-policy": "noeviction"}
     words = [word for name, value in options.items() for word in (f"--{name}", value)]
-    process = subprocess.Popen([find_binary(), *words], stdout=subprocess.DEVNULL)
+    process = subprocess.Popen([binary or find_binary(), *words], stdout=subprocess.DEVNULL)
     try:
         until = time.monotonic() + 10
         while True:

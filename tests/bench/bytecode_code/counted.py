@@ -16,6 +16,18 @@ async def empty(task):
 
 async def begin(task):
     """Counts from now on, in the thread of the event loop."""
+    _start()
+
+
+def bytecodes_of(function):
+    """Counts one call, for a benchmark that has no worker."""
+    _start()
+    function()
+    sys.settrace(None)
+    return _counts.total()
+
+
+def _start():
     _counts.clear()
     sys._getframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
     sys.settrace(_enter)

@@ -1,6 +1,5 @@
 """One Celery application on its defaults, for Celery's worker and for chronosd: see peer_celery.py."""
 
-import time
 from pathlib import Path
 
 from celery import Celery
@@ -19,16 +18,10 @@ def job(i):
 
 
 def enqueue(numbers):
-    """Prints the CPU seconds of one call. The first tenth, which imports and connects, is left out."""
     if WORKER == "chronosd":
         _write_config()
-    first, rest = numbers[: len(numbers) // 10], numbers[len(numbers) // 10 :]
-    for i in first:
+    for i in numbers:
         job.delay(i)
-    began_s = time.process_time()
-    for i in rest:
-        job.delay(i)
-    print((time.process_time() - began_s) / len(rest))
 
 
 def _write_config():

@@ -1,0 +1,12 @@
+"""What the move from Celery costs: `python -m tests.bench.celery_costs [PART...]`.
+
+    bytes      the server's memory for each pending task
+    bytecodes  the bytecodes of one call of `delay`
+    cpu        the CPU time of that call in the producer and in the server; needs an idle machine
+    workers    the memory of a daemon, and of its console
+    web        the memory of a web process that sends tasks
+
+Each line of the output begins with Celery's figure, and gives the others also as multiples of it. Both
+systems run in one environment, which has only Celery, Django and chronosd's dependencies, including hiredis.
+sending.py and memory.py describe the methods, and code/ has the application.
+"""
