@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from pathlib import Path
+from statistics import median
 
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.bench.lab import cpu_s
 from tests.bench.celery_trial import Installation, Trial, tcp_server
 from tests.bench.peer_setup import OURS
-from tests.bench.peer_workloads import medians
 
 BACKLOGS = {"integer": 2_500, "keywords": 2_500, "rows": 600, "prose": 600, "base64": 600}
 """The number of pending tasks for each kind of arguments."""
 CALLS = 50
-"""The calls of the warm-up, and of one round."""
-ROUNDS = 21
+"""The calls of the warm-up, and of the count of bytecodes."""
+ROUNDS, CALLS_PER_ROUND = 100, 10
 COMPACT_HASHES = ("hash-max-ziplist-value", 1024)
 
 Rows = Iterator[tuple[str, dict[str, float]]]
@@ -111,8 +111,13 @@ def bytecodes(senders: dict[str, Sender], *, is_quick: bool) -> Rows:
         yield f"bytecodes, {arguments}", row
 
 
+def paired_median(values: list[float], reference: list[float]) -> float:
+    """The reference's median, times the median of the ratios within each round."""
+    return median(reference) * median(value / base for value, base in zip(values, reference, strict=True))
+
+
 def cpu_times(senders: dict[str, Sender], binary: Path | None, *, is_quick: bool) -> Rows:
-    """Medians of short rounds in which the producers take turns, because the machine's speed varies."""
+    """The producers take turns in many short rounds, because the machine's speed varies."""
     cases = [("integer", True)]
     if not is_quick:
         cases += [(arguments, False) for arguments in BACKLOGS]
@@ -126,8 +131,9 @@ def cpu_times(senders: dict[str, Sender], binary: Path | None, *, is_quick: bool
             for name, trial, send in running * (1 if is_quick else ROUNDS):
                 server_pids = [trial.redis.info("server")["process_id"]]
                 before_s = cpu_s(server_pids)
-                rounds["producer"][name].append(send("cpu", CALLS) * 1e6)
-                rounds["server"][name].append((cpu_s(server_pids) - before_s) / CALLS * 1e6)
+                rounds["producer"][name].append(send("cpu", CALLS_PER_ROUND) * 1e6)
+                rounds["server"][name].append((cpu_s(server_pids) - before_s) / CALLS_PER_ROUND * 1e6)
         backend = " with a result backend" if has_backend else ""
-        for process, row in medians(rounds).items():
+        for process, samples in rounds.items():
+            row = {name: paired_median(values, samples["celery"]) for name, values in samples.items()}
             yield f"CPU microseconds of the {process}, {server}, {arguments}{backend}", row
