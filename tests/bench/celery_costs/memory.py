@@ -1,7 +1,8 @@
 """The memory of workers and of web processes, for an empty application and for a Django project.
 
-Memory is the PSS without mapped files, whose share would depend on the machine's other processes. chronosd
-has the keys that `chronosd init --celery` writes, but the console only where the output says so.
+A sum is the PSS without mapped files, whose share would depend on the machine's other processes. The private
+memory of a web process is its USS. chronosd has the keys that `chronosd init --celery` writes, but the
+console only where the output says so.
 
 A full garbage collection writes to the objects that a process shares with its parent, unless they are frozen.
 When the first one occurs depends on the application, so memory is measured both before and after one.
@@ -18,6 +19,7 @@ from typing import Any
 import psutil
 import yaml
 
+from chronosd.cli.bench.latency import private_mib
 from tests.bench.celery_costs import django_project
 from tests.bench.celery_costs.sending import Rows
 from tests.bench.celery_trial import Installation, Trial, family
@@ -57,7 +59,7 @@ def memory_mib(processes: list[psutil.Process]) -> float:
 
 
 def mean_private_mib(processes: list[psutil.Process]) -> float:
-    return sum(process.memory_full_info().uss for process in processes) / len(processes) / 2**20
+    return sum(private_mib(process.pid) for process in processes) / len(processes)
 
 
 def run_workers(trial: Trial, workers: int) -> dict[str, float]:

@@ -19,7 +19,14 @@ from chronosd.cli.bench.lab import cpu_s
 from tests.bench.celery_trial import Installation, Trial, tcp_server
 from tests.bench.peer_setup import OURS
 
-BACKLOGS = {"integer": 2_500, "keywords": 2_500, "rows": 600, "prose": 600, "base64": 600}
+BACKLOGS = {
+    "integer": 2_500,
+    "long-names": 2_500,
+    "keywords": 2_500,
+    "rows": 600,
+    "prose": 600,
+    "base64": 600,
+}
 """The number of pending tasks for each kind of arguments."""
 CALLS = 50
 """The calls of the warm-up, and of the count of bytecodes."""
@@ -120,7 +127,7 @@ def cpu_times(senders: dict[str, Sender], binary: Path | None, *, is_quick: bool
     """The producers take turns in many short rounds, because the machine's speed varies."""
     cases = [("integer", True)]
     if not is_quick:
-        cases += [(arguments, False) for arguments in BACKLOGS]
+        cases += [(arguments, False) for arguments in ("integer", "keywords", "prose", "base64")]
     for (server, serve), (arguments, has_backend) in product(servers(binary).items(), cases):
         rounds = defaultdict(lambda: defaultdict(list))
         with ExitStack() as stack:

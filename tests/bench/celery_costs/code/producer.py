@@ -11,7 +11,8 @@ from functools import partial
 from pydoc_data.topics import topics
 from random import Random
 
-from shop import notify
+from celery.utils import nodenames
+from shop import confirm, notify
 
 random = Random(0)
 PROSE = " ".join((topics["objects"] + topics["execmodel"]).split())[:10_000]
@@ -39,6 +40,7 @@ def row() -> dict[str, object]:
 
 NEW_CALL = {
     "integer": lambda: partial(notify.delay, random.randrange(10**6)),
+    "long-names": lambda: partial(confirm.delay, random.randrange(10**6)),
     "keywords": lambda: partial(notify.delay, **keywords()),
     "rows": lambda: partial(notify.delay, [row() for _ in range(30)]),
     "prose": lambda: partial(notify.delay, PROSE),
@@ -62,6 +64,8 @@ def bytecodes(calls: list[Callable[[], object]]) -> int:
 METERS = {"cpu": cpu_s, "bytecodes": bytecodes}
 
 if __name__ == "__main__":
+    host = "shop-web-7d9f8b6c54-x2k9q" if sys.argv[1] == "long-names" else "web-1"
+    nodenames.gethostname = lambda: host  # each message names its sender
     for line in sys.stdin:
         meter, count = line.split()
         calls = [NEW_CALL[sys.argv[1]]() for _ in range(int(count))]

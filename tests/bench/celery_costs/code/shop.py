@@ -33,6 +33,11 @@ def notify(*args: object, **kwargs: object) -> None:
     """Is only sent, and never runs."""
 
 
+@app.task(name="shop.orders.tasks.send_order_confirmation", queue="notifications")
+def confirm(order_id: int) -> None:
+    """Is only sent too. chronosd stores the names of the task and the queue more often than Celery does."""
+
+
 @app.task
 def work(number: int) -> None:
     if HAS_DJANGO:
