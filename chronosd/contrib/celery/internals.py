@@ -1,14 +1,16 @@
 """The private names of Celery and kombu that the adapter uses, and the versions with which it is tested.
 
 Any release of those libraries may rename them, and most are first used by a rare event, such as a revocation.
-So ``check`` and the start look for all of them. They only warn, because the application may never need the
-name. The adapter uses no private name of billiard.
+So ``check`` and the start look for all of them. A missing name gets a warning, because the application may
+never need it. If loading the application needs the name, ``check`` and the start fail. The adapter uses no
+private name of billiard.
 
 Formats are not checked: the tracer's result, the revoke message, and the key of a chord's claim (``.c``).
 """
 
 from __future__ import annotations
 
+import dis
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -55,6 +57,26 @@ PRIVATE_NAMES = (
     PrivateName("celery.utils.dispatch.signal", "Signal._live_receivers", "the worker's signals"),
     PrivateName("celery.worker.request", "Request._announce_revoked", "terminating tasks"),
     PrivateName("celery.worker.request", "Request._context", "reporting lost and cancelled tasks"),
+    PrivateName("celery.worker.request", "Request.app", "running tasks"),
+    PrivateName("celery.worker.request", "Request.args", "running tasks"),
+    PrivateName("celery.worker.request", "Request.chord", "chords"),
+    PrivateName("celery.worker.request", "Request.expires", "running tasks"),
+    PrivateName("celery.worker.request", "Request.group", "running tasks"),
+    PrivateName("celery.worker.request", "Request.id", "running tasks"),
+    PrivateName("celery.worker.request", "Request.ignore_result", "running tasks"),
+    PrivateName("celery.worker.request", "Request.kwargs", "running tasks"),
+    PrivateName("celery.worker.request", "Request.message", "running tasks"),
+    PrivateName("celery.worker.request", "Request.name", "reporting lost tasks"),
+    PrivateName("celery.worker.request", "Request.on_accepted", "running tasks"),
+    PrivateName("celery.worker.request", "Request.on_failure", "reporting lost and stopped tasks"),
+    PrivateName("celery.worker.request", "Request.on_success", "running tasks"),
+    PrivateName("celery.worker.request", "Request.on_timeout", "time limits"),
+    PrivateName("celery.worker.request", "Request.request_dict", "running tasks"),
+    PrivateName("celery.worker.request", "Request.revoked", "revoked and expired tasks"),
+    PrivateName("celery.worker.request", "Request.send_event", "reporting lost and stopped tasks"),
+    PrivateName("celery.worker.request", "Request.store_errors", "reporting lost and cancelled tasks"),
+    PrivateName("celery.worker.request", "Request.task", "running tasks"),
+    PrivateName("celery.worker.request", "Request.time_limits", "running tasks"),
     PrivateName("celery.worker.request", "logger", "reporting lost and stopped tasks"),
     PrivateName("celery.worker.state", "revoked", "revoking tasks"),
     PrivateName("kombu.message", "Message._decoded_cache", "`inspect`"),
@@ -124,12 +146,20 @@ def _is_in_code(name: PrivateName) -> bool:
         if not class_name:
             return attribute in code.co_names
         return any(
-            attribute in part.co_names
+            _defines(part, attribute)
             for part in _nested(code)
             if part.co_qualname.partition(".")[0] == class_name
         )
     except Exception:  # an application's import hook need not provide code, which proves nothing
         return True
+
+
+def _defines(code: CodeType, name: str) -> bool:
+    """Reading the name does not count, because it may be another object's, such as ``task.on_failure``."""
+    return name in code.co_names and any(
+        instruction.opname in ("STORE_NAME", "STORE_ATTR") and instruction.argval == name
+        for instruction in dis.get_instructions(code)
+    )
 
 
 def _nested(code: CodeType) -> Iterator[CodeType]:

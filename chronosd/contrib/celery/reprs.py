@@ -24,17 +24,17 @@ def _copy_to_retry(headers: dict[str, Any], body: tuple[Any, ...], **_: Any) -> 
     if task is None or (headers["id"], headers["task"]) != (task.request.id, task.name):
         return
     args, kwargs, _embedded = body
-    request = task.request
-    if request.get("argsrepr") and list(args) == list(request.args):
-        headers["argsrepr"] = request.argsrepr
-    if request.get("kwargsrepr") and kwargs == request.kwargs:
-        headers["kwargsrepr"] = request.kwargsrepr
+    context = task.request
+    if context.get("argsrepr") and list(args) == list(context.args):
+        headers["argsrepr"] = context.argsrepr
+    if context.get("kwargsrepr") and kwargs == context.kwargs:
+        headers["kwargsrepr"] = context.kwargsrepr
 
 
 def _replace_in_record(record: logging.LogRecord) -> bool:
     data, task = getattr(record, "data", None), _state.get_current_task()
     if isinstance(data, dict) and "args" in data:
         # after an error in the tracer itself, such as in the result backend, no task is current
-        request = task.request if task else {}
-        data.update(args=request.get("argsrepr") or "(...)", kwargs=request.get("kwargsrepr") or "{...}")
+        context = task.request if task else {}
+        data.update(args=context.get("argsrepr") or "(...)", kwargs=context.get("kwargsrepr") or "{...}")
     return True

@@ -42,6 +42,10 @@ def private_names_in(tree):
                 pass
             case ast.Attribute(owner, name) if is_private(name) or getattr(owner, "id", "") in modules:
                 yield name
+            case ast.Attribute(ast.Attribute(ast.Name("task"), "request")):
+                pass  # the documented `Context`
+            case ast.Attribute(ast.Name("request") | ast.Attribute(_, "request"), name):
+                yield name  # the worker's `Request`
             case ast.Call(ast.Name("getattr" | "hasattr" | "setattr"), [_, ast.Constant(name), *_]):
                 yield from filter(is_private, [name])
             case ast.ClassDef(bases=[_, *_]):
@@ -71,7 +75,7 @@ def test_the_installed_libraries_have_every_name():
 
 @pytest.mark.parametrize("is_imported", [False, True])
 def test_names_are_found_without_importing_their_module(tmp_path, monkeypatch, is_imported):
-    source = "_top = 1\nclass A:\n    def _method(self): self._field = 1\nclass B: ...\n"
+    source = "_top = 1\nclass A:\n    def _method(self): self._field = 1\nclass B: x = A._method\n"
     (tmp_path / "some_library.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     paths = ("_top", "A._method", "A._field", "_field", "B._method")
