@@ -1,16 +1,10 @@
 """The value that ``task signal`` sends: its argument, what is piped to it, or true.
 
 Without an argument, stdin may be meant for another reader, such as the loop around the command. Input is
-therefore consumed only if the parent process is known to have another stdin. A script should not depend on
-that, so an omitted value gets a note unless stdin is a terminal.
-
-These are the cases of stdin:
-
-- A terminal, or no input within 2 s, gives ``true``.
-- A pipe or file for this command alone gives the input.
-- A file that the calling script has begun to read, or shared input that looks like ids, such as ``job-1``,
-  gives ``true``, and the input stays unread.
-- Any other input that is shared with the calling script makes the command fail.
+therefore consumed only if the parent process is known to have another stdin. Shared input stays unread: it
+gives ``true`` if it is a file that the calling script has begun to read, or looks like ids, such as
+``job-1``, and otherwise makes the command fail. A terminal, or no input within 2 s, also gives ``true``. A
+script should not depend on these rules, so an omitted value gets a note unless stdin is a terminal.
 """
 
 from __future__ import annotations

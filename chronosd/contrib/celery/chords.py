@@ -1,4 +1,9 @@
-"""Finishes a chord in Celery's Redis backend after the worker of one of its members has died."""
+"""Finishes a chord in Celery's Redis backend after the worker of one of its members has died.
+
+If a member without ``acks_late`` is lost after it has stored its result, its next attempt sends the callback,
+unless that is queued or has run. The callback's message therefore has the property ``chronosd_callback_of``,
+and its attempt ends by setting the group's key ``.ran`` in the backend.
+"""
 
 from __future__ import annotations
 

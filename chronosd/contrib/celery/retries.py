@@ -3,6 +3,12 @@
 The retry is enqueued like any message, so it is safe once ``retry`` has returned, even if the worker is then
 killed. The script that ends the attempt merges it into the attempt's task: see lua/retry.lua. Without that
 merge, it runs as a task of its own, at most `HOLD_S` late.
+
+The retry remains separate if it goes to another queue, or if the attempt, after sending it, fails or
+continues for more than `HOLD_S`.
+
+The argument ``chronosd:retries`` has Celery's count; ``retried`` only counts the lost workers of the present
+message.
 """
 
 from __future__ import annotations

@@ -6,10 +6,6 @@ branch has gone on to another step or wait. It is then final, unless the attempt
 or with one that comes from no step. An error is *acted on* if a step or child has begun in its ``except`` or
 ``finally`` block. Other handled errors are *collected*: if the handler raises one, all of the same loop
 are retried. The others stay, since the handler may have reacted to them outside that block.
-
-A task's errors are stored with less detail as they accumulate. Once they take 512 KiB, further errors omit
-HTTP bodies above 4 KiB. Once they take 1 MiB, further errors also omit stacks, long strings, and bodies above
-200 bytes.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Heroku and systemd's ``KillMode=control-group`` do that. The supervisor stops a worker with a message, so a
 SIGTERM to the worker itself has probably also ended its child processes. Handlers report such an end with any
 exception, so every exception counts from then on, provided that the worker has started a process at all.
-That is a guess, so a task that forbids a retry is repeated only if its error names the signal.
+That is a guess, so if ``max_retry=0`` or ``retry_on`` forbids a retry, the task is repeated only if its error
+is a `subprocess.CalledProcessError` for SIGTERM, or was raised from one.
 """
 
 from __future__ import annotations
