@@ -14,7 +14,7 @@ import pytest
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
-    """Pauses the garbage collector. Not ``gc.freeze``: Hypothesis 6.100 fails if its objects are frozen."""
+    """Pauses the garbage collector. Not ``gc.freeze``: Hypothesis fails if its objects are frozen."""
     gc.disable()
     try:
         _compile_share(session.config)
