@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 import chronosd
-from chronosd import Client, connect
+from chronosd import Client, connect, hooks
 from chronosd.config.load import load
 from chronosd.handlers import kind as kinds
 from chronosd.testing import (
@@ -119,10 +119,12 @@ def own_registrations(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The examples run as the module app.tasks, and their handlers and hooks do not outlive the test."""
     monkeypatch.setitem(sys.modules, "app.tasks", ModuleType("app.tasks"))
     monkeypatch.setattr("chronosd.headers._hooks", [])
+    hooks_before = hooks.registered[:]
     declarations = kinds.declarations
     before, declarations[:] = declarations[:], []
     yield
     declarations[:] = before
+    hooks.registered[:] = hooks_before
 
 
 def run_page(page: str, client: Any, address: str = SERVER) -> dict[str, Any]:
