@@ -45,6 +45,8 @@ def run(directory, program, *words, **env):
 def test_the_package_uses_no_name_that_some_builds_of_python_lack():
     optional = re.compile(
         r"(?<![`\w])(?:os|signal)\.(?:pidfd_|P_PIDFD|memfd_|MFD_|eventfd|timerfd_|getrandom)"
+        r"|\bos\.(?:O_PATH|O_TMPFILE|copy_file_range)|\bresource\.prlimit|\btime\.CLOCK_BOOTTIME"
+        r"|\bfcntl\.F_(?:OFD_|[GS]ETPIPE_SZ|\w*SEAL)|\bsocket\.TCP_USER_TIMEOUT"
     )
     files = Path(chronosd.__file__).parent.rglob("*.py")
     assert [path.name for path in files if optional.search(path.read_text())] == []

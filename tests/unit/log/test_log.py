@@ -57,7 +57,7 @@ def our_handler() -> logging.Handler:
 def pipe() -> Iterator[tuple[int, int]]:
     """A pipe of one page, so that it is full soon."""
     read_end, write_end = os.pipe()
-    fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, 4096)
+    fcntl.fcntl(write_end, 1031, 4096)  # F_SETPIPE_SZ, which some builds of Python lack
     yield read_end, write_end
     for end in (read_end, write_end):
         try:
