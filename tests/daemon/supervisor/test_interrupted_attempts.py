@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -152,4 +154,5 @@ def test_the_supervisor_raises_its_limit_of_open_files_and_workers_keep_the_orig
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     pids = [one.pid, *one.worker_pids()]
-    assert [resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] for pid in pids] == [1000, 500]
+    tables = [Path(f"/proc/{pid}/limits").read_text() for pid in pids]  # some builds of Python lack prlimit
+    assert [int(re.search(r"Max open files +(\d+)", table)[1]) for table in tables] == [1000, 500]

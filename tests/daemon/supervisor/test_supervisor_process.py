@@ -66,6 +66,7 @@ def test_a_child_has_no_descriptor_but_its_own_and_the_lock(dummies: MakeDaemon)
             for fd, what in child["fds"].items()
             if int(fd) > 2
             and int(fd) not in child["own_fds"]
+            and what != "/dev/urandom"  # a build of Python without getrandom keeps it open
             and not what.endswith(
                 (f"{child['index']}.{child['generation']}.board", "/lock", "children.jsonl")
             )
