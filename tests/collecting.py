@@ -10,17 +10,30 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hypothesis import Phase, example, given, settings, strategies
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
-    """Pauses the garbage collector. Not ``gc.freeze``: Hypothesis fails if its objects are frozen."""
+    """Pauses the garbage collector, and then exempts the collected tests and their modules from it.
+
+    On a busy machine, a full collection of those objects would stall a test for longer than some timeouts.
+    """
+    _start_hypothesis()
     gc.disable()
     try:
         _compile_share(session.config)
         return (yield)
     finally:
+        gc.freeze()
         gc.enable()
+
+
+@settings(phases=[Phase.explicit], database=None, deadline=None)
+@given(strategies.none())
+@example(None)
+def _start_hypothesis(_value: None) -> None:
+    """Hypothesis's first test looks for references to its random generator, and fails if they are frozen."""
 
 
 def _compile_share(config: pytest.Config) -> None:
