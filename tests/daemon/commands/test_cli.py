@@ -257,6 +257,13 @@ def test_a_full_disk_is_one_line(shell: Shell, client: Client) -> None:
     assert one_line(done) == "chronosd: cannot write: No space left on device"
 
 
+def test_with_closed_standard_streams_check_accepts_an_application_that_prints(daemon) -> None:
+    source = "print('hello', flush=True)\nasync def job(task): pass\n"
+    one = daemon(handlers=source, config={"handlers": {"job": "handlers:job"}})
+    command = ["sh", "-c", 'exec "$0" -m chronosd check <&- >&- 2>&-', sys.executable]
+    assert subprocess.call(command, cwd=one.directory, env=one.environment, timeout=LONG_S) == 0
+
+
 def test_closed_standard_streams_are_no_error(shell: Shell, client: Client) -> None:
     """With descriptor 1 closed, the connection to Redis got it, and the listing was written to the server."""
     client.enqueue("k")
