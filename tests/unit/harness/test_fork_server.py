@@ -17,13 +17,15 @@ import atexit, json, os, sys, threading, time
 
 atexit.register(print, "exit handler", file=sys.stderr)
 threading.Thread(target=lambda: (time.sleep(0.05), print("thread", file=sys.stderr))).start()
+fds = [f"/proc/self/fd/{fd}" for fd in sorted(os.listdir("/proc/self/fd"))]
 facts = {
     "argv": sys.argv,
     "path": sys.path,
     "cwd": os.getcwd(),
     "environ": dict(os.environ),
     "parent": os.getppid(),
-    "fds": sorted(os.listdir("/proc/self/fd")),
+    # a build of Python without getrandom keeps that device open once it has used it
+    "fds": [fd for fd in fds if os.path.lexists(fd) and os.readlink(fd) != "/dev/urandom"],
     "encoding": sys.stdout.encoding,
     "stdin": sys.stdin.read(),
     "main": [__name__, __spec__ and __spec__.name, globals().get("__file__")],
