@@ -93,16 +93,20 @@ class AsyncClusterRunner(AsyncRunner):
     async def _exchange(self, asked: Asked, until: float, waits: bool) -> Answers:
         answers: Answers = {}
         under_way: dict[str, _Call] = {}
-        for node, commands in asked.items():
-            try:
-                under_way[node] = await self._send_to(self._runner(node), commands, until, waits)
-            except BrokerError as error:
-                answers[node] = error
-        for node, call in under_way.items():
-            try:
-                answers[node] = await self._receive_from(node, asked[node], call, until, waits)
-            except BrokerError as error:
-                answers[node] = error
+        try:
+            for node, commands in asked.items():
+                try:
+                    under_way[node] = await self._send_to(self._runner(node), commands, until, waits)
+                except BrokerError as error:
+                    answers[node] = error
+            for node, call in under_way.items():
+                try:
+                    answers[node] = await self._receive_from(node, asked[node], call, until, waits)
+                except BrokerError as error:
+                    answers[node] = error
+        finally:
+            for _, replies in under_way.values():
+                replies.cancel()  # if the caller was cancelled, asyncio would log their errors
         return answers
 
     async def _send_to(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -64,6 +65,25 @@ def keys(cluster: Cluster, namespace: str) -> list[str]:
 
 def task(id_: str) -> NewTask:
     return NewTask(id_, b'{"id":"%s"}' % id_.encode())
+
+
+def test_a_cancelled_call_leaves_no_error_for_asyncio_to_log(cluster: Cluster, namespace: str) -> None:
+    logged = []
+
+    async def cancel_and_close() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+        runner = async_runner(cluster.url, timeout_s=LONG_S)
+        commands = [redis_command("GET", key) for key in keys(cluster, namespace)]
+        await runner.run_many(commands)
+        with paused(*(node.server.pid for node in cluster.primaries[:2])):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await runner.run_many(commands)
+            await runner.aclose()
+
+    asyncio.run(cancel_and_close())
+    gc.collect()
+    assert logged == []
 
 
 def test_a_slot_moves_to_another_node_key_by_key(cluster: Cluster, namespace: str) -> None:
