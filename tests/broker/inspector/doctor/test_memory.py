@@ -55,7 +55,8 @@ def fill(bench, data):
         for command in add_ended(bench.queue, HistoryConfig(max_size="5MiB"), [b"x" * 250] * 30_000):
             bench.run(command)
     elif data is State.PENDING:
-        bench.add(*IDS, payload=PAYLOAD)
+        for task_id in IDS:  # Redis 8.8 counts the arguments of a script as used until Lua collects them
+            bench.add(task_id, payload=PAYLOAD)
     else:
         for task_id in IDS:
             message = encode(bench.message(task_id, payload=PAYLOAD), data)

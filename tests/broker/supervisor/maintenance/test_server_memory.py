@@ -206,7 +206,7 @@ def test_on_a_cluster_only_the_node_beyond_the_limit_loses_dead_letters(tmp_path
         queues = [namespace.queue(cluster.queue_on(node)) for node in (roomy, full)]
         archive(roomy.redis, queues[0], 200)
         archive(full.redis, queues[1], 150)
-        full.redis.set(queues[1].task("other"), b"x" * 5 * MIB)
+        full.redis.setrange(queues[1].task("other"), 5 * MIB, b"x")  # SET would leave a large query buffer
         limit = runner.run(sweep.read_memory(queues[1])).used - MIB
         full.redis.config_set("maxmemory", 2 * limit)
         rig = Rig(runner, queues, limit)
