@@ -13,6 +13,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import orjson
+
 from chronosd import Client, Inspector, State, TaskNotFound
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN
 from tests.support.apps.ledger import Entry, Ledger
@@ -113,7 +115,7 @@ class Cancellations:
         self._client.cancel(run.task)
         run.is_cancelled = True
         note, mark = self._redis.hmget(self._key(run), ASLEEP_NOTE, "cancel")
-        run.was_waiting = mark is not None and note not in (None, FORGOTTEN)
+        run.was_waiting = mark is not None and _has_ended_attempt(note)
         run.note("cancelled")
 
     def _key(self, run: _Run) -> str:
@@ -161,6 +163,15 @@ class Cancellations:
         if (mark := self._redis.hget(self._key(run), "cancel")) != b"0-0" and not has_failed:
             faults.append(f"its field `cancel` is {mark}")
         return faults and [*faults, str([(one.what, one.note) for one in entries if one.what != "received"])]
+
+
+def _has_ended_attempt(note: bytes | None) -> bool:
+    """Whether a note was stored at the end of an attempt.
+
+    A task that is cancelled in a step stores one too, without these keys, and perhaps before the test reads
+    it. That task may swallow the cancellation and continue.
+    """
+    return not {"refused", "failed"}.isdisjoint(orjson.loads(note or FORGOTTEN))
 
 
 def send_signals(client: Client, task: Any, entries: list[Entry], sent: set[str]) -> None:
