@@ -7,7 +7,6 @@ import random
 import signal
 import time
 from collections import Counter
-from datetime import datetime, timedelta
 
 from chronosd import Client
 from tests.support.daemons.daemon import Daemon, MakeDaemon
@@ -99,21 +98,15 @@ def test_what_still_runs_at_shutdown_timeout_is_handed_back_uncharged(
 def test_a_stop_settles_what_hung_at_shutdown_timeout_although_redis_answers_late(
     daemon: MakeDaemon, client: Client, queue: QueueView, proxy: Proxy
 ) -> None:
-    """The stop gave up a quarter of a second after the last worker. Where each answer takes a tenth,
-    consumers of dead workers stayed, and the log told of tasks that were left."""
+    """The settlements take longer than a stop waits for an unreachable server."""
     one = daemon(redis_url=proxy.url, workers=2, shutdown_timeout="100ms", kill_grace="100ms").start()
     hanging = [client.enqueue("sync", {"until": "never"}, max_retry=0).id for _ in range(2)]
     wait_until(lambda: started(one) == 2, what="running tasks")
-    proxy.mode = "delay"
+    proxy.delay_s, proxy.mode = 0.03, "delay"  # a dozen round trips must fit into two seconds under load
     assert one.stop() == 0
     assert queue.places(hanging) == {task_id: ["stream"] for task_id in hanging}
-    assert queue.pending() == 0
-    if gave_up := one.log_records("tasks left for the next start to requeue"):
-        # On a busy machine, the repeated settlements can exceed the two seconds that a stop allows them.
-        emptied_at = datetime.fromisoformat(one.log_records("worker ended")[-1]["timestamp"])
-        assert datetime.fromisoformat(gave_up[0]["timestamp"]) - emptied_at >= timedelta(seconds=2)
-    else:
-        assert queue.owners() == {}
+    assert (queue.pending(), queue.owners()) == (0, {})
+    assert "tasks left for the next start" not in one.log_text()
 
 
 def test_an_idle_daemon_stops_within_a_second_also_after_a_worker_was_killed(

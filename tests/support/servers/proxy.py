@@ -19,7 +19,6 @@ from tests.support.waiting import LONG_S
 
 Mode = Literal["pass", "mute", "delay", "drip", "half-open", "reset", "swallow", "refuse"]
 
-DELAY_S = 0.1
 _CHUNK = 1 << 16
 _RST_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -29,7 +28,7 @@ class Proxy:
 
     ``pass``     both ways, unchanged
     ``mute``     connections are accepted; nothing is relayed (what arrives waits and is relayed later)
-    ``delay``    requests pass, replies come a tenth of a second late
+    ``delay``    requests pass, replies come ``delay_s`` late
     ``drip``     requests pass, replies come one byte a second
     ``half-open``  the server has lost its connections and the clients do not know: what they send is lost,
                  and after this mode answered by a RST, as by a host that has restarted
@@ -45,6 +44,7 @@ class Proxy:
 
     def __init__(self, upstream: str, mode: Mode = "pass") -> None:
         self.upstream = upstream
+        self.delay_s = 0.1
         self._mode: Mode = mode
         self._wanted: Mode = mode
         self._connections: list[_Connection] = []
@@ -318,7 +318,7 @@ class _Connection:
         if not self._to_client:
             return None
         if self._due is None:
-            self._due = now + DELAY_S
+            self._due = now + self._proxy.delay_s
         return max(self._due - now, 0.001)
 
     def _drip(self) -> float | None:
