@@ -40,9 +40,9 @@ def test_a_full_server_is_drained_and_then_takes_retries_again(
 ) -> None:
     """What ends needs no memory, so that a server at its limit can be drained; also by a daemon that was
     started only then."""
+    used_when_empty = queue.redis.info("memory")["used_memory"]
     ids = Counter(i.id for i in client.enqueue_many([("count", {"fail": n % 2}) for n in range(400)]))
-    used = queue.redis.info("memory")["used_memory"]
-    queue.redis.config_set("maxmemory", used - 1000)
+    queue.redis.config_set("maxmemory", used_when_empty)
     with pytest.raises(BrokerError, match="OOM"):
         client.enqueue("count", {})
     one = make(daemon, fresh_server.url).start()
