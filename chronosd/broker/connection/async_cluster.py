@@ -105,8 +105,9 @@ class AsyncClusterRunner(AsyncRunner):
                 except BrokerError as error:
                     answers[node] = error
         finally:
+            # Also those that have failed: asyncio would log the errors that a cancelled caller has not read.
             for _, replies in under_way.values():
-                replies.cancel()  # if the caller was cancelled, asyncio would log their errors
+                replies.cancel()
         return answers
 
     async def _send_to(

@@ -168,8 +168,8 @@ class Cancellations:
 def _has_ended_attempt(note: bytes | None) -> bool:
     """Whether a note was stored at the end of an attempt.
 
-    A task that is cancelled in a step stores one too, without these keys, and perhaps before the test reads
-    it. That task may swallow the cancellation and continue.
+    The notes of a running task lack these keys. It can store one before a step, or just after it has been
+    cancelled in one. Such a task may swallow the cancellation and continue.
     """
     return not {"refused", "failed"}.isdisjoint(orjson.loads(note or FORGOTTEN))
 
