@@ -2,6 +2,7 @@
 
 import textwrap
 
+import celery
 import pytest
 
 from tests.support.apps.celery_deployment import GREEN
@@ -81,6 +82,15 @@ def catches_its_limit(self):
     wait_for_file("over")
     return "went on"
 
+@app.task(bind=True, time_limit=1, acks_late=True, acks_on_failure_or_timeout=False)
+def stays_unacknowledged(self):
+    wait_for_file("over")
+    note("ended", self.request.id)
+
+@signals.task_failure.connect
+def on_task_failure(task_id, **_):
+    note("task_failure", task_id)
+
 @app.task
 def waiting_errback(request, error, traceback):
     note("errback", request.id, "began")
@@ -152,6 +162,27 @@ def test_a_stopped_task_ends_alone(start, stop, expected):
     assert found == [[["SUCCESS", "ended"]] * 5, ["SUCCESS", "ended"], expected]
     assert len({entry.note for entry in side.ledger.entries("finally")}) == 1, "one process has run all"
     assert set(side.ledger.starts().values()) == {1}
+
+
+@pytest.mark.slow
+def test_a_time_limit_sends_task_failure_only_since_celery_5_7(start):
+    side = start()
+    side.script("outcome(limited.apply_async(task_id='victim'))")
+    side.stop()  # the signal follows the stored result
+    assert len(side.notes("task_failure", "victim")) == (1 if celery.VERSION >= (5, 7) else 0)
+
+
+@pytest.mark.slow
+def test_a_task_that_is_not_acknowledged_at_its_time_limit_runs_again(start):
+    side = start()
+    found = side.script("""
+        found = outcome(stays_unacknowledged.apply_async(task_id="victim"))
+        Path("over").touch()
+    """)
+    assert found == ["FAILURE", "TimeLimitExceeded"]
+    if side.is_celery and celery.VERSION < (5, 7):  # it holds the message until the visibility timeout
+        side.redeploy()
+    wait_until(lambda: side.notes("ended", "victim"))
 
 
 @pytest.mark.slow
