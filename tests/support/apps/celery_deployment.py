@@ -141,7 +141,7 @@ class OnCelery(Deployment):
             self._process = subprocess.Popen(
                 [sys.executable, "-B", "-c", _CELERY_COMMAND, *words],
                 cwd=self.directory,
-                env=self.environment | {"C_FORCE_ROOT": "1"},
+                env=self.celery_environment,
                 stdout=log,
                 stderr=log,
             )

@@ -138,6 +138,11 @@ class CeleryProject(Daemon):
         """The texts of the ledger's entries."""
         return [entry.note for entry in self.ledger.entries(what) if entry.id == task_id]
 
+    @property
+    def celery_environment(self) -> dict[str, str]:
+        """For Celery's own processes, which leave a temporary directory behind when they are killed."""
+        return self.environment | {"C_FORCE_ROOT": "1", "TMPDIR": str(self.directory)}
+
     @contextmanager
     def celery(self, *words: str) -> Iterator[subprocess.Popen[bytes]]:
         """Runs Celery's own command."""
@@ -145,7 +150,7 @@ class CeleryProject(Daemon):
             process = subprocess.Popen(
                 [sys.executable, "-m", "celery", "-A", "shop", *words],
                 cwd=self.directory,
-                env=self.environment | {"C_FORCE_ROOT": "1"},
+                env=self.celery_environment,
                 stdout=log,
                 stderr=log,
             )
