@@ -167,7 +167,8 @@ def test_a_stopped_task_ends_alone(start, stop, expected):
 @pytest.mark.slow
 def test_a_time_limit_sends_task_failure_only_since_celery_5_7(start):
     side = start()
-    side.script("outcome(limited.apply_async(task_id='victim'))")
+    found = side.script("found = outcome(limited.apply_async(task_id='victim'))")
+    assert found == ["FAILURE", "TimeLimitExceeded"]
     side.stop()  # the signal follows the stored result
     assert len(side.notes("task_failure", "victim")) == (1 if celery.VERSION >= (5, 7) else 0)
 
@@ -180,7 +181,8 @@ def test_a_task_that_is_not_acknowledged_at_its_time_limit_runs_again(start):
         Path("over").touch()
     """)
     assert found == ["FAILURE", "TimeLimitExceeded"]
-    if side.is_celery and celery.VERSION < (5, 7):  # it holds the message until the visibility timeout
+    is_held = side.differs("a greenlet is requeued sooner", celery=celery.VERSION < (5, 7), chronosd=False)
+    if is_held:
         side.redeploy()
     wait_until(lambda: side.notes("ended", "victim"))
 
