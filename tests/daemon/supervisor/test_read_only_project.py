@@ -115,6 +115,7 @@ def test_the_socket_of_another_user_is_named_with_the_remedy_but_not_trusted(pro
     temporary = Path(one.environment["TMPDIR"])
     with running(one, TMPDIR=str(temporary)):
         (runtime,) = temporary.iterdir()
+        runtime.chmod(0o770)  # a daemon that is locked out moves its socket to a trusted place
         os.chown(runtime, 65534, -1)
         try:
             status, doctor = one.run_command("status"), one.run_command("doctor")
