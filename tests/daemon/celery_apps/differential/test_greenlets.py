@@ -84,12 +84,17 @@ def catches_its_limit(self):
 
 @app.task(bind=True, time_limit=1, acks_late=True, acks_on_failure_or_timeout=False)
 def stays_unacknowledged(self):
+    ledger.write("start", self.request.id)
     wait_for_file("over")
     note("ended", self.request.id)
 
 @signals.task_failure.connect
 def on_task_failure(task_id, **_):
     note("task_failure", task_id)
+
+@app.task
+def quick_errback(request, error, traceback):
+    note("errback", request.id)
 
 @app.task
 def waiting_errback(request, error, traceback):
@@ -177,11 +182,16 @@ def test_a_time_limit_sends_task_failure_only_since_celery_5_7(start):
 def test_a_task_that_is_not_acknowledged_at_its_time_limit_runs_again(start):
     side = start()
     found = side.script("""
-        found = outcome(stays_unacknowledged.apply_async(task_id="victim"))
-        Path("over").touch()
+        found = outcome(stays_unacknowledged.apply_async(task_id="victim", link_error=quick_errback.s()))
     """)
     assert found == ["FAILURE", "TimeLimitExceeded"]
     is_held = side.differs("a greenlet is requeued sooner", celery=celery.VERSION < (5, 7), chronosd=False)
+    if is_held:
+        side.script("outcome(limited.delay())")  # a requeued task would start meanwhile
+        assert side.ledger.starts()["victim"] == 1
+    else:
+        wait_until(lambda: len(side.notes("errback", "victim")) >= 2)
+    (side.directory / "over").touch()
     if is_held:
         side.redeploy()
     wait_until(lambda: side.notes("ended", "victim"))
