@@ -205,6 +205,16 @@ def test_on_a_crowded_host_a_few_threads_that_compute_are_told_from_threads_that
     assert budget.is_spent == is_spent
 
 
+@pytest.mark.parametrize(
+    ("share", "slices_per_s", "is_spent"), [(0.07, 355, True), (0.05, 331, True), (0.07, 800, False)]
+)
+def test_computing_threads_that_preempt_each_other_do_not_pass_for_polling(share, slices_per_s, is_spent):
+    """The figures of the computing threads were measured on a crowded host."""
+    budget = new_budget()
+    steady(budget, 5, share=share, slices_per_s=slices_per_s, queued=1.5)
+    assert budget.is_spent == is_spent
+
+
 def test_the_children_of_one_task_count_for_its_whole_kind():
     budget = new_budget()
     for key in range(3):
