@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import tempfile
+import threading
 import time
 from contextlib import closing
 from dataclasses import dataclass
@@ -23,6 +24,9 @@ _TABLES = """
 CREATE TABLE IF NOT EXISTS charges (task_id TEXT PRIMARY KEY, account TEXT NOT NULL, cents INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, cents INTEGER NOT NULL);
 """
+
+_one_connection = threading.Lock()
+"""A thread that closes an SQLite connection can release the file lock that another thread has just taken."""
 
 
 @dataclass
@@ -48,7 +52,7 @@ def charge(task: Task[Charge]) -> str:
 def book(task_id: str, wanted: Charge) -> bool:
     """Charges the account unless this task has done so before; returns whether it did."""
     # the second `database` begins a transaction
-    with closing(connect()) as database, database:
+    with _one_connection, closing(connect()) as database, database:
         booked = database.execute(
             "INSERT INTO charges VALUES (?, ?, ?) ON CONFLICT (task_id) DO NOTHING",
             (task_id, wanted.account, wanted.cents),

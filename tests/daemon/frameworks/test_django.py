@@ -16,9 +16,13 @@ async def count_users() -> int:
     return await User.objects.acount()
 """
 WRITING_TASK = """
+from django.db import connection
+
 @handler(max_retry=0, retention="1h")
 def rename(n: int) -> bool:
-    return User.objects.update_or_create(username=f"user{n}", defaults={"first_name": "Ada"})[1]
+    _, is_new = User.objects.update_or_create(username=f"user{n}", defaults={"first_name": "Ada"})
+    assert connection.close_at is None, "closing it could release the lock of another thread"
+    return is_new
 """
 FURTHER_TESTS = """
 from chronosd import InvalidTask

@@ -5,6 +5,7 @@ from __future__ import annotations
 import smtplib
 import sqlite3
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from email.message import EmailMessage
 from pathlib import Path
@@ -215,6 +216,26 @@ def test_nothing_is_charged_if_the_second_half_of_the_transaction_fails(
         payments.book("1", payments.Charge("a", 100))
     with closing(sqlite3.connect(tmp_path / "payments.sqlite3")) as database:
         assert database.execute("SELECT count(*) FROM charges").fetchone() == (0,)
+
+
+def test_no_thread_books_a_charge_while_another_closes_the_database(tmp_path, monkeypatch):
+    events, plain_connect = [], sqlite3.connect
+
+    class ClosesSlowly(sqlite3.Connection):
+        def close(self):
+            time.sleep(0.01)
+            super().close()
+            events.append("closed")
+
+    def watched_connect(*args, **options):
+        events.append("opened")
+        return plain_connect(*args, factory=ClosesSlowly, **options)
+
+    monkeypatch.setenv("EXAMPLE_DATA", str(tmp_path))
+    monkeypatch.setattr(sqlite3, "connect", watched_connect)
+    with ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(payments.book, "1234", [payments.Charge("a", 100)] * 4))
+    assert events == ["opened", "closed"] * 4
 
 
 def balance(folder: Path, account: str) -> int:

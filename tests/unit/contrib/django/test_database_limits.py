@@ -111,6 +111,7 @@ def test_the_advice_for_sqlite_is_an_option_only_if_django_has_it(warnings):
     (warning,) = warnings(SQLITE, POOLS % 1)
     has_option = hasattr(DatabaseWrapper, "transaction_modes")
     assert ("transaction_mode" in warning) is has_option, django.VERSION
+    assert ("CONN_MAX_AGE" in warning) is has_option
     assert warning.endswith("one worker with concurrency: 1, without pools") is not has_option
 
 
