@@ -206,7 +206,7 @@ def test_on_a_crowded_host_a_few_threads_that_compute_are_told_from_threads_that
 
 
 @pytest.mark.parametrize(
-    ("share", "slices_per_s", "is_spent"), [(0.07, 355, True), (0.05, 331, True), (0.07, 800, False)]
+    ("share", "slices_per_s", "is_spent"), [(0.07, 355, True), (0.05, 331, True), (0.07, 450, False)]
 )
 def test_computing_threads_that_preempt_each_other_do_not_pass_for_polling(share, slices_per_s, is_spent):
     """The figures of the computing threads were measured on a crowded host."""
