@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import threading
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,9 @@ from pathlib import Path
 from chronosd import Task
 
 BATCH_BYTES = 100_000
+
+_one_connection = threading.Lock()
+"""Keeps a thread that closes its connection from releasing another's lock: see ``chronosd help runtime``."""
 
 
 @dataclass
@@ -31,13 +35,18 @@ class Import:
 
 def import_rows(task: Task[Import]) -> None:
     """Stores every row."""
-    with open(task.args.source, "rb") as file, closing(sqlite3.connect(task.args.database)) as database:
+    with open(task.args.source, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        database.execute("CREATE TABLE IF NOT EXISTS users (id INTEGER PRIMARY KEY, name TEXT NOT NULL)")
         file.seek(task.cursor or 0)
+        _store(task.args.database, [])  # an empty file gets its table too
         while lines := file.readlines(BATCH_BYTES):
-            with database:
-                rows = (line.decode().strip().split(",", 1) for line in lines)
-                database.executemany("INSERT OR REPLACE INTO users VALUES (?, ?)", rows)
+            _store(task.args.database, lines)
             task.cursor = file.tell()  # after the commit
             task.progress(file.tell(), size, "bytes")
+
+
+def _store(path: Path, lines: list[bytes]) -> None:
+    with _one_connection, closing(sqlite3.connect(path)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS users (id INTEGER PRIMARY KEY, name TEXT NOT NULL)")
+        rows = (line.decode().strip().split(",", 1) for line in lines)
+        database.executemany("INSERT OR REPLACE INTO users VALUES (?, ?)", rows)

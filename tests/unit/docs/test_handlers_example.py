@@ -218,7 +218,8 @@ def test_nothing_is_charged_if_the_second_half_of_the_transaction_fails(
         assert database.execute("SELECT count(*) FROM charges").fetchone() == (0,)
 
 
-def test_no_thread_books_a_charge_while_another_closes_the_database(tmp_path, monkeypatch):
+@pytest.mark.parametrize("handler", [payments.charge, rows.import_rows])
+def test_no_thread_uses_sqlite_while_another_closes_its_connection(tmp_path, monkeypatch, handler):
     events, plain_connect = [], sqlite3.connect
 
     class ClosesSlowly(sqlite3.Connection):
@@ -233,9 +234,11 @@ def test_no_thread_books_a_charge_while_another_closes_the_database(tmp_path, mo
 
     monkeypatch.setenv("EXAMPLE_DATA", str(tmp_path))
     monkeypatch.setattr(sqlite3, "connect", watched_connect)
+    (source := tmp_path / "users.csv").write_text("17,ada\n")
+    args = payments.Charge("a", 100) if handler is payments.charge else rows.Import(source, tmp_path / "db")
     with ThreadPoolExecutor(4) as threads:
-        assert all(threads.map(payments.book, "1234", [payments.Charge("a", 100)] * 4))
-    assert events == ["opened", "closed"] * 4
+        list(threads.map(handler, [make_task(args, id=task_id) for task_id in "1234"]))
+    assert (set(events[::2]), set(events[1::2])) == ({"opened"}, {"closed"})
 
 
 def balance(folder: Path, account: str) -> int:
