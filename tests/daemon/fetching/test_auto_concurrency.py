@@ -108,7 +108,10 @@ def test_few_tasks_compute_at_once_after_attempts_that_only_went_to_sleep(make, 
 
 
 @pytest.mark.slow
-def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(make, client):
+def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(
+    make, client, monkeypatch, tmp_path_factory
+):
+    monkeypatch.setenv("TMPDIR", str(tmp_path_factory.mktemp("t")))  # the killed worker leaves a socket there
     enqueue(client, "in_pool", 10, 1.0)
     ledger = make().start().ledger
     wait_until(lambda: len(ledger.ends()) >= 3)

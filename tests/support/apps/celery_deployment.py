@@ -141,7 +141,7 @@ class OnCelery(Deployment):
             self._process = subprocess.Popen(
                 [sys.executable, "-B", "-c", _CELERY_COMMAND, *words],
                 cwd=self.directory,
-                env=self.celery_environment,
+                env=self.new_celery_environment(),
                 stdout=log,
                 stderr=log,
             )

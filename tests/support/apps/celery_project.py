@@ -9,9 +9,10 @@ import json
 import shutil
 import subprocess
 import sys
+import tempfile
 import textwrap
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +86,7 @@ class CeleryProject(Daemon):
         **keys: Any,
     ) -> None:
         super().__init__(directory, redis_url=redis_url, namespace=namespace, config=keys, env=env)
+        self._temporary_directories = ExitStack()
         shutil.copy(Path(__file__).with_name("celery_app.py"), directory / "shop.py")
         (directory / "more.py").write_text(textwrap.dedent(more))
         self._backend_url = (backend_url or redis_url).replace("unix://", "redis+socket://")
@@ -138,10 +140,16 @@ class CeleryProject(Daemon):
         """The texts of the ledger's entries."""
         return [entry.note for entry in self.ledger.entries(what) if entry.id == task_id]
 
-    @property
-    def celery_environment(self) -> dict[str, str]:
+    def new_celery_environment(self) -> dict[str, str]:
         """For Celery's own processes, which leave a temporary directory behind when they are killed."""
-        return self.environment | {"C_FORCE_ROOT": "1", "TMPDIR": str(self.directory)}
+        # not the test's directory: multiprocessing ignores a TMPDIR that is too long for a socket
+        temporary = tempfile.TemporaryDirectory(prefix="celery", ignore_cleanup_errors=True)
+        path = self._temporary_directories.enter_context(temporary)
+        return self.environment | {"C_FORCE_ROOT": "1", "TMPDIR": path}
+
+    def close(self) -> None:
+        with self._temporary_directories:
+            super().close()
 
     @contextmanager
     def celery(self, *words: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -150,7 +158,7 @@ class CeleryProject(Daemon):
             process = subprocess.Popen(
                 [sys.executable, "-m", "celery", "-A", "shop", *words],
                 cwd=self.directory,
-                env=self.celery_environment,
+                env=self.new_celery_environment(),
                 stdout=log,
                 stderr=log,
             )
