@@ -21,7 +21,7 @@ from chronosd import Task
 BATCH_BYTES = 100_000
 
 _one_connection = threading.Lock()
-"""Keeps a thread that closes its connection from releasing another's lock: see ``chronosd help runtime``."""
+"""Closing a connection can release another thread's file lock: see ``chronosd help runtime``."""
 
 
 @dataclass
