@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import sys
+import tempfile
 from contextlib import ExitStack
 from itertools import accumulate
 
@@ -108,14 +109,13 @@ def test_few_tasks_compute_at_once_after_attempts_that_only_went_to_sleep(make, 
 
 
 @pytest.mark.slow
-def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(
-    make, client, monkeypatch, tmp_path_factory
-):
-    monkeypatch.setenv("TMPDIR", str(tmp_path_factory.mktemp("t")))  # the killed worker leaves a socket there
+def test_few_tasks_compute_at_once_in_the_children_of_a_fork_server(make, client, monkeypatch):
     enqueue(client, "in_pool", 10, 1.0)
-    ledger = make().start().ledger
-    wait_until(lambda: len(ledger.ends()) >= 3)
-    assert most_at_once(ledger, "in_pool") <= 7
+    with tempfile.TemporaryDirectory() as temporary:  # short enough for the socket that the worker leaves
+        monkeypatch.setenv("TMPDIR", temporary)
+        with make().start() as running:
+            wait_until(lambda: len(running.ledger.ends()) >= 3)
+            assert most_at_once(running.ledger, "in_pool") <= 7
 
 
 def test_a_cost_outlives_a_reload_and_a_restart(make, client):
