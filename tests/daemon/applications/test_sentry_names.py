@@ -92,7 +92,7 @@ def names(app, kinds):
         app.enqueue(kind)
     events = app.daemon.directory / "events"
     wait_until(lambda: events.read_text().count("\n") >= len(kinds))
-    return dict(map(json.loads, events.read_text().splitlines()))
+    return dict(map(json.loads, events.read_text().split("\n")[:-1]))
 
 
 @pytest.mark.parametrize("sample_rate", [None, 1.0])

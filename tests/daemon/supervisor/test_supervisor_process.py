@@ -47,7 +47,7 @@ def dummies(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[MakeDaem
 def children(daemon: Daemon) -> list[dict[str, Any]]:
     """What the dummies found themselves to be, in order of birth."""
     path = daemon.directory / "children.jsonl"
-    lines = path.read_text().splitlines() if path.exists() else []
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
     return [json.loads(line) for line in lines]
 
 

@@ -332,7 +332,7 @@ class WorkerProcess:
     def log_records(self, event: str | None = None) -> list[dict[str, Any]]:
         """Its log lines, or those of one event."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
-        records = [json.loads(line) for line in text.splitlines() if line.startswith("{")]
+        records = [json.loads(line) for line in text.split("\n")[:-1] if line.startswith("{")]
         return [record for record in records if event is None or record["event"] == event]
 
     def wait_log(self, event: str, *, timeout_s: float = LONG_S) -> dict[str, Any]:

@@ -106,7 +106,7 @@ class Events:
 
     def kills(self) -> Counter[str]:
         """How often each point has been hit."""
-        lines = self.path.read_text().splitlines()
+        lines = self.path.read_text().split("\n")[:-1]
         return Counter(line.split(" ", 3)[3] for line in lines if line.startswith("kill "))
 
 

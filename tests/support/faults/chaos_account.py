@@ -85,7 +85,7 @@ class Told:
     @classmethod
     def read(cls, path: Path) -> Told:
         told = cls()
-        for line in path.read_text().splitlines():
+        for line in path.read_text().split("\n")[:-1]:
             what, pid, at_ns, *words = line.split(" ")
             match what:
                 case "born" if words[0] == "worker":
