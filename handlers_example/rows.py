@@ -12,7 +12,8 @@ from __future__ import annotations
 import os
 import sqlite3
 import threading
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,15 +39,18 @@ def import_rows(task: Task[Import]) -> None:
     with open(task.args.source, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         file.seek(task.cursor or 0)
-        _store(task.args.database, [])  # an empty file gets its table too
+        with _transaction(task.args.database) as database:
+            database.execute("CREATE TABLE IF NOT EXISTS users (id INTEGER PRIMARY KEY, name TEXT NOT NULL)")
         while lines := file.readlines(BATCH_BYTES):
-            _store(task.args.database, lines)
+            rows = (line.decode().strip().split(",", 1) for line in lines)
+            with _transaction(task.args.database) as database:
+                database.executemany("INSERT OR REPLACE INTO users VALUES (?, ?)", rows)
             task.cursor = file.tell()  # after the commit
             task.progress(file.tell(), size, "bytes")
 
 
-def _store(path: Path, lines: list[bytes]) -> None:
+@contextmanager
+def _transaction(path: Path) -> Iterator[sqlite3.Connection]:
+    # the second `database` commits or rolls back
     with _one_connection, closing(sqlite3.connect(path)) as database, database:
-        database.execute("CREATE TABLE IF NOT EXISTS users (id INTEGER PRIMARY KEY, name TEXT NOT NULL)")
-        rows = (line.decode().strip().split(",", 1) for line in lines)
-        database.executemany("INSERT OR REPLACE INTO users VALUES (?, ?)", rows)
+        yield database
