@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.apps.django_project import write_project
 from tests.support.daemons.running import Application
+from tests.support.lines import complete_lines
 from tests.support.manual.documents import blocks
 from tests.support.waiting import wait_until
 
@@ -92,7 +93,7 @@ def names(app, kinds):
         app.enqueue(kind)
     events = app.daemon.directory / "events"
     wait_until(lambda: events.read_text().count("\n") >= len(kinds))
-    return dict(map(json.loads, events.read_text().split("\n")[:-1]))
+    return dict(map(json.loads, complete_lines(events.read_text())))
 
 
 @pytest.mark.parametrize("sample_rate", [None, 1.0])

@@ -10,6 +10,7 @@ import pytest
 
 from chronosd import Client
 from tests.support.interfaces.terminal import Terminal
+from tests.support.lines import complete_lines
 from tests.support.waiting import LONG_S, wait_until
 
 SLOW = """
@@ -26,7 +27,7 @@ def lines(screen):
     """The complete lines, with ``T`` for the time of day, ``D`` for durations and ``ID`` for task ids."""
     text = re.sub(r"(?m)^\d\d:\d\d:\d\d ", "T ", screen.text)
     text = re.sub(r" in [\d.]+m?s\b", " in D", text)
-    found = re.sub(r"id=[0-9a-f-]{36}", "id=ID", text).split("\n")[:-1]
+    found = complete_lines(re.sub(r"id=[0-9a-f-]{36}", "id=ID", text))
     return [line for line in found if "supervisor stood still" not in line]  # on a busy machine
 
 

@@ -17,6 +17,7 @@ import pytest
 
 from chronosd.supervisor.processes import fork
 from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
+from tests.support.lines import complete_lines
 from tests.support.processes import gone, wait_gone
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S, PROMPT_S, wait_until
@@ -47,7 +48,7 @@ def dummies(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[MakeDaem
 def children(daemon: Daemon) -> list[dict[str, Any]]:
     """What the dummies found themselves to be, in order of birth."""
     path = daemon.directory / "children.jsonl"
-    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    lines = complete_lines(path.read_text()) if path.exists() else []
     return [json.loads(line) for line in lines]
 
 

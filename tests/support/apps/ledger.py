@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.lines import complete_lines
+
 VARIABLE = "CHRONOSD_TEST_LEDGER"
 
 
@@ -62,7 +64,7 @@ class Ledger:
         if not self.path.exists():
             return []
         entries = []
-        for line in self.path.read_text().split("\n")[:-1]:
+        for line in complete_lines(self.path.read_text()):
             task_id, pid, attempt, did, at_ns, note = line.split(" ", 5)
             if what is None or did == what:
                 entries.append(Entry(task_id, int(pid), int(attempt), did, int(at_ns), note))

@@ -40,6 +40,7 @@ from chronosd.task import State
 from chronosd.worker.process import main
 from tests.support.apps.ledger import VARIABLE, Ledger
 from tests.support.daemons.daemon import ROOT
+from tests.support.lines import complete_lines
 from tests.support.processes import gone
 from tests.support.waiting import LONG_S, wait_until
 
@@ -332,7 +333,7 @@ class WorkerProcess:
     def log_records(self, event: str | None = None) -> list[dict[str, Any]]:
         """Its log lines, or those of one event."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
-        records = [json.loads(line) for line in text.split("\n")[:-1] if line.startswith("{")]
+        records = [json.loads(line) for line in complete_lines(text) if line.startswith("{")]
         return [record for record in records if event is None or record["event"] == event]
 
     def wait_log(self, event: str, *, timeout_s: float = LONG_S) -> dict[str, Any]:

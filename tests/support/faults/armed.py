@@ -43,6 +43,7 @@ from chronosd.cli.main import main
 from chronosd.ipc.board import SLOT_CELLS, Board
 from chronosd.supervisor import main as supervisor
 from chronosd.worker.process import main as worker
+from tests.support.lines import complete_lines
 
 VARIABLE = "CHRONOSD_TEST_CHAOS"
 PHASES = ("before", "half", "sent", "late", "received")
@@ -106,7 +107,7 @@ class Events:
 
     def kills(self) -> Counter[str]:
         """How often each point has been hit."""
-        lines = self.path.read_text().split("\n")[:-1]
+        lines = complete_lines(self.path.read_text())
         return Counter(line.split(" ", 3)[3] for line in lines if line.startswith("kill "))
 
 

@@ -17,6 +17,7 @@ from chronosd.broker.keys import Namespace
 from tests.support.apps.ledger import Entry
 from tests.support.faults import armed
 from tests.support.faults.chaos import MAX_CRASHES, QUEUES, Disaster, Given, Load
+from tests.support.lines import complete_lines
 
 _FAILS_FOR_GOOD = ("doomed", "wrong")
 
@@ -85,7 +86,7 @@ class Told:
     @classmethod
     def read(cls, path: Path) -> Told:
         told = cls()
-        for line in path.read_text().split("\n")[:-1]:
+        for line in complete_lines(path.read_text()):
             what, pid, at_ns, *words = line.split(" ")
             match what:
                 case "born" if words[0] == "worker":
