@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -212,6 +213,41 @@ def test_a_deletion_during_a_stop_is_a_clean_up(daemon):
     delete(one, one.directory / ".chronosd")
     time.sleep(2.5)  # the deletion lasts for several checks
     (one.directory / "go").touch()
+    assert one.wait() == 0
+    assert not (one.directory / ".chronosd").exists()
+    assert one.log_records("the deleted data of the embedded server is lost")
+
+
+CLEANS_UP_AT_ONCE = """
+import shutil
+import sys
+
+from chronosd.cli.main import main
+from chronosd.supervisor.loop import log
+from chronosd.supervisor.systemd import Notifier
+
+info, stopping = type(log).info, Notifier.stopping
+
+def log_and_clean_up(self, event, **fields):
+    info(self, event, **fields)
+    if event in ("draining", "stopping at once"):
+        shutil.rmtree(".chronosd", ignore_errors=True)
+
+def notify_and_clean_up(self, *args):
+    stopping(self, *args)
+    shutil.rmtree(".chronosd", ignore_errors=True)
+
+type(log).info, Notifier.stopping = log_and_clean_up, notify_and_clean_up
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGQUIT], ids=["drain", "quit"])
+def test_a_deletion_right_after_a_stop_is_announced_is_a_clean_up(daemon, signum):
+    """The supervisor itself deletes the files, because another process rarely hits that instant."""
+    one = daemon(redis_url="embedded://", env=IN_PROJECT)
+    one.start(launcher=[sys.executable, "-c", CLEANS_UP_AT_ONCE])
+    one.send(signum)
     assert one.wait() == 0
     assert not (one.directory / ".chronosd").exists()
     assert one.log_records("the deleted data of the embedded server is lost")
