@@ -10,6 +10,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+from tests.support.lines import complete_lines
+
 Line = dict[str, Any]
 
 
@@ -61,7 +63,7 @@ class Journal:
     def lines(self, what: str | None = None) -> list[Line]:
         with self._path.open("rb") as file:
             file.seek(self._offset)
-            for text in file.read().split(b"\n")[:-1]:
+            for text in complete_lines(file.read().decode("ascii")):  # one byte for each character
                 self._offset += len(text) + 1
                 line = json.loads(text)
                 self._lines[None].append(line)
@@ -74,7 +76,7 @@ class Journal:
             file.write("".join(f"{task}\n" for task in tasks))
 
     def released(self) -> list[str]:
-        return self._released.read_text().splitlines()
+        return complete_lines(self._released.read_text())
 
 
 def part_of(task: str) -> str:
