@@ -1,7 +1,7 @@
 """Gives each attempt its own context, so that no task sees the variables that another task has set.
 
 A copy of a context shares its values with the original, which is enough for variables that are reassigned.
-``decimal`` instead changes a mutable object in place, so that object is copied too.
+``decimal`` and asgiref 3.8 instead change a mutable object in place, so those objects are copied too.
 """
 
 from __future__ import annotations
@@ -10,17 +10,30 @@ import contextvars
 import decimal
 from collections.abc import Callable
 
+from chronosd.worker.execution import django_locals
 
-def context_factory() -> Callable[[], contextvars.Context]:
-    """A function that returns independent copies of the context as it is now."""
+
+def context_factory(*, is_concurrent: bool = False) -> Callable[[], contextvars.Context]:
+    """A function that returns independent copies of the context as it is now.
+
+    Args:
+        is_concurrent: a copy may be in use at the same time as another copy, or as the original.
+    """
     base = contextvars.copy_context()
-    arithmetic = base.run(decimal.getcontext) if decimal.Context in map(type, base.values()) else None
-    if arithmetic is None:
+    mutable = []
+    for variable, value in list(base.items()):
+        is_local = variable.name == django_locals.VARIABLE_NAME
+        if is_local and is_concurrent:
+            base.run(variable.set, django_locals.without_unsafe_backends(value))
+        if type(value) is decimal.Context or (is_local and type(value) is dict):
+            mutable.append(variable)
+    if not mutable:
         return base.copy
 
     def copy() -> contextvars.Context:
         context = base.copy()
-        context.run(decimal.setcontext, arithmetic.copy())
+        for variable in mutable:
+            context.run(variable.set, base[variable].copy())
         return context
 
     return copy

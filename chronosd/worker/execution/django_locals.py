@@ -1,0 +1,44 @@
+"""Decides what an attempt inherits of the values that Django keeps in asgiref's ``Local``.
+
+Django expects each thread and each request to create its own cache and task backends. Attempts would instead
+share those that the import has created, as Django's checks do, and read each other's replies from one socket.
+The other values, such as the language and the script prefix, are only ever reassigned, and are inherited.
+
+A ``Local`` is a context variable. Its value is a dict, or from asgiref 3.12 an object with the dict ``data``.
+That object hides the dict from other threads, but only until ``sync_to_async`` or ``async_to_sync`` is used.
+
+Classes are compared by name, so that Django is never imported here.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from typing import Any
+
+VARIABLE_NAME = "asgiref.local"
+
+_BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")
+_THREAD_SAFE_PACKAGES = ("chronosd", "django", "django_redis")
+"""Except for memcached, their backends have a pool of connections, or no connection."""
+
+
+def without_unsafe_backends(storage: Any) -> Any:
+    """A copy of the value of a ``Local``'s variable. Django creates a missing backend when it is used."""
+    if isinstance(storage, dict):
+        return {name: value for name, value in storage.items() if _can_be_shared(value)}
+    if hasattr(storage, "data"):
+        storage = copy.copy(storage)
+        storage.data = without_unsafe_backends(storage.data)
+    return storage
+
+
+def _can_be_shared(value: Any) -> bool:
+    classes = {f"{base.__module__}.{base.__name__}" for base in type(value).__mro__}
+    if classes.isdisjoint(_BACKENDS) or "django.core.cache.backends.redis.RedisCache" in classes:
+        return True
+    if "django.core.cache.backends.memcached.BaseMemcachedCache" in classes:
+        has_pool = bool(getattr(value, "_options", {}).get("use_pooling"))
+        # After each task, Celery closes all connections of that pool, including those that are in use.
+        return has_pool and "celery.fixups.django" not in sys.modules
+    return type(value).__module__.partition(".")[0] in _THREAD_SAFE_PACKAGES

@@ -1,0 +1,83 @@
+"""Native handlers and the cache backends that the import has created."""
+
+import pytest
+
+from tests.support.apps.django_project import IN_MEMORY, write_project
+from tests.support.servers.memcached import memcached
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.memcached
+
+HANDLERS = """
+    import asyncio, pathlib, threading, time
+
+    from django.core.cache import cache, caches
+    from django.utils import translation
+
+    caches.all()
+    translation.activate("en")
+    threads, coroutines = threading.Barrier(10), asyncio.Barrier(10)
+
+    def in_thread(task):
+        number, language = task.args
+        translation.activate(language)
+        threads.wait()
+        cache.set(number, number)
+        return [[cache.get(number) for _ in range(20)], translation.get_language()]
+
+    async def on_loop(task):
+        number, language = task.args
+        translation.activate(language)
+        await coroutines.wait()
+        await cache.aset(number, number)
+        return [[await cache.aget(number) for _ in range(20)], translation.get_language()]
+
+    def count_connections(task):
+        (server,) = cache._cache.clients.values()
+        return server.stats()[b"total_connections"]
+
+    def leave_a_reply(task):
+        (server,) = cache._cache.clients.values()
+        server.sock.sendall(b"get absent\\r\\n")
+        pathlib.Path("asked").touch()
+        while True:
+            time.sleep(0.01)
+"""
+KINDS = ("in_thread", "on_loop", "count_connections", "leave_a_reply")
+
+
+@pytest.fixture
+def start(daemon):
+    def start(**keys):
+        kinds = {kind: f"handlers:{kind}" for kind in KINDS}
+        site = daemon(handlers=HANDLERS, config={"handlers": kinds}, django="mysite.settings", **keys)
+        cache = {"BACKEND": "django.core.cache.backends.memcached.PyMemcacheCache", "LOCATION": location}
+        write_project(site.directory, {}, f"{IN_MEMORY}CACHES = dict(default={cache})")
+        return site.start()
+
+    with memcached() as location:
+        yield start
+
+
+@pytest.mark.parametrize("kind", ["on_loop", pytest.param("in_thread", marks=pytest.mark.slow)])
+def test_each_task_reads_its_own_cached_value_and_language(start, client, kind):
+    start(concurrency=10)
+    calls = list(enumerate(["de", "fr", "it"] * 20))
+    tasks = [client.enqueue(kind, call, retention="1h", max_retry=0) for call in calls]
+    assert [client.result(task) for task in tasks] == [
+        [[number] * 20, language] for number, language in calls
+    ]
+
+
+@pytest.mark.slow
+def test_tasks_that_run_one_at_a_time_keep_their_connection_until_one_is_interrupted(start, client):
+    def count_connections():
+        return client.result(client.enqueue("count_connections", {}, retention="1h", max_retry=0))
+
+    site = start(pools={"solo": {"queues": ["default"], "concurrency": 1}}, kill_grace="10m")
+    first = count_connections()
+    assert count_connections() == first
+    waiting = client.enqueue("leave_a_reply", {})
+    wait_until((site.directory / "asked").exists)
+    client.cancel(waiting.id)
+    assert count_connections() == first + 1
