@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -51,6 +52,26 @@ def test_a_worker_that_lives_keeps_its_run_from_being_dead(tmp_path: Path) -> No
         one.close()
         assert predecessors(tmp_path) == []
         worker.kill()
+    (dead,) = predecessors(tmp_path)
+    dead.remove()
+
+
+def test_a_copy_of_a_run_is_deleted_and_not_settled(tmp_path: Path) -> None:
+    run = RunDirectory.create(tmp_path)
+    copy = shutil.copytree(run.directory, tmp_path / "copy" / run.directory.name)
+    assert predecessors(copy.parent) == []
+    assert not copy.exists()
+    run.remove()
+
+
+@pytest.mark.integration
+def test_a_run_of_1_0_0_is_settled_after_its_end_and_its_copy_is_not(tmp_path: Path) -> None:
+    run = RunDirectory.create(tmp_path)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[run.lock_fd]) as supervisor:
+        run.close()
+        (run.directory / "lock").write_text(f"{run.name}\n{supervisor.pid}\n")
+        copy = shutil.copytree(run.directory, tmp_path / "copy" / run.directory.name)
+        assert predecessors(copy.parent) == []
     (dead,) = predecessors(tmp_path)
     dead.remove()
 
