@@ -50,6 +50,30 @@ class HeldData:
         files = {MANIFEST: self._manifest, **self._files}
         return all(is_at(file.fileno(), folder / name) for name, file in files.items())
 
+    def follow(self, folder: Path, pid: int) -> bool:
+        """Holds the files of a running server's latest rewrite. Returns False if the folder lacks them."""
+        if self.is_in(folder):
+            return True
+        used = Path(f"/proc/{pid}/cwd", DATA)  # its directory may have been moved
+        with suppress(OSError):
+            while True:  # until no step of a rewrite has replaced the manifest meanwhile
+                with open(used / MANIFEST, "rb") as manifest:
+                    self.hold(used, pid)
+                    if self.is_in(folder):
+                        return True
+                    if is_at(manifest.fileno(), used / MANIFEST):
+                        break
+        return not self.is_held
+
+    def find(self) -> Path | None:
+        """The folder that has the data now, wherever it has been moved; None if a file has been deleted."""
+        if not self._files:
+            return None
+        increment = next(reversed(self._files.values())).fileno()
+        path = Path(os.readlink(f"/proc/self/fd/{increment}"))
+        files = [path.with_name(name) for name in listed_files(path.parent)]
+        return path.parent if path in files and all(map(os.path.exists, files)) else None
+
     def hold(self, folder: Path, pid: int | None = None) -> None:
         """Holds the files in the folder instead, if they are complete.
 
@@ -64,7 +88,8 @@ class HeldData:
                 # A server never reuses a name, so another file under a held name is not its own.
                 source = os.dup(self._files[name].fileno()) if pid and name in self._files else folder / name
                 files[name] = undo.enter_context(open(source, "rb", buffering=0))
-            if files and (pid is None or _is_last(files, _open_increment(pid))):
+            # A rewrite opens the next increment before the manifest lists it.
+            if files and (pid is None or any(_is_last(files, opened) for opened in _open_increments(pid))):
                 undo.pop_all()
                 self.close()
                 self._manifest, self._files, self._lines = manifest, files, [line[0] for line in listed]
@@ -74,7 +99,7 @@ class HeldData:
 
         Raises ChronosError if the held files are not all of the running server's data, and OSError.
         """
-        increment = _open_increment(pid)
+        increment = max(_open_increments(pid))
         if _is_last(self._files, increment):
             return
         name = _increment_name(increment.number)
@@ -104,6 +129,14 @@ class HeldData:
         self._manifest, self._files, self._lines = None, {}, []
 
 
+def listed_files(folder: Path) -> list[str]:
+    """The names of the data files in a folder's manifest; empty if it cannot be read."""
+    try:
+        return _LISTED.findall((folder / MANIFEST).read_text(errors="replace"))
+    except OSError:
+        return []
+
+
 def sync(path: Path) -> None:
     """Returns when a file, or a directory's list of files, is on the disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -117,8 +150,8 @@ def _increment_name(number: int) -> str:
     return f"appendonly.aof.{number}.incr.aof"
 
 
-def _open_increment(pid: int) -> _Increment:
-    """The increment to which a server appends. Raises ChronosError or OSError."""
+def _open_increments(pid: int) -> list[_Increment]:
+    """A server's increment, and briefly also the previous one. Raises ChronosError or OSError."""
     found = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # closed meanwhile
@@ -126,7 +159,7 @@ def _open_increment(pid: int) -> _Increment:
                 found.append(_Increment(int(match[1]), link))
     if not found:
         raise ChronosError("the embedded server has no append-only file open")
-    return max(found)  # it closes the previous increment in the background
+    return found
 
 
 def _is_last(files: dict[str, BinaryIO], increment: _Increment) -> bool:

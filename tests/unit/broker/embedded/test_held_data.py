@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import shutil
 from contextlib import contextmanager
@@ -10,7 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from chronosd.broker.embedded.held_data import DATA, MANIFEST, HeldData
+from chronosd.broker.embedded.linked_data import LINKS, NOTE
 from chronosd.broker.embedded.server import EmbeddedServer
+from chronosd.broker.embedded.url import SOCKET, ping
 from chronosd.errors import ChronosError
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
@@ -136,6 +139,17 @@ def test_a_rewrite_under_way_loses_nothing(own, line, state):
     assert count_of(own) == 3
 
 
+def test_an_increment_that_the_manifest_does_not_list_yet_is_no_deletion(own, line, state):
+    rewrite(line)
+    os.mkfifo(state / DATA / f"temp-{MANIFEST}")  # the server blocks when it opens its next manifest
+    with ping(state / SOCKET, LONG_S) as peer:
+        peer.sendall(b"BGREWRITEAOF\r\n")
+        wait_until((state / DATA / "appendonly.aof.3.incr.aof").exists)
+    has_lost_files = own.has_lost_files()
+    own.kill()
+    assert not has_lost_files
+
+
 def test_incomplete_files_do_not_replace_a_running_server(own, line, state):
     for _ in range(2):
         rewrite(line)
@@ -259,3 +273,94 @@ def test_a_failure_after_the_servers_stop_keeps_the_data_for_another_attempt(own
     (state / DATA).unlink()
     own.restore(LONG_S)
     assert count_of(own) == 1
+
+
+def count_on(server, *, after_rewrite=False):
+    with connect(server.start(LONG_S).url) as connection:
+        if after_rewrite:
+            rewrite(connection)
+        return connection.incr("count")
+
+
+def move_away(server, name):
+    moved = server.state_dir.rename(server.state_dir.with_name(name))
+    assert server.has_lost_files()
+    assert server.restore(LONG_S) is None
+    return moved
+
+
+@pytest.fixture
+def old(own, line):
+    """The directory that was moved away. The server has counted to 2 since."""
+    moved = move_away(own, "old")
+    assert count_on(own) == 2
+    return moved
+
+
+def test_servers_take_turns_in_both_directories_after_a_move(own, state, old):
+    with pytest.raises(ChronosError, match="is in use"):
+        count_in(old)
+    own.stop()
+    for count, directory in enumerate((state, old, state, old), start=3):
+        with EmbeddedServer(directory).start(LONG_S) as server:
+            assert count_on(server) == count
+
+
+def test_a_moved_directory_follows_a_rewrite_without_a_stop(own, old, tmp_path):
+    renamed = old.rename(tmp_path / "renamed")
+    count_on(own, after_rewrite=True)
+    assert not own.has_lost_files()
+    assert count_in(shutil.copytree(renamed, tmp_path / "as a kill leaves it")) == 3
+    with pytest.raises(ChronosError, match="is in use"):
+        count_in(renamed)
+
+
+def test_a_moved_directory_follows_the_restore_of_a_deletion(own, state, old):
+    shutil.rmtree(state)
+    own.restore(LONG_S)
+    count_on(own)
+    own.stop()
+    assert count_in(old) == 3
+
+
+def test_a_rollback_under_a_running_server_sets_nothing_aside(own, state, old, tmp_path):
+    failed = state.rename(tmp_path / "failed")
+    old.rename(state)
+    assert own.restore(LONG_S) is None
+    assert count_on(own) == 3
+    own.stop()
+    assert (names_in(state), count_in(failed)) == ({DATA}, 3)
+
+
+@pytest.mark.parametrize("cause", ["second move", "later rewrite"])
+def test_outdated_data_is_refused_until_its_note_is_deleted(own, state, old, cause):
+    if cause == "second move":
+        move_away(own, "newer")
+    own.stop()
+    count_on(own, after_rewrite=cause == "later rewrite")
+    own.stop()
+    with pytest.raises(ChronosError, match="is outdated") as refusal:
+        count_in(old)
+    assert f"delete {old / LINKS / NOTE} " in str(refusal.value)
+    shutil.copytree(old, state, dirs_exist_ok=True)
+    (old / LINKS / NOTE).unlink()
+    assert (count_in(old), count_in(state)) == (2, 3)
+
+
+def test_without_hard_links_the_moved_data_is_refused(own, line, monkeypatch):
+    def refuse(*_):
+        raise PermissionError
+
+    monkeypatch.setattr(os, "link", refuse)
+    moved = move_away(own, "old")
+    assert count_on(own) == 2
+    with pytest.raises(ChronosError, match="is outdated"):
+        count_in(moved)
+
+
+def test_moved_data_that_is_copied_beside_other_data_is_set_aside(own, old, tmp_path):
+    with EmbeddedServer(tmp_path / "other").start(LONG_S) as other:
+        count_on(other)
+        other.stop()
+        shutil.copytree(old, other.state_dir, dirs_exist_ok=True)
+        assert (count_of(other), count_in(other.found_moved_data)) == (1, 2)
