@@ -14,10 +14,12 @@ ExceptionTypes = tuple[type[BaseException], ...]
 
 
 class Backoff(TypedDict, total=False):
-    """The wait before a retry is random, up to ``min(base * 2**failures, cap)``."""
+    """The wait before a retry is ``min(base * 2**failures, cap)``, less a random part."""
 
     base: str | float | timedelta
     cap: str | float | timedelta
+    jitter: float
+    """The share of the wait that is random, from 0 (exact delays) to 1."""
 
 
 class PolicyOptions(TypedDict, total=False):
@@ -40,6 +42,7 @@ class AttemptPolicy:
     retry_base: float | None = None
     retry_cap: float | None = None
     retry_on: ExceptionTypes | None = None
+    retry_jitter: float | None = None
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> AttemptPolicy:
@@ -47,12 +50,15 @@ class AttemptPolicy:
         retry = {} if options.get("retry") is None else options["retry"]
         if not isinstance(retry, Mapping) or retry.keys() - Backoff.__annotations__:
             hint = "; use max_retry to set the number of retries" if isinstance(retry, int) else ""
-            raise InvalidTask(f'retry: must look like {{"base": "5s", "cap": "15m"}} (got {retry!r}){hint}')
+            raise InvalidTask(
+                f'retry: must look like {{"base": "5s", "cap": "15m", "jitter": 1}} (got {retry!r}){hint}'
+            )
         base, cap = _seconds("retry.base", retry.get("base")), _seconds("retry.cap", retry.get("cap"))
         if base and cap and base > cap:
             raise InvalidTask("retry.base: must not be longer than cap")
         retry_on = None if options.get("retry_on") is None else _exception_types(options["retry_on"])
-        return cls(_seconds("timeout", options.get("timeout")), base, cap, retry_on)
+        jitter = None if retry.get("jitter") is None else _jitter(retry["jitter"])
+        return cls(_seconds("timeout", options.get("timeout")), base, cap, retry_on, jitter)
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -84,6 +90,12 @@ def _exception_types(value: Any) -> ExceptionTypes:
     if not all(map(is_exception_type, types)):
         raise InvalidTask(f"retry_on: must be a tuple of exception classes (got {ascii(value)[:100]})")
     return types
+
+
+def _jitter(value: Any) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
+        raise InvalidTask(f"retry.jitter: must be a number from 0 to 1 (got {ascii(value)[:100]})")
+    return float(value)
 
 
 def _seconds(option: str, value: Any) -> float | None:

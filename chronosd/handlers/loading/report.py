@@ -37,6 +37,8 @@ def supervisor_report(
         backoff = [handler.retry_base, handler.retry_cap]
         if backoff != [config.retry.base, config.retry.cap] and handler.declaration is not None:
             report[kind]["backoff"] = backoff
+        if handler.retry_jitter != config.retry.jitter and handler.declaration is not None:
+            report[kind]["jitter"] = handler.retry_jitter
         if handler.declaration is not None and handler.declaration.kind.name != kind:
             report[kind]["renamed_to"] = handler.declaration.kind.name
         if handler.archives_overruns:

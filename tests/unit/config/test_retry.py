@@ -24,6 +24,12 @@ def test_the_wait_is_drawn_from_the_whole_range_below_the_bound() -> None:
     assert 18 < sum(draws) / len(draws) < 22
 
 
+@pytest.mark.parametrize(("jitter", "shortest"), [(0, 40), (0.25, 30), (0.5, 20)])
+def test_jitter_is_the_share_of_the_wait_that_is_random(jitter: float, shortest: float) -> None:
+    assert backoff(3, 5, 900, jitter, random=lambda: 0.0) == shortest
+    assert backoff(3, 5, 900, jitter, random=lambda: 1.0) == 40
+
+
 def test_no_wait_is_shorter_than_the_floor() -> None:
     assert backoff(5, 5, 900, random=lambda: 0.0) == FLOOR_S
 

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from chronosd import ConfigError
+from chronosd import ConfigError, HandlerImportError
 from chronosd.broker.tasks.options import Flow
 from chronosd.broker.tasks.schedule import schedules_of
 from chronosd.config.load import load as load_config
@@ -59,6 +59,24 @@ def project(tmp_path, monkeypatch):
 def test_an_entry_overrides_the_declaration_which_overrides_the_top_level(project, handlers, kind, expected):
     one = load(project(DECLARED, handlers, "timeout: 9s")).handlers[kind]
     assert (one.timeout, one.retry_base, one.retry_cap, one.retry_on) == expected
+
+
+@pytest.mark.parametrize(
+    ("top", "declared", "entry"),
+    [(0, {}, {}), (0, {}, {"cap": 60}), (1, {"jitter": 0}, {"cap": 60}), (0, {"jitter": 1}, {"jitter": 0})],
+)
+def test_workers_and_the_supervisor_use_the_most_specific_jitter(project, top, declared, entry):
+    source = f"@handler(retry={declared})\ndef f(): ..."
+    config = project(source, ["orders", {"orders.f": {"retry": entry}}], f"retry: {{jitter: {top}}}")
+    registry = load(config)
+    assert registry.handlers["orders.f"].retry_jitter == 0
+    assert policy_of(config, registry.report).backoff("orders.f", 2) == 20
+
+
+@pytest.mark.parametrize("jitter", ["-0.1", "50", "True", "'1s'", "float('nan')"])
+def test_a_declared_jitter_must_be_a_share(project, jitter):
+    with pytest.raises(HandlerImportError, match="jitter: must be a number from 0 to 1"):
+        load(project(f"@handler(retry=dict(jitter={jitter}))\ndef f(): ..."))
 
 
 def test_the_supervisor_applies_the_declared_policy_after_a_crash(project):
