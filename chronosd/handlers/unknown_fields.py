@@ -13,19 +13,19 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import orjson
 
 from chronosd import log
-from chronosd.handlers.arguments import Arguments
 from chronosd.handlers.dead_letter_args import letter_without
 from chronosd.handlers.handler import Handler
-from chronosd.values.readers import core_schema_of
 from chronosd.wording import escaped, shortened
 
 if TYPE_CHECKING:
     from chronosd.values.known_keys import KnownKeys
+    from chronosd.values.written_form import WrittenForm
 
 MAX_WARNINGS = 20
 """For each kind. Its tasks are not checked after that."""
@@ -39,26 +39,18 @@ _log = log.get_logger("chronosd.worker")
 
 
 def with_field_warnings(handler: Handler) -> Handler:
-    """The handler as it is, if the types of its arguments drop no field."""
-    hint = handler.args_type
-    if isinstance(hint, Arguments):
-        hint = hint.payload_type
-    if hint is Any:
+    """The handler as it is, if the types of its arguments drop no field by default."""
+    form = handler.args_form
+    if form is None or not any(found.ignores_by_default for found in form.classes.values()):
         return handler
-    from chronosd.values.known_keys import known_keys  # it imports pydantic
-
-    try:
-        known = known_keys(core_schema_of(hint))
-    except Exception:  # hooks of a model may raise anything, and a warning must not stop a worker
-        return handler
-    return handler if known is None else replace(handler, validate=_FieldCheck(handler, known).validate)
+    return replace(handler, validate=_FieldCheck(handler, form).validate)
 
 
 class _FieldCheck:
     """Checks the valid payloads of one kind."""
 
-    def __init__(self, handler: Handler, known: KnownKeys) -> None:
-        self._kind, self._validate, self._known = handler.kind, handler.validate, known
+    def __init__(self, handler: Handler, form: WrittenForm) -> None:
+        self._kind, self._validate, self._form = handler.kind, handler.validate, form
         self._warned: set[str] = set()
         self._patterns: list[bytes] = []
         """Of the first payloads that were parsed; empty for a payload with too many keys."""
@@ -72,19 +64,31 @@ class _FieldCheck:
             self._check_if_affordable(payload)
         return args
 
+    @cached_property
+    def _known(self) -> KnownKeys | None:
+        """Built for the kind's first task: building it for all kinds would slow a worker's start."""
+        from chronosd.values.known_keys import known_keys  # it imports pydantic
+
+        try:
+            return known_keys(self._form)
+        except Exception:  # a type may build any schema, and a warning must not fail a task
+            return None
+
     def _check_if_affordable(self, payload: bytes) -> None:
-        if len(payload) <= LONG_BYTES:
-            self._check(payload)
+        if (known := self._known) is None:
+            self._is_checked = lambda _: True
+        elif len(payload) <= LONG_BYTES:
+            self._check(payload, known)
         elif time.monotonic() >= self._next_long_at:
             began_s = time.thread_time()
-            self._check(payload)
+            self._check(payload, known)
             self._next_long_at = time.monotonic() + (time.thread_time() - began_s) / _LONG_SHARE
 
-    def _check(self, payload: bytes) -> None:
+    def _check(self, payload: bytes, known: KnownKeys) -> None:
         found: set[str] = set()
         with suppress(ValueError, RecursionError):  # pydantic reads more than orjson
             data = orjson.loads(payload)
-            self._known.find_unknown(data, found)
+            known.find_unknown(data, found)
             if len(self._patterns) < _MAX_PATTERNS:
                 self._remember(data)
         if found and letter_without(payload, ()) is None:

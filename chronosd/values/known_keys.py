@@ -2,7 +2,8 @@
 
 The keys are derived from the type's core schema: validating again with ``extra="forbid"`` would repeat the
 application's validators. In a union, a key of any member is known. An object that the application's code gets
-as it was written is not checked, because that code may use any key.
+as it was written is not checked, because that code may use any key. Nor is an object whose class has an
+explicit ``extra="ignore"``.
 """
 
 from __future__ import annotations
@@ -49,12 +50,9 @@ class KnownKeys:
                 self.items.find_unknown(item, found, path)
 
 
-def known_keys(schema: Schema) -> KnownKeys | None:
-    """The keys of a type with this core schema; None if it drops no key."""
-    form = WrittenForm(schema)
-    if not any(found.ignores_extra for found in form.classes.values()):
-        return None
-    return _known_keys(form, [schema], {})
+def known_keys(form: WrittenForm) -> KnownKeys | None:
+    """The keys of a type; None if there is nothing to check."""
+    return _known_keys(form, [form.schema], {})
 
 
 def _known_keys(
@@ -82,7 +80,8 @@ def _known_keys(
         for key, candidates in by_key.items():
             candidates += [_ANY for found in keeping if key not in found.read | found.unread]
         known.fields = {key: below for key in by_key if (below := _known_keys(form, by_key[key], made))}
-        if not keeping and any(found.ignores_extra for found in classes):
+        ignoring = [found for found in classes if found.ignores_extra]
+        if ignoring and not keeping and all(found.ignores_by_default for found in ignoring):
             known.keys = {*by_key, MARK.decode()}
     if known.keys is None and not (known.fields or known.items or known.values):
         made[identity] = None

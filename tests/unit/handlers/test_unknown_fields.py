@@ -12,10 +12,12 @@ from pydantic import (
     BeforeValidator,
     Discriminator,
     Field,
+    GetPydanticSchema,
     Tag,
     computed_field,
     field_validator,
     model_validator,
+    with_config,
 )
 
 from chronosd import Task, handler, log
@@ -43,6 +45,16 @@ class Strict(BaseModel, extra="forbid"):
 
 class Open(BaseModel, extra="allow"):
     refund: Refund | None = None
+
+
+class Partial(BaseModel, extra="ignore"):
+    refund: Refund | None = None
+
+
+@with_config({"extra": "ignore"})
+@dataclass
+class PartialCredit:
+    cents: int
 
 
 class Tree(BaseModel):
@@ -110,6 +122,9 @@ def validate(hint, *payloads):
         (Open, {"kept": 1, "refund": {"order": 7, "new": 1}}, ["refund.new"]),
         (Refund | Credit, {"order": 7, "cents": 1, "new": 1}, ["new"]),
         (Strict | Credit, {"cents": 1, "new": 1}, ["new"]),
+        (Partial, {"ignored": 1, "refund": {"order": 7, "new": 1}}, ["refund.new"]),
+        (PartialCredit, {"cents": 1, "ignored": 1}, []),
+        (Refund | Partial, {"ignored": 1}, []),
         (Refund | Open, {"kept": 1}, []),
         (Open | Tree, {"kept": 1, "children": [{"kept": 1}]}, []),
         (Refund | dict[str, int], {"anna@example.com": 1}, []),
@@ -167,6 +182,15 @@ def test_the_application_s_validators_run_once(warned):
 
     validate(Counted, {"order": 7, "new": 1})
     assert (seen, warned()) == ([7], ["new"])
+
+
+def test_the_check_builds_no_schema_of_its_own(warned):
+    built = []
+    plain = taking(
+        Annotated[Refund, GetPydanticSchema(lambda hint, build: built.append(hint) or build(hint))]
+    )
+    with_field_warnings(plain).validate(b'{"order":7,"new":1}')
+    assert (built, warned()) == ([Refund], ["new"])
 
 
 def test_a_forbidden_field_is_an_error_and_no_warning(warned):

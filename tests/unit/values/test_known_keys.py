@@ -14,7 +14,7 @@ from pydantic import AfterValidator, AliasChoices, ConfigDict, Field, RootModel,
 from typing_extensions import TypedDict
 
 from chronosd.values.known_keys import known_keys, same_keys_pattern
-from chronosd.values.readers import core_schema_of
+from chronosd.values.readers import reader_and_form
 
 NAMES = ["a", "b", "c", "d"]
 """Few, so that an unknown key is often known in another place."""
@@ -108,9 +108,9 @@ def unknown(known, raw):
 def test_the_unknown_keys_are_those_that_pydantic_would_forbid(first_seed):
     reported = 0
     for seed in range(first_seed, first_seed + 50):
-        hint, draw = generate(Random(seed), "ignore")
+        hint, draw = generate(Random(seed), None)
         strict = TypeAdapter(generate(Random(seed), "forbid")[0])
-        known, random = known_keys(core_schema_of(hint)), Random(seed)
+        known, random = known_keys(reader_and_form(hint)[1]), Random(seed)
         for raw in (json.dumps(draw(random)) for _ in range(20)):
             found = unknown(known, raw)
             assert found == rejected(strict, raw), (seed, raw)
