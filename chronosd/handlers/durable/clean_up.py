@@ -8,7 +8,8 @@ Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
 
 A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
 note. So the clean-up always begins at the right place, and survives the death of its worker. An attempt that
-fails or is stopped in a step leaves the note too, if it has shown a clean-up.
+fails or is stopped in a step leaves the note too, if it has shown a clean-up. So does an attempt that
+chronosd postpones, for example because a wait cannot reach Redis.
 
 A handler that is cancelled in new work cleans up *in place*, with its local variables. If that was in a step,
 the first call of its clean-up stores the notes of a woken sleeper, so that later attempts can continue it.
@@ -292,6 +293,14 @@ class CleanUp:
             self.interrupt((), ())
         elif self._stopped_in:
             self.interrupt(self._stopped_in - self._stopped_around, self._stopped_around)
+
+    def note_postponement(self, around: Iterable[str], *, is_in_wait: bool) -> None:
+        """chronosd ends the attempt to repeat it. In an unfinished wait, that counts as a sleep there."""
+        if self.is_replaying and not is_in_wait:
+            return  # the note of the last sleep still holds
+        self.is_needed |= self.is_named or (self.is_replaying and self._was_needed)
+        self.is_replaying = False
+        self.interrupt((), around)
 
     @property
     def is_owed(self) -> bool:

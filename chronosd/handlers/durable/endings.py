@@ -5,6 +5,11 @@ has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as
 
     the attempt ends by                           steps in ``finally``        then
     a wait                                        refused                     the task sleeps
+    a wait that Redis fails                       refused                     it goes on, as after a sleep
+    a replay that has to be repeated              refused                     it goes on, as after a sleep
+    a result that cannot be stored or replayed    refused                     a failure
+    a crash                                       not reached                 a retry or a failure
+    `RetryIn`                                     run                         a retry or a failure
     a stop, a lost lease, a retried timeout       refused                     it goes on
     an error, or the last timeout                 run                         a retry or a failure
     the last timeout, if it names cancellations   run                         a failure that is a decision

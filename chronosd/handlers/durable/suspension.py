@@ -148,8 +148,14 @@ class Suspension:
 
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
         """Ends the attempt so that it is repeated. The handler cannot take that for an error of the wait."""
+        self.interrupt_if_waiting()
         if self._ending is None:
             self._begin_ending(Sleep(name, 0.0), from_exception(retry))
+            if self.task_goes_on or not self.was_stopped:  # it may be cancelled before its next attempt
+                working = list(self._working)
+                is_in_wait = any(work.is_wait and work.is_unfinished for work in working)
+                self.clean_up.note_postponement(self._around, is_in_wait=is_in_wait)
+                self._predict_clean_up(working)
         raise self._freeze([])
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
@@ -241,9 +247,13 @@ class Suspension:
             return
         self.stop(stopped_by)
         clean_up.interrupt({work.name for work in unfinished} - self._around, self._around)
+        self._predict_clean_up(unfinished)
+
+    def _predict_clean_up(self, working: Iterable[Work]) -> None:
+        """Notes a clean-up that the frozen handler may not show by calling its steps."""
         # other branches may unwind after the attempt has ended
-        has_branches = self.root is not None and any(work.branch is not self.root for work in unfinished)
-        clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
+        has_branches = self.root is not None and any(work.branch is not self.root for work in working)
+        self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
 
     def begin_clean_up(self) -> None:
         """The clean-up begins although not all branches are parked. Those that are get the cancellation."""

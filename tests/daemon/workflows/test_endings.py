@@ -9,10 +9,12 @@ from contextlib import suppress
 
 import pytest
 
-from chronosd import SkipRetry, State, Worker, current_task, handler
+from chronosd import Client, SkipRetry, State, Worker, current_task, handler
+from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.errors import TaskNotResumable
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 effects: list[str] = []
@@ -536,3 +538,31 @@ async def with_a_child(task):
 def test_a_child_is_retried_before_the_finally_block_of_its_parent(worker, client):
     client.result(client.enqueue(call("with_a_child")), timeout=LONG_S)
     assert effects == ["work", "work", "release"]
+
+
+@program
+async def ships_by_a_child(task):
+    await task.step("charge", hang, "charge")
+    try:
+        await task.run("ship", call("ships_by_a_child"))
+    finally:
+        await step("refund")
+
+
+@pytest.mark.usefixtures("new_worker")
+def test_an_order_that_a_full_server_has_postponed_is_refunded_when_it_is_cancelled(tmp_path):
+    with (
+        EmbeddedServer(tmp_path) as server,
+        connect(server.url) as redis,
+        Client(server.url, timeout=LONG_S) as client,
+        Worker(FUNCTIONS, redis=server.url),
+    ):
+        order = client.enqueue("endings:async", {"name": "ships_by_a_child"})
+        wait_until(lambda: effects)
+        redis.config_set("maxmemory", 1)
+        gate.set()
+        wait_until(lambda: client.status(order).state is State.RETRY)
+        assert client.cancel(order) is Cancellation.MARKED
+        redis.config_set("maxmemory", 0)
+        wait_until(lambda: client.status(order).done)
+    assert effects == ["charge", "refund"]

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
+import httpx
 import pytest
 
-from chronosd import Interrupted, RetryIn, current_task
+from chronosd import BrokerUnavailable, Interrupted, RetryIn, current_task
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, COMPENSATED_NOTE, FORGOTTEN, Wait
 from chronosd.handlers.durable.clean_up import CleanUp, has_clean_up
 from chronosd.handlers.durable.waits import Waiting
-from chronosd.handlers.outcome import CANCELLED, Rejected, Succeeded
+from chronosd.handlers.outcome import CANCELLED, Postponed, Rejected, Succeeded
 from tests.support.rigs.attempts import Attempts
 
 effects: list[str] = []
@@ -468,3 +469,109 @@ def test_a_child_whose_failure_was_caught_is_not_the_wait_that_the_replay_must_r
     assert clean_up.stops("screen", None)
     waits = {"step:quote": Wait("child", failed_id="child:0"), "step:approval": Wait()}
     assert clean_up.early_place(waits) == "screen"
+
+
+def unreachable_child(stopped_by=""):
+    def look(_):
+        store().stopped_by = stopped_by
+        raise BrokerUnavailable("the child's node is down")
+        yield
+
+    return current_task().stored.waits.wait("ship", "run", Waiting(look, bytes))
+
+
+def postponed_in_except(task):
+    try:
+        step("charge")
+        unreachable_child()
+    except Interrupted:
+        step("refund")
+        raise
+
+
+async def postponed_in_finally(task):
+    try:
+        await step("charge")
+        await unreachable_child()
+    finally:
+        await step("refund")
+
+
+async def postponed_in_a_branch(task):
+    await asyncio.gather(postponed_in_finally(task), task.sleep("other", 60))
+
+
+async def postponed_within_a_step(task):
+    await task.step("order", postponed_in_finally, task)
+
+
+def postponed_after_a_sleep_without_clean_up(task):
+    step("charge")
+    task.sleep("cool off", 60)
+    try:
+        unreachable_child()
+    finally:
+        step("refund")
+
+
+@pytest.mark.parametrize("postponements", [1, 2])
+@pytest.mark.parametrize(
+    "handler",
+    [
+        postponed_in_except,
+        postponed_in_finally,
+        postponed_in_a_branch,
+        postponed_within_a_step,
+        postponed_after_a_sleep_without_clean_up,
+    ],
+)
+def test_a_task_cleans_up_if_it_is_cancelled_after_redis_has_failed_a_wait(handler, postponements):
+    attempts = Attempts(handler)
+    for _ in range(postponements):
+        assert isinstance(attempts.until_awake(), Postponed)
+    assert effects == ["charge"]
+    assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
+
+
+@pytest.mark.parametrize("stopped_by", ["request", "drain"])
+def test_a_thread_that_is_stopped_while_redis_fails_its_wait_owes_its_clean_up(stopped_by):
+    def handler(task):
+        try:
+            unreachable_child(stopped_by)
+        finally:
+            step("refund")
+
+    attempts = Attempts(handler)
+    attempts.one()
+    assert effects == []
+    assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
+
+
+def test_a_postponed_task_without_a_clean_up_needs_no_attempt_to_be_cancelled():
+    attempts = Attempts(lambda task: (step("charge"), unreachable_child()))
+    assert isinstance(attempts.one(), Postponed)
+    assert not has_clean_up(attempts.fields)
+
+
+def test_a_task_cleans_up_if_it_is_cancelled_before_its_replay_is_repeated():
+    def notify():
+        httpx.Response(503, request=httpx.Request("GET", "http://shop.invalid/")).raise_for_status()
+
+    def handler(task):
+        try:
+            step("charge")
+            try:
+                task.step("notify", notify)
+            except httpx.HTTPStatusError as error:
+                str(error.response.url)  # a replayed error lacks it
+            step("ship")
+        except Interrupted:
+            step("refund")
+            raise
+        effect("in plain code")
+
+    attempts = Attempts(handler)
+    attempts.one()
+    attempts.fields = kills["in plain code"]
+    assert isinstance(attempts.one(), Postponed)
+    assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
