@@ -29,7 +29,8 @@ _ANSWER_S = 0.5
 """How long to wait for one sentinel."""
 
 _OTHERS_S = 0.1
-"""How long to wait for each of the others, once a majority has answered."""
+"""How long to wait for each of the others, once a majority has answered. A new connection gets `_ANSWER_S`
+all the same, because TCP, TLS and the login take several round trips."""
 
 
 class _Opinion(NamedTuple):
@@ -183,8 +184,9 @@ class PrimaryTracker:
         silent = refused = ""
         for i, sentinel in enumerate(sentinels):
             now, has_majority = monotonic(), 2 * len(opinions) > len(self._sentinels)
+            is_brief = has_majority and (sentinel.is_silent or not sentinel.connection.is_closed())
             # a silent one leaves the others, and the server itself, their share of the time
-            share_s = min((until - now) / (len(sentinels) - i + 1), _OTHERS_S if has_majority else _ANSWER_S)
+            share_s = min((until - now) / (len(sentinels) - i + 1), _OTHERS_S if is_brief else _ANSWER_S)
             try:
                 opinions.append(sentinel.opinion(self._service.name, now + share_s))
             except OSError as error:

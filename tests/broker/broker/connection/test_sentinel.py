@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -20,6 +22,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import parse
 from tests.support.processes import OF_THE_SESSION, paused
 from tests.support.servers.plain_client import connect
+from tests.support.servers.proxy import Proxy
 from tests.support.servers.sentinels import SERVICE, USER, Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
@@ -110,6 +113,21 @@ def test_what_the_sentinels_refuse_is_told_in_one_line(
     assert not caught.value.maybe_enqueued
     with pytest.raises(BrokerUnavailable, match=error):
         probe(url, None, 2.0)
+
+
+def test_the_last_sentinel_has_time_to_open_its_connection(sentinels: Sentinels, password_file: Path) -> None:
+    *near, far = sentinels.hosts.split(",")
+    with Proxy(f"redis://{far}", "delay") as proxy:
+        proxy.delay_s = 0.06  # for the login, and again for the question
+        hosts = ",".join([*near, f"127.0.0.1:{proxy.port}"])
+        url = f"redis+sentinel://{hosts}/{SERVICE}?sentinel_password_file={password_file}"
+
+        def hears_all() -> bool:
+            with closing(PrimaryTracker(SyncRunner(url).target.service)) as tracker:
+                opinions, _ = tracker._collect(tracker._sentinels, time.monotonic() + LONG_S)
+                return len(opinions) == len(near) + 1
+
+        wait_until(hears_all, what="the opinion of the distant sentinel")
 
 
 def test_without_any_sentinel_a_call_fails_at_once() -> None:
