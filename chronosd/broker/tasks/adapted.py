@@ -15,9 +15,11 @@ from time import monotonic, time, time_ns
 from typing import Any, NamedTuple
 
 from chronosd.broker.commands import (
+    Attempt,
     Attempts,
     Command,
     Confirm,
+    Need,
     Operation,
     call,
     checked,
@@ -27,6 +29,7 @@ from chronosd.broker.commands import (
 )
 from chronosd.broker.keys import GROUP, Field, Namespace, QueueKeys
 from chronosd.broker.tasks.once import insist
+from chronosd.errors import BrokerError
 from chronosd.task import WAITING_SETS, State
 
 REVOKED_S = 30 * 86400
@@ -96,6 +99,8 @@ class Start(NamedTuple):
     detail: str
     """For a `Stop`, the time limit in seconds or the exception."""
     is_revoked: bool
+    revocation_error: BrokerError | None = None
+    """Why ``is_revoked`` is not known: on a cluster, the revocation may be on a node that is down."""
 
 
 class RunningTask(NamedTuple):
@@ -129,6 +134,28 @@ def start(
     """Sends `mark_started`, and reads the revocation in the same round trip. Raises BrokerError."""
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
     reply, is_revoked = checked((yield from insist(commands, monotonic() + timeout_s, confirm=confirm)))
+    return _start_of(reply, is_revoked)
+
+
+def start_on_cluster(
+    mark: Command[str], revocation_key: str, timeout_s: float, confirm: Confirm | None
+) -> Attempts[Start]:
+    """Like `start`, but waits only for the node of the task, and not for that of the revocation."""
+    until = monotonic() + timeout_s
+    read = Command(("EXISTS", revocation_key), bool, need=Need.OPTIONAL)
+    reply, is_revoked = yield Attempt([mark, read], timeout_s, confirm=confirm)
+    if isinstance(reply, BrokerError) or isinstance(is_revoked, BrokerError):
+        (reply,) = checked((yield from insist([mark], until, confirm=confirm, first=[reply])))
+        try:  # again, because the read must follow the mark, and a connection may only have been closed
+            (is_revoked,) = yield Attempt([read], timeout_s)
+        except BrokerError as error:
+            is_revoked = error
+    if isinstance(is_revoked, BrokerError):
+        return _start_of(reply, False)._replace(revocation_error=is_revoked)
+    return _start_of(reply, is_revoked)
+
+
+def _start_of(reply: str, is_revoked: bool) -> Start:
     word, _, detail = reply.partition(" ")
     return Start(_MARKS.get(word) or Stop(word), detail, is_revoked)
 
