@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
@@ -29,6 +29,13 @@ def first_names(names: Sequence[str], most: int) -> str:
     """``a, b, c and 2 more``, with at most so many names."""
     more = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
+
+
+def unavailable_queues(errors: Mapping[str, str]) -> str:
+    """``queue mail is unavailable: ...``, from the error of each queue. Only the first error is quoted."""
+    names = first_names(list(errors), 5)
+    subject = f"queue {names} is" if len(errors) == 1 else f"queues {names} are"
+    return f"{subject} unavailable: {next(iter(errors.values()))}"
 
 
 def did_you_mean(name: str, known: Iterable[str], hint: str = " (did you mean {!r}?)") -> str:

@@ -50,8 +50,8 @@ def _document(daemon: Daemon) -> dict[str, object]:
 def _row(daemon: Daemon, now: float) -> list[str]:
     """The leading cells that are known."""
     names = [daemon.host, daemon.name]
-    if not daemon.state:
-        return [*names, "unknown", "", "older", span(daemon.uptime_s) if daemon.uptime_s else ""]
+    if not daemon.state:  # an early version wrote none, or the node of a cluster that has it is down
+        return [*names, "unknown", "", "unknown", span(daemon.uptime_s) if daemon.uptime_s else ""]
     if daemon.state == "vanished":
         return [*names, f"vanished {relative(daemon.at, now)}", "", daemon.version]
     result = "FAILED" if daemon.reload_error else "ok"

@@ -15,9 +15,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
+from typing import NamedTuple
 
+from chronosd.broker import server
 from chronosd.broker.commands import Operation, in_parts, text
-from chronosd.broker.keys import Namespace
+from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import sweep
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import SlotState
@@ -43,8 +45,19 @@ def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, Slot
             yield (worker.board.consumer, slot.queue, slot.entry), slot.state
 
 
+class _Renewal(NamedTuple):
+    """The last renewal in a queue of a cluster, before its renewals began to fail."""
+
+    at: float
+    node: object
+
+
 class Heartbeat:
-    """Each pass renews every entry on every board, and its unique lock, one batch per round trip."""
+    """Each pass renews every entry on every board, and its unique lock, one batch per round trip.
+
+    Args:
+        node_of: identifies the node of a cluster that has a queue.
+    """
 
     name = "heartbeat"
     action = "renew leases"
@@ -56,12 +69,16 @@ class Heartbeat:
         interval_s: float,
         grace: GracePeriod,
         clock: Callable[[], float] = time.monotonic,
+        node_of: Callable[[QueueKeys], object] = lambda _: None,
     ) -> None:
         self.interval_s = interval_s
         self._namespace = namespace
         self._workers = workers
         self._grace = grace
         self._clock = clock
+        self._node_of = node_of
+        self._passed_at = clock()
+        self._failing: dict[str, _Renewal] = {}
         self._missing: dict[Lease, bool] = {}
         """Entries that were not pending in the last pass, and whether their lease was fresh then."""
 
@@ -87,18 +104,44 @@ class Heartbeat:
                 renewed += len(entries) - len(reply)
                 missing.update((consumer, queue, text(entry)) for entry in reply)
         is_fresh = self._grace.is_fresh(self._clock())  # only now: the host may freeze during a pass
-        # One queue whose key has the wrong type must not keep the recoverer from all other queues.
-        if renewed or not errors:
+        cut_off = yield from self._cut_off({queue for _, queue, _ in missing})
+        self._note_failures(errors, began_at)
+        # A queue whose key has the wrong type, or whose node is down, must not hold up recovery elsewhere.
+        if renewed or not errors or self._namespace.is_cluster:
             self._grace.renewed(began_at)
         # An entry may be missing because its task has just been completed, and its slot not yet freed. So it
         # is lost only if it is still on the board, and missing, in the next pass.
         lost = {lease: fresh for lease, fresh in self._missing.items() if lease in missing}
-        self._missing = dict.fromkeys(missing - lost.keys(), is_fresh)
+        self._missing = {lease: is_fresh and lease[1] not in cut_off for lease in missing - lost.keys()}
         if lost:
             self._notify_workers(lost)
         return PassResult(
             has_progress=renewed > 0, next_in_s=_CHECK_AGAIN_S if self._missing else None, errors=errors
         )
+
+    def _note_failures(self, names: Iterable[str], began_at: float) -> None:
+        if self._namespace.is_cluster:
+            self._failing = {
+                name: self._failing.get(name)
+                or _Renewal(self._passed_at, self._node_of(self._namespace.queue(name)))
+                for name in names
+            }
+        self._passed_at = began_at
+
+    def _cut_off(self, names: set[str]) -> Operation[set[str]]:
+        """Those of these queues whose leases have expired on a node that other hosts may have reached.
+
+        On a node that has restarted or taken over, the leases count as fresh, as on a new single server.
+        """
+        found = set()
+        for name in names & self._failing.keys():
+            queue, last = self._namespace.queue(name), self._failing[name]
+            age_s = self._clock() - last.at
+            if age_s >= self._grace.length_s and self._node_of(queue) is last.node:
+                _, info = yield [sweep.probe(queue), server.info()]  # INFO goes to the node of the probe
+                if isinstance(info, BrokerError) or info.uptime_s is None or info.uptime_s > age_s:
+                    found.add(name)
+        return found
 
     def _notify_workers(self, lost: dict[Lease, bool]) -> None:
         """Tells workers which of their tasks are lost."""

@@ -30,6 +30,7 @@ class Runner(Protocol):
     """Executes commands; every call is one round trip that ends within its deadline."""
 
     def run_many(self, commands: Sequence[Command[Any]], /) -> list[Any]: ...
+    def unavailable_nodes(self) -> Sequence[str]: ...
     def close(self) -> None: ...
 
 
@@ -77,6 +78,10 @@ class MaintenanceLoop:
         """Whether the last pass found a queue without its consumer group."""
         self.has_sent = False
         """Whether the last `advance` made a round trip. A pass without work needs none."""
+        self.is_in_partial_outage = False
+        """Whether a part of the cluster is away. A pass without an error may not have needed that part."""
+        self._logged: dict[str, str] = {}
+        """By queue, the errors whose end has not been logged yet."""
         self._pass: Operation[PassResult] | None = None
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)
@@ -165,12 +170,16 @@ class MaintenanceLoop:
         """Logs errors that are new since the last pass, and those that are over."""
         self.lost_group = any(error.trouble is ErrorClass.RECREATE for error in errors.values())
         failure, recovery = f"cannot {self.work.action}", f"can {self.work.action} again"
-        for queue, error in errors.items():
-            if error.trouble is not ErrorClass.RECREATE and self.errors.get(queue) != str(error):
-                log.warning(failure, loop=self.name, queue=queue or None, error=str(error))
-        for queue in self.errors.keys() - errors.keys():
-            log.info(recovery, loop=self.name, queue=queue or None)
         self.errors = {q: str(e) for q, e in errors.items() if e.trouble is not ErrorClass.RECREATE}
+        for queue, error in self.errors.items():
+            if self._logged.get(queue) != error:
+                log.warning(failure, loop=self.name, queue=queue or None, error=error)
+        if self.is_in_partial_outage:
+            self._logged |= self.errors
+            return
+        for queue in self._logged.keys() - errors.keys():
+            log.info(recovery, loop=self.name, queue=queue or None)
+        self._logged = dict(self.errors)
 
 
 def _raise_lost_connection(replies: Iterable[Any]) -> None:

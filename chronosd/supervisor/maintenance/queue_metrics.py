@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from chronosd.broker import server
 from chronosd.broker.admin.consumers import consumers
 from chronosd.broker.admin.inspect import QueueStats, queue_names, stats_of
+from chronosd.broker.admin.partial import if_reachable
 from chronosd.broker.commands import Operation, redis_command, run_together, send, send_each
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerError, BrokerUnavailable
@@ -89,7 +90,7 @@ class QueueMetrics:
 
     def run_once(self) -> Operation[PassResult]:
         ns = self._namespace
-        names = yield from queue_names(ns)
+        names = (yield from if_reachable(ns, queue_names(ns))) or ()
         others = [name for name in names if name not in self._served]
         announced = (yield from _announced(ns)) if others else frozenset()
         if self._is_wanted:

@@ -20,6 +20,7 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.recover import START, Recovered, Takeover, hold_locks, recover
 from chronosd.errors import BrokerError
 from chronosd.log import get_logger
+from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import log_outcomes
 from chronosd.supervisor.maintenance.grace import GracePeriod
@@ -72,7 +73,7 @@ class Rounds:
         self._next_round_at = now + self.interval_s
 
     def advance(self, results: Mapping[str, Recovered], now: float) -> None:
-        """Records a pass. A queue that has failed keeps its cursor, and waits for the next round."""
+        """Records a pass. A queue without a result keeps its cursor, and waits for the next round."""
         self.unfinished = [name for name, result in results.items() if result.cursor != START]
         for name, result in results.items():
             self.cursors[name] = result.cursor
@@ -84,6 +85,7 @@ class Recoverer:
 
     Args:
         grace: suspends the passes after an outage, when the leases of live workers look expired too.
+        availability: does the same for single queues of a cluster.
         own_entries: returns the consumers of this host's tasks, by queue and entry. They are left alone.
     """
 
@@ -96,6 +98,7 @@ class Recoverer:
         takeover: Takeover,
         *,
         grace: GracePeriod,
+        availability: Availability,
         own_entries: Callable[[], Mapping[str, Mapping[str, str]]],
         totals: Totals,
         clock: Callable[[], float] = time.monotonic,
@@ -104,6 +107,7 @@ class Recoverer:
         self._rounds = rounds
         self._takeover = takeover
         self._grace = grace
+        self._availability = availability
         self._own_entries = own_entries
         self._totals = totals
         self._clock = clock
@@ -112,17 +116,24 @@ class Recoverer:
         """One pass: recovers the tasks in the next part of each list."""
         now, rounds = self._clock(), self._rounds
         if not self._grace.is_over(now):
-            return self._wait_for_grace_period(now)
+            return PassResult(next_in_s=self._bounded(self._grace.left_s(now)))
         rounds.begin_if_due(now)
         results, errors = yield from self._recover_expired_leases(now)
         rounds.advance(results, now)
         self._count_and_log(results)
         errors |= yield from self._hold_locks_shared_with_go(results)
         rounds.errors |= errors
-        return PassResult(bool(results), 0.0 if rounds.unfinished else None, dict(rounds.errors))
+        return PassResult(bool(results), self._next_pass_in_s(now), dict(rounds.errors))
 
-    def _wait_for_grace_period(self, now: float) -> PassResult:
-        return PassResult(next_in_s=min(max(self._grace.left_s(now), 0.5), self.interval_s))
+    def _next_pass_in_s(self, now: float) -> float | None:
+        """None for the usual interval, which the end of a queue's grace period shortens."""
+        if self._rounds.unfinished:
+            return 0.0
+        waits = [self._availability.grace_left_s(name, now) for name in self._rounds.queues]
+        return self._bounded(min(filter(None, waits))) if any(waits) else None
+
+    def _bounded(self, wait_s: float) -> float:
+        return min(max(wait_s, 0.5), self.interval_s)
 
     def _recover_expired_leases(self, now: float) -> Operation[tuple[dict[str, Recovered], _Errors]]:
         rounds, own, latest_at = self._rounds, self._own_entries(), self._grace.latest_at(now)
@@ -131,6 +142,7 @@ class Recoverer:
                 rounds.queues[name], self._takeover, rounds.cursors[name], own.get(name, {}), latest_at
             )
             for name in rounds.unfinished
+            if not self._availability.grace_left_s(name, now)
         }
         results, errors = yield from run_together(operations)
         if any(result.has_clock_jumped for result in results.values()):

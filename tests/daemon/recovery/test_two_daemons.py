@@ -88,3 +88,13 @@ def test_a_daemon_that_vanished_with_all_it_knew_is_succeeded_by_the_other_one(
     assert queue.size(State.ARCHIVED) == 0
     assert queue.pending() == 0
     assert other.stop() == 0
+
+
+def test_a_daemon_that_starts_during_an_outage_lets_the_others_renew_their_leases(daemon, proxy):
+    proxy.mode = "refuse"
+    late = daemon(redis_url=proxy.url).start(wait=False)
+    wait_until(lambda: late.log_records("redis unavailable"), what="a failed connection")
+    proxy.mode = "pass"
+    late.wait_notified("READY=1")
+    reasons = [record["reason"] for record in late.log_records("recovery of other hosts' tasks waits")]
+    assert reasons[:1] == ["redis was unavailable at the start"]

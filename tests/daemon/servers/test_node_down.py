@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -13,10 +12,8 @@ from chronosd.config.load import parse
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Visitor
-from tests.support.servers.cluster import Cluster
+from tests.support.servers.cluster import SHARED, Cluster
 from tests.support.waiting import LONG_S, wait_until
-
-SHARED = ("queues", "paused", "daemons", "actions")
 
 
 class Outage:
@@ -27,19 +24,16 @@ class Outage:
         self.address = f"127.0.0.1:{self.node.port}"
         self.lost, self.healthy, self.paused = map(cluster.queue_on, cluster.primaries)
         self.queues = [self.lost, self.healthy, self.paused]
-        self.namespaces = {"shared": self.namespace(0, len(SHARED)), "spared": self.namespace(0, 0)}
-        self.served = self.namespace(10_000, len(SHARED))
+        self.namespaces = {
+            "shared": cluster.namespace_with(self.node, len(SHARED)),
+            "spared": cluster.namespace_with(self.node, 0),
+        }
+        self.served = cluster.namespace_with(self.node, len(SHARED), first=10_000)
         for namespace in (*self.namespaces.values(), self.served):
             with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
                 for queue in self.queues:
                     client.enqueue("count", {}, queue=queue, task_id=f"in-{queue}")
                 Inspector.sharing(client).pause(self.paused)
-
-    def namespace(self, first, lost_keys):
-        def lost(name):
-            return sum(self.cluster.primary_of(f"{name}:{key}") == self.node for key in SHARED)
-
-        return next(name for number in count(first) if lost(name := f"n{number}") == lost_keys)
 
     def config(self, which):
         names = f"namespace: {self.namespaces[which]}\nqueues: {json.dumps(self.queues)}"

@@ -23,6 +23,8 @@ from tests.support.waiting import wait_until
 
 SLOTS = 16384
 PRIMARIES = 3
+SHARED = ("queues", "paused", "daemons", "actions")
+"""The keys of a namespace that all its queues share."""
 
 
 class Node(NamedTuple):
@@ -128,11 +130,29 @@ class Cluster:
         found = (name for i in count() if self.primary_of(name := f"queue{i}") == node)
         return [next(found) for _ in range(turn + 1)][-1]
 
-    def move_slot(self, key: str, to: Node, after_each_key: Callable[[], object] = lambda: None) -> None:
-        """Moves the slot of a key to another primary, key by key as `redis-cli --cluster reshard` does."""
+    def namespace_with(self, node: Node, shared_keys: int, first: int = 0) -> str:
+        """A namespace that has so many of the `SHARED` keys on this primary."""
+
+        def on_node(name: str) -> int:
+            return sum(self.primary_of(f"{name}:{key}") == node for key in SHARED)
+
+        return next(name for number in count(first) if on_node(name := f"n{number}") == shared_keys)
+
+    def begin_move(self, key: str, to: Node) -> None:
+        """Leaves the slot of a key half moved; `move_slot` finishes that."""
+        slot, source = self._open_slot(key, to)
+        for moved in source.redis.execute_command("CLUSTER", "GETKEYSINSLOT", slot, 1000)[::2]:
+            source.redis.execute_command("MIGRATE", "127.0.0.1", to.port, moved, 0, 5000)
+
+    def _open_slot(self, key: str, to: Node) -> tuple[int, Node]:
         slot, source = _slot(key), self.owner_of(key)
         to.redis.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", source.id)
         source.redis.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", to.id)
+        return slot, source
+
+    def move_slot(self, key: str, to: Node, after_each_key: Callable[[], object] = lambda: None) -> None:
+        """Moves the slot of a key to another primary, key by key as `redis-cli --cluster reshard` does."""
+        slot, source = self._open_slot(key, to)
         while keys := source.redis.execute_command("CLUSTER", "GETKEYSINSLOT", slot, 1):
             source.redis.execute_command("MIGRATE", "127.0.0.1", to.port, keys[0], 0, 5000)
             after_each_key()

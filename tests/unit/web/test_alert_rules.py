@@ -73,6 +73,10 @@ CASES = {
         ),
     ],
     "ChronosRedisDown": [steps("chronos_redis_up", 1, 0, 1, "instance=a")],
+    "ChronosQueueDown": [
+        steps("chronos_queue_up queue=q", 1, 0, 1, "instance=a queue=q", **UP),
+        Case("all of Redis is down", {"chronos_queue_up queue=q": "0x9", "chronos_redis_up": "0x9"}, (5,)),
+    ],
     "ChronosRedisFilling": [steps("chronos_redis_memory_ratio", 0.75, 0.85, 1, "")],
     "ChronosSupervisorStuck": [
         steps("chronos_loop_age_seconds loop=supervisor", 1, 15, 1, "instance=a loop=supervisor")

@@ -7,12 +7,14 @@ import os
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import redis as redis_py
 
 from chronosd import Client
+from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
@@ -22,6 +24,7 @@ from chronosd.config.load import parse
 from chronosd.config.schema import JanitorConfig
 from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.ipc.link import Link, WorkerSpec
+from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.forwarder import Forwarder
@@ -36,9 +39,10 @@ from chronosd.supervisor.processes.blame import Settlement
 from chronosd.supervisor.processes.fork import Child
 from chronosd.supervisor.processes.stacks import Stacks
 from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
+from tests.support.faults.cluster_faults import NodeDown
 from tests.support.queues.passes import POLICY
 from tests.support.servers.plain_client import connect
-from tests.support.waiting import LONG_S
+from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = "queues: [default]\nhandlers: {k: tests.support.apps.jobs:noop}\n"
 
@@ -342,6 +346,7 @@ def make_recoverer(
         Rounds([queue], interval_s=15.0),
         Takeover("r", min_idle_s=30.0, policy=POLICY),
         grace=grace or GracePeriod(30.0),
+        availability=Availability(),
         own_entries=own_entries,
         totals=Totals(),
         clock=clock,
@@ -553,3 +558,72 @@ def test_slots_of_every_state_are_renewed(
     assert {slot.state for slot in worker.board.read()} == set(SlotState) - {SlotState.FREE}
     once(runner, Heartbeat(ns, [worker], 10.0, GracePeriod(30.0)))
     assert [idle < 600_000 for idle in idle_ms(redis, queue)] == [True] * 4
+
+
+# -- a part of a cluster --------------------------------------------------------------------------------
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_queue_of_a_cluster_has_its_own_outages(tmp_path: Path, worker: SupervisedWorker, clock: Clock):
+    """One test, because the start of a cluster takes seconds."""
+    ns = Namespace("chronos", is_cluster=True)
+    with NodeDown(tmp_path).cluster as cluster, closing(sync_runner(cluster.url, timeout_s=LONG_S)) as runner:
+        runner.is_patient = True  # a busy machine must not pass for an outage
+        node = cluster.primary_of("default")
+        other = next(one for one in cluster.primaries if one != node)
+        check_grace_periods(runner, node, [ns.queue("default"), ns.queue(cluster.queue_on(other))], clock)
+        check_freshness(runner, node, ns, worker, clock)
+
+
+def refuse_writes(node, is_refusing=True):
+    node.redis.config_set("min-replicas-to-write", int(is_refusing))
+
+
+def check_grace_periods(runner, node, queues, clock):
+    returns = []
+    availability = Availability(lambda: returns.append(clock.now), clock=clock)
+    availability.watch(queues, 30.0)
+
+    def after(seconds, *, is_away=False):
+        clock.now += seconds
+        refuse_writes(node, is_away)
+        once(runner, availability)
+        assert list(availability.errors) == ["default"] * is_away
+        return [availability.grace_left_s(queue.name, clock.now) for queue in queues]
+
+    assert after(0) == [15, 15], "an outage may just have ended"
+    assert after(15) == [0, 0]
+    assert [after(1, is_away=True), after(1)] == [[30, 0], [0, 0]], "too brief for a lease to expire"
+    assert [after(1, is_away=True), after(60, is_away=True), after(1)] == [[30, 0]] * 3
+    availability.watch(queues, 30.0)  # a reload
+    assert [after(29), after(1)] == [[1, 0], [0, 0]]
+    assert len(returns) == 2
+
+
+def check_freshness(runner, node, ns, worker, clock):
+    """An entry that is missing after an outage was recovered by another host, unless the node is new."""
+    node.redis.xgroup_create(ns.queue("default").stream, GROUP, "0", mkstream=True)
+    node.redis.xadd(ns.queue("default").stream, {"task_id": "a"}, "1-1")
+    worker.board.claim(0, b"1-1", 0, 1)
+    wait_until(lambda: node.redis.info()["uptime_in_seconds"] >= 2)
+
+    def is_fresh_after(outage_s, new_node="the same"):
+        nodes, grace = ["the same"], GracePeriod(1.0)
+        heartbeat = Heartbeat(ns, [worker], 0.3, grace, clock, lambda _: nodes[-1])
+        node.redis.xclaim(ns.queue("default").stream, GROUP, "w", 0, ["1-1"], force=True)
+        refuse_writes(node)
+        grace.begin("a test", clock.now)
+        clock.now += outage_s
+        assert once(runner, heartbeat).errors
+        assert grace.is_over(clock.now + 1), "the other queues' recovery goes on"
+        refuse_writes(node, False)
+        node.redis.xack(ns.queue("default").stream, GROUP, "1-1")
+        nodes.append(new_node)
+        once(runner, heartbeat)
+        once(runner, heartbeat)
+        (order,) = worker.spec.link.receive()
+        return order["fresh"]
+
+    assert [is_fresh_after(0.5), is_fresh_after(1.5)] == [True, False]
+    assert is_fresh_after(1.5, "its replica")
+    assert is_fresh_after(86400), "the node has started since"

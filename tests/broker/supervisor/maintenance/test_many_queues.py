@@ -12,6 +12,7 @@ from chronosd.config.schema import JanitorConfig
 from chronosd.inspector.doctor.census import Census
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.queues import PauseLog, check_service
+from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from chronosd.supervisor.maintenance.grace import GracePeriod
@@ -90,6 +91,7 @@ def test_the_recoverer_returns_only_to_queues_with_more_entries(bench, queues, f
         Rounds(queues, interval_s=3600),
         Takeover("r", min_idle_s=3600, policy=Policy(3, lambda kind, retried: 0)),
         grace=GracePeriod(0),
+        availability=Availability(),
         own_entries=dict,
         totals=Totals(),
     )

@@ -1,0 +1,115 @@
+"""Knows which queues are available. The recoverer, the status and the metrics all read that here.
+
+On a cluster, a queue is unavailable while its node is down or its slot moves, although the supervisor stays
+connected. No daemon can renew the queue's leases meanwhile, so afterwards the leases of live workers look
+expired. The queue then gets a grace period of its own, like that of all queues after an outage of Redis as a
+whole (see :mod:`~chronosd.supervisor.maintenance.grace`).
+
+With a single server, the queues are as available as the connection, and no command is sent.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from chronosd.broker.commands import Operation, in_parts
+from chronosd.broker.keys import QueueKeys
+from chronosd.broker.tasks.sweep import probe
+from chronosd.errors import BrokerError
+from chronosd.supervisor.maintenance.loop import PassResult
+from chronosd.supervisor.maintenance.sleep import Sleeps, never
+
+_ASLEEP_PER_PASS = 4
+"""Sleeping queues hold no leases, so they take turns."""
+_BRIEF_SHARE = 0.1
+"""Of a lease. A shorter outage lets no lease expire, and frequent ones must not prevent all recovery."""
+_FIRST_SHARE = 0.5
+"""Of a lease: the grace period after the first probe, because an outage may have ended just before it. Every
+daemon renews its leases within that time."""
+
+
+@dataclass(slots=True)
+class _Queue:
+    keys: QueueKeys
+    error: BrokerError | None = None
+    answered_at: float = -math.inf
+    grace_until: float | None = None
+    """None until a probe has succeeded."""
+
+
+class Availability:
+    """Each pass probes the queues of a cluster. Instants are monotonic.
+
+    Args:
+        on_return: called when a queue has become available again.
+    """
+
+    name = "availability"
+    action = "reach a queue"
+
+    def __init__(
+        self,
+        on_return: Callable[[], None] = lambda: None,
+        sleeps: Sleeps = never,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.interval_s = 1.0
+        self._on_return = on_return
+        self._sleeps = sleeps
+        self._clock = clock
+        self._lease_s = 0.0
+        self._queues: dict[str, _Queue] = {}
+
+    def watch(self, queues: Sequence[QueueKeys], lease_s: float) -> None:
+        """From now on probes these queues. ``lease_s`` is ``recover_min_idle``."""
+        self._queues = {keys.name: self._queues.get(keys.name) or _Queue(keys) for keys in queues}
+        self._lease_s = lease_s
+        self.interval_s = min(1.0, lease_s / 4)
+
+    @property
+    def errors(self) -> dict[str, BrokerError]:
+        """The unavailable queues, each with the reason."""
+        return {name: queue.error for name, queue in self._queues.items() if queue.error is not None}
+
+    def grace_left_s(self, name: str, now: float) -> float:
+        """For how long, at least, an old lease in this queue does not prove that its worker is dead."""
+        queue = self._queues.get(name)
+        if queue is None:
+            return 0.0
+        if queue.error is not None:
+            return self._lease_s
+        if queue.grace_until is None:
+            return self._lease_s * _FIRST_SHARE
+        return max(queue.grace_until - now, 0.0)
+
+    def run_once(self) -> Operation[PassResult]:
+        for queues in in_parts(self._due()):
+            replies = yield [probe(queue.keys) for queue in queues]
+            for queue, reply in zip(queues, replies, strict=True):
+                if isinstance(reply, BrokerError):
+                    queue.error = reply
+                else:
+                    self._note_answer(queue, self._clock())
+        return PassResult(has_progress=True, errors=self.errors)
+
+    def _due(self) -> list[_Queue]:
+        due, asleep = [], []
+        for name, queue in self._queues.items():
+            if self._sleeps(name) and queue.error is None:
+                asleep.append(queue)
+            else:
+                due.append(queue)
+        return due + heapq.nsmallest(_ASLEEP_PER_PASS, asleep, key=lambda queue: queue.answered_at)
+
+    def _note_answer(self, queue: _Queue, now: float) -> None:
+        if queue.error is not None:
+            if now - queue.answered_at > self._lease_s * _BRIEF_SHARE:
+                queue.grace_until = now + self._lease_s
+            self._on_return()
+        elif queue.grace_until is None:
+            queue.grace_until = now + self._lease_s * _FIRST_SHARE
+        queue.error, queue.answered_at = None, now
