@@ -62,8 +62,15 @@ class Cell:
         return [daemon for daemon in (self.first, self.second) if daemon.returncode is None]
 
     def wait_until(self, condition, what):
+        def gently():
+            """Unread notifications and frequent questions both slow a supervisor down."""
+            time.sleep(0.1)
+            for daemon in self.living():
+                daemon.read_notifications()
+            return condition()
+
         try:
-            return wait_until(condition, what=what)
+            return wait_until(gently, what=what)
         except AssertionError as error:
             error.add_note(f"first:\n{self.first.log_tail()}\nsecond:\n{self.second.log_tail()}")
             raise
