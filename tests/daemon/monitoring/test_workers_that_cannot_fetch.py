@@ -20,6 +20,7 @@ from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 LONGER_THAN_AN_ALARM_S = 8.0
+NO_PERMISSION = "can't run this command|no permissions|ACL failure"
 
 
 def disconnect_workers(redis):
@@ -39,7 +40,7 @@ def wrong_password(one, redis):
 @contextmanager
 def missing_right(one, redis):
     redis.execute_command("ACL SETUSER", "app", "-xreadgroup")
-    yield "can't run this command|no permissions|ACL failure"
+    yield NO_PERMISSION
     redis.execute_command("ACL SETUSER", "app", "+xreadgroup")
 
 
@@ -144,6 +145,38 @@ def test_the_status_names_the_error_of_a_replaced_worker_for_which_its_successor
         client.result(task, timeout=LONG_S)
         wait_until(lambda: one.ask("status")["ready"] == 1)
         assert one.ledger.starts() == {task.id: 1}
+
+
+@pytest.mark.slow
+def test_a_worker_that_may_not_acknowledge_is_reported(daemon, fresh_server, namespace):
+    with (
+        connect(fresh_server.url) as redis,
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
+    ):
+        one = daemon(redis_url=fresh_server.url).start()
+        redis.execute_command("ACL SETUSER", "default", "-xack")
+        task = client.enqueue("count", {}, retention="1h")
+        error = wait_until(lambda: one.ask("status")["fetch_error"])
+        assert re.search(NO_PERMISSION, error)
+        redis.execute_command("ACL SETUSER", "default", "+xack")
+        client.result(task, timeout=LONG_S)
+        wait_until(lambda: one.ask("status")["ready"] == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [{"max_in_flight": 2}, {"rate_limit": "10/s"}])
+def test_an_idle_queue_with_a_limit_counts_as_working_while_it_can_be_read(
+    daemon, fresh_server, namespace, limit
+):
+    with connect(fresh_server.url) as redis:
+        one = daemon(redis_url=fresh_server.url, queues={"broken": 1, "idle": limit}).start()
+        with watched(one) as ready:
+            redis.set(Namespace(namespace).queue("broken").stream, "of the wrong type")
+            wait_until(lambda: "queue broken" in [line["where"] for line in one.log_records("redis failed")])
+            time.sleep(LONGER_THAN_AN_ALARM_S)
+        assert set(ready) == {1}
+        redis.execute_command("ACL SETUSER", "default", "-xreadgroup")
+        wait_until(lambda: one.ask("status")["ready"] == 0)
 
 
 @contextmanager
