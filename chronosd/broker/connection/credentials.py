@@ -79,7 +79,7 @@ class Credentials:
                 found = in_thread(partial(asyncio.run, asyncio.wait_for(found, timeout_s))).result()
             return self._login(found, began_at)
         except Exception as error:
-            raise self._failed(error) from error
+            raise self._failed(error) from _cause(error)
 
     async def aget(self, timeout_s: float) -> Login:
         """The login, without blocking the event loop."""
@@ -96,7 +96,7 @@ class Credentials:
                     found = await found
             return self._login(found, began_at)
         except Exception as error:
-            raise self._failed(error) from error
+            raise self._failed(error) from _cause(error)
 
     def hold(self, login: Login) -> None:
         """Keeps a login for the next connections. A node of a cluster has to answer within a fraction of a
@@ -134,6 +134,11 @@ class Credentials:
         if monotonic() - began_at > _SLOW_S:
             self.hold(login)
         return login
+
+
+def _cause(error: Exception) -> TimeoutError | None:
+    """A dead letter stores the causes of its error too. A cluster's client must recognise a timeout."""
+    return TimeoutError() if isinstance(error, TimeoutError) else None
 
 
 def _call(source: Any) -> Any:

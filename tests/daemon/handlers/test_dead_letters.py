@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from typing import Any
 
+import pytest
 import redis as redis_py
 
 from chronosd import Client
@@ -78,3 +79,32 @@ def test_the_task_that_follows_may_fail_as_often_as_it_likes_and_is_followed_by_
     queue.wait_finished()
     assert queue.size(State.ARCHIVED) == 2
     assert one.stop() == 0
+
+
+WITH_FAILING_PROVIDER = """
+from chronosd import AsyncClient, Client
+
+def token():
+    raise RuntimeError("403 for the token " + "planted".upper())
+
+def in_thread(task):
+    with Client(task.args["url"], password=token) as client:
+        client.enqueue("other", {})
+
+async def on_loop(task):
+    async with AsyncClient(task.args["url"], password=token) as client:
+        await client.enqueue("other", {})
+"""
+
+
+@pytest.mark.slow
+def test_a_dead_letter_lacks_the_error_text_of_a_credential_provider(daemon, client, inspector, queue):
+    kinds = {kind: f"handlers:{kind}" for kind in ("in_thread", "on_loop")}
+    one = daemon(handlers=WITH_FAILING_PROVIDER, config={"handlers": kinds}).start()
+    tasks = [client.enqueue(kind, {"url": one.redis_url}, max_retry=0) for kind in kinds]
+    wait_until(lambda: queue.size(State.ARCHIVED) == 2)
+    for task in tasks:
+        stored = repr(inspector.show_task("default", task.id))
+        assert "cannot get the Redis password: RuntimeError" in stored
+        assert "PLANTED" not in stored
+    assert "PLANTED" in one.log_text()
