@@ -7,6 +7,7 @@ import time
 import tracemalloc
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -474,6 +475,20 @@ def test_the_rights_that_the_manual_grants_are_enough(
     runner = as_user(bench_url, user)
     assert runner.drive(check_rights(Namespace(namespace))) == []
     runner.close()
+
+
+@pytest.mark.parametrize("configured", [("mine",), ("theirs", "mine"), None])
+def test_a_user_of_single_queues_gets_the_findings_on_those(bench_url, bench, user, namespace, configured):
+    keys, redis = Namespace(namespace), bench.redis
+    redis.sadd(keys.queues, "mine", "theirs")
+    redis.set(keys.queue("mine").retry, "of the wrong type")
+    redis.execute_command("ACL SETUSER", user, "resetkeys", f"~{namespace}:[^{{]*", f"~{namespace}:{{mine}}*")
+    with closing(as_user(bench_url, user)) as runner:
+        findings = examine(runner, keys, Expected(queues=configured)).findings
+    assert ("wrong-type", "mine") in [(one.code, one.queue) for one in findings]
+    denied = {one.queue: one.is_error for one in findings if one.code == "no-permission"}
+    assert denied.pop("theirs") is (configured != ("mine",))
+    assert bool(denied) is (configured != ("mine",))
 
 
 def test_a_user_who_may_only_ping_is_told_what_is_missing(
