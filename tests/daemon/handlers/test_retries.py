@@ -8,6 +8,7 @@ from collections import Counter
 from pathlib import Path
 
 from chronosd import Client
+from chronosd.broker.keys import Namespace
 from chronosd.task import State
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.queues.queue_view import QueueView
@@ -167,3 +168,12 @@ def test_the_number_of_dead_letters_is_bounded_whoever_makes_them(
     wait_until(lambda: queue.size(State.ARCHIVED) == 5, what="the number")
     assert len(queue.bodies()) == 5
     assert one.stop() == 0
+
+
+def test_without_jitter_a_retry_is_due_after_exactly_its_backoff(daemon, client, redis, namespace):
+    config = {"handlers": {"fail": "handlers:fail"}, "retry": {"base": "10d", "cap": "90d", "jitter": 0}}
+    daemon(handlers="def fail(task): raise OSError", config=config).start()
+    before, _ = redis.time()
+    task = client.enqueue("fail", {})
+    due_at = wait_until(lambda: redis.zscore(Namespace(namespace).queue("default").retry, task.id))
+    assert before <= due_at - 20 * 86_400 <= redis.time()[0] + 1
