@@ -155,6 +155,11 @@ def _first_of_each(names: dict[int, str]) -> list[int]:
     return list(first.values())
 
 
+def is_application_file(path: str) -> bool:
+    """Whether a source file is the application's own, and not a library's."""
+    return not _library(path)
+
+
 def _library(path: str) -> str:
     """The name of the library that has this file; empty for a file of the application."""
     if path == "<template>":  # a Jinja template from a string

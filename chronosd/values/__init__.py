@@ -14,5 +14,5 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     known_keys        finds the keys of JSON that a type drops
     differences       reports where and why two values differ
     preview           shortens arguments and results to a text for people
-    serializers       finds the fields that the application's serializers change on purpose
+    serializers       finds the application's serializers: those that change a field, and those that never run
 """

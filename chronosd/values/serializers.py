@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import inspect
 import typing
 from collections.abc import Iterator
 from functools import lru_cache
@@ -34,6 +36,44 @@ def has_serializer(owner: Any, name: str) -> bool:
 def is_excluded(owner: Any, name: str) -> bool:
     """Whether a field has ``exclude=True``."""
     return any(getattr(item, "exclude", None) is True for item in _metadata(owner, name))
+
+
+def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
+    """The paths, such as ``card.number``, of the serializers in an annotation that have no effect.
+
+    A value is written without its annotation, so only serializers within a model or a pydantic dataclass run.
+    The classes in ``seen`` are skipped.
+    """
+    from pydantic import PlainSerializer, WrapSerializer
+
+    parts = list(_parts([hint], set()))
+    if any(isinstance(part, PlainSerializer | WrapSerializer) for part in parts):
+        yield path
+    for part in parts:
+        owner = typing.get_origin(part) or getattr(part, "__supertype__", part)
+        if _has_plain_fields(owner) and owner not in seen:
+            seen.add(owner)
+            if _has_serializer_method(owner):
+                yield path
+            for name, field in field_hints(owner).items():
+                yield from ignored_serializers(field, f"{path}.{name}", seen)
+
+
+def _has_plain_fields(owner: Any) -> bool:
+    """Whether it may be a TypedDict, a NamedTuple or a dataclass that is not pydantic's."""
+    if not isinstance(owner, type) or hasattr(owner, "__pydantic_serializer__"):
+        return False
+    return dataclasses.is_dataclass(owner) or issubclass(owner, dict | tuple)
+
+
+def _has_serializer_method(owner: type) -> bool:
+    """Older versions of pydantic move a method's mark to its class when they build the schema."""
+    decorators = getattr(owner, "__pydantic_decorators__", None)
+    if decorators and (decorators.field_serializers or decorators.model_serializers):
+        return True
+    members = (member for base in owner.__mro__ for member in vars(base).values())
+    marks = (inspect.getattr_static(member, "decorator_info", None) for member in members)
+    return any(hasattr(mark, "when_used") for mark in marks)  # the mark of a validator has none
 
 
 def _metadata(owner: Any, name: str) -> list[Any]:

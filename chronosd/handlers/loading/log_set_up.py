@@ -1,0 +1,85 @@
+"""Warns of a logging set-up that the application skips because ``hasHandlers()`` finds the daemon's handler.
+
+Such a set-up may mask secrets. Hiding the handler instead would double the lines of other applications.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from chronosd import log
+
+
+class HandlerTests:
+    """The calls of ``Logger.hasHandlers`` that have found only the handler of the daemon's log."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[str, int, logging.Logger]] = []
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Records the calls within the block. Their results do not change."""
+        original = logging.Logger.hasHandlers
+
+        def has_handlers(logger: logging.Logger) -> bool:
+            if _reaches_only_our_log(logger):
+                caller = sys._getframe(1)
+                while caller.f_globals is vars(logging) and caller.f_back:  # a LoggerAdapter
+                    caller = caller.f_back
+                self._calls.append((caller.f_code.co_filename, caller.f_lineno, logger))
+            return original(logger)
+
+        logging.Logger.hasHandlers = has_handlers  # type: ignore[method-assign, assignment]
+        try:
+            yield
+        finally:
+            logging.Logger.hasHandlers = original  # type: ignore[method-assign]
+
+    def warnings(self) -> tuple[str, ...]:
+        """One for each line of the application's own code. The handlers must be loaded."""
+        from chronosd.tracebacks import is_application_file  # producers do without it
+
+        found = (
+            f"{file}:{line}: in a worker, hasHandlers() finds the handler of the daemon's log, so a set-up"
+            f" that depends on this test is skipped, including any mask for secrets; {_remedy(logger)}"
+            for file, line, logger in self._calls
+            if is_application_file(file) and not _has_replaced_our_log(logger)
+        )
+        return tuple(dict.fromkeys(found))
+
+
+def _reaches_only_our_log(logger: logging.Logger) -> bool:
+    handlers = {*logger.handlers, *log.handlers_of(logger.name)}
+    return bool(handlers) and handlers.issubset(log.own_handlers())
+
+
+def _has_replaced_our_log(logger: logging.Logger) -> bool:
+    """As code does that tests for handlers in order to remove them."""
+    handlers = set(log.handlers_of(logger.name))
+    return bool(handlers) and handlers.isdisjoint(log.own_handlers())
+
+
+def _remedy(logger: logging.Logger) -> str:
+    """Adding a handler is not enough: the daemon's log would still get the records, without the mask."""
+    if logger is logging.getLogger():
+        return "remove the test, and call logging.basicConfig(handlers=[...], force=True)"
+    return "set the logger's `propagate` to False before the test"
+
+
+class _StandIn(log.StdlibHandler):
+    """Prints only what Python prints in a process without handlers."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        is_alone = list(log.handlers_of(record.name)) == [self]
+        return bool(is_alone and logging.lastResort and logging.lastResort.handle(record))
+
+
+def imitate_worker() -> None:
+    """Lets the imports of ``chronosd check`` find the root logger as they do in a worker."""
+    handler = _StandIn(2)
+    handler.setLevel(logging.WARNING)
+    logging.getLogger().addHandler(handler)
+    log.allow_basic_config()

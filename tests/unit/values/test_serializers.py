@@ -1,0 +1,87 @@
+"""A serializer is reported as ignored exactly if pydantic applies it and our encoding does not."""
+
+from dataclasses import dataclass
+from typing import Annotated, Generic, NamedTuple, TypeVar
+
+import pydantic
+import pytest
+from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
+from typing_extensions import TypeAliasType, TypedDict
+
+from chronosd.values.payload import encode_json
+from chronosd.values.serializers import ignored_serializers
+
+MASK = PlainSerializer(lambda value: "masked")
+Masked = Annotated[str, MASK]
+T = TypeVar("T")
+
+
+@dataclass
+class Card(Generic[T]):
+    number: Masked
+
+
+@dataclass
+class Wallet:
+    cards: list[Card]
+    inner: "Wallet | None" = None
+
+
+@dataclass
+class WithMethod:
+    number: str
+
+    @pydantic.field_serializer("number")
+    def mask(self, value):
+        return "masked"
+
+
+@dataclass
+class WithValidator:
+    number: str
+
+    @pydantic.field_validator("number")
+    @classmethod
+    def keep(cls, value):
+        return value
+
+
+@pydantic.dataclasses.dataclass
+class PydanticCard:
+    number: Masked
+
+
+class Model(BaseModel):
+    card: Card
+
+
+class Typed(TypedDict):
+    number: Masked
+
+
+class Named(NamedTuple):
+    number: Masked
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "paths"),
+    [
+        (Masked, "4111", ["x"]),
+        (Annotated[str, WrapSerializer(lambda value, inner: "masked")], "4111", ["x"]),
+        (dict[str, list[Masked]] | None, {"a": ["4111"]}, ["x"]),
+        (TypeAliasType("Alias", Masked), "4111", ["x"]),
+        (Card[int], Card("4111"), ["x.number"]),
+        (Wallet, Wallet([Card("4111")]), ["x.cards.number"]),
+        (Typed, {"number": "4111"}, ["x.number"]),
+        (Named, Named("4111"), ["x.number"]),
+        (WithMethod, WithMethod("4111"), ["x"]),
+        (Annotated[Model, MASK], Model(card=Card("4111")), ["x"]),
+        (list[Model], [Model(card=Card("4111"))], []),
+        (PydanticCard, PydanticCard("4111"), []),
+        (WithValidator, WithValidator("4111"), []),
+        (pydantic.HttpUrl, pydantic.HttpUrl("https://example.com"), []),
+    ],
+)
+def test_a_serializer_is_reported_if_it_does_not_run(hint, value, paths):
+    assert (encode_json(value, "x") != TypeAdapter(hint).dump_json(value)) == bool(paths)
+    assert list(ignored_serializers(hint, "x", set())) == paths
