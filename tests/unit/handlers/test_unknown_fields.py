@@ -3,7 +3,7 @@
 import json
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypedDict
 
 import pytest
 from pydantic import (
@@ -54,6 +54,11 @@ class Partial(BaseModel, extra="ignore"):
 @with_config({"extra": "ignore"})
 @dataclass
 class PartialCredit:
+    cents: int
+
+
+@with_config({"extra": "ignore"})
+class PartialDict(TypedDict):
     cents: int
 
 
@@ -124,6 +129,7 @@ def validate(hint, *payloads):
         (Strict | Credit, {"cents": 1, "new": 1}, ["new"]),
         (Partial, {"ignored": 1, "refund": {"order": 7, "new": 1}}, ["refund.new"]),
         (PartialCredit, {"cents": 1, "ignored": 1}, []),
+        (PartialDict, {"cents": 1, "ignored": 1}, []),
         (Refund | Partial, {"ignored": 1}, []),
         (Refund | Open, {"kept": 1}, []),
         (Open | Tree, {"kept": 1, "children": [{"kept": 1}]}, []),

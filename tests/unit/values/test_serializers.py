@@ -1,6 +1,7 @@
 """A serializer is reported as ignored exactly if pydantic applies it and our encoding does not."""
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, Generic, NamedTuple, TypeVar
 
 import pydantic
@@ -79,9 +80,10 @@ class Named(NamedTuple):
         (list[Model], [Model(card=Card("4111"))], []),
         (PydanticCard, PydanticCard("4111"), []),
         (WithValidator, WithValidator("4111"), []),
-        (pydantic.HttpUrl, pydantic.HttpUrl("https://example.com"), []),
+        (Path, Path("cards"), []),
     ],
 )
 def test_a_serializer_is_reported_if_it_does_not_run(hint, value, paths):
-    assert (encode_json(value, "x") != TypeAdapter(hint).dump_json(value)) == bool(paths)
+    by_pydantic = TypeAdapter(tuple[Masked] if hint is Named else hint)  # 2.10 ignores a NamedTuple's too
+    assert (encode_json(value, "x") != by_pydantic.dump_json(value)) == bool(paths)
     assert list(ignored_serializers(hint, "x", set())) == paths
