@@ -39,7 +39,7 @@ NEEDS: dict[str, Callable[[], object]] = {
     "databases": lambda: (
         shutil.which("mariadbd")
         and (shutil.which("postgres") or glob.glob("/usr/lib/postgresql/*/bin/postgres"))
-        and _has("asyncpg", "psycopg", "pymysql")
+        and _has("asyncpg", "psycopg", "psycopg2", "pymysql")
     ),
     "django6": lambda: _has("django.tasks"),
     "django_celery_beat": lambda: _has("django_celery_beat"),

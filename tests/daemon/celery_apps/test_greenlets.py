@@ -2,6 +2,9 @@
 
 import json
 import signal
+import subprocess
+import sys
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -9,6 +12,7 @@ import yaml
 
 from chronosd import State
 from tests.support.apps.celery_deployment import GREEN, OnChronosd
+from tests.support.paths import CHECKOUT
 from tests.support.waiting import wait_until
 
 PATCH = "import gevent.monkey; gevent.monkey.patch_all()\n"
@@ -109,6 +113,131 @@ def test_stacks_native_handlers_forks_and_a_reload(deploy, client):
     assert shop.script("found = outcome(fork.delay())") == ["SUCCESS", 0]
     assert shop.stop() == 0
     assert shop.ledger.ends() == {"neighbour": 1}, "the forked child has not finished it too"
+
+
+BLOCKING = """
+import gevent.monkey, gevent.socket
+from chronosd import handler
+
+block = gevent.monkey.get_original("time", "sleep")
+
+@handler(queue="celery")
+def block_until_over():
+    while not os.path.exists("over"):
+        block(0.01)
+
+@handler(queue="celery")
+def block_repeatedly():
+    note("blocks")
+    ours, theirs = gevent.socket.socketpair()
+    while True:
+        block(2.5)
+        gevent.socket.wait_write(ours.fileno())  # for just one turn of gevent's loop
+
+@handler(queue="celery")
+def block_before_admission():
+    import gc
+    (inbox,) = [one for one in gc.get_objects() if type(one).__name__ == "Inbox"]
+    note("watches")
+    while not inbox.arrived:
+        gevent.sleep(0)
+    note("blocks")
+    block_until_over()
+
+@handler(queue="celery")
+def short():
+    ledger.write("start", current_task().id)
+"""
+SHORT_LEASES = {"recover_min_idle": "4s", "heartbeat_interval": "500ms", "recover_interval": "1h"}
+
+
+@pytest.mark.slow
+def test_a_worker_that_stays_blocked_loses_its_unstarted_tasks_and_does_not_run_them_later(deploy, client):
+    shop = deploy(BLOCKING, handlers=["shop"], **SHORT_LEASES)
+    client.enqueue("shop.block_until_over", {}, queue="celery")
+    ids = [client.enqueue("shop.short", {}, queue="celery").id for _ in range(3)]
+    shop.start()
+    wait_until(lambda: shop.log_records("tasks requeued that a worker would not start"))
+    assert shop.ask("scale", count=2)["ok"]
+    wait_until(lambda: len(shop.ledger.starts()) == len(ids))
+    (shop.directory / "over").touch()
+    assert shop.stop() == 0
+    assert shop.ledger.starts() == dict.fromkeys(ids, 1)
+
+
+@pytest.mark.slow
+def test_tasks_start_although_each_pause_makes_the_worker_verify_their_leases(deploy, client):
+    shop = deploy(BLOCKING, handlers=["shop"], **SHORT_LEASES).start()
+    client.enqueue("shop.block_repeatedly", {}, queue="celery")
+    wait_until(lambda: shop.notes("blocks", "-"))
+    ids = [client.enqueue("shop.short", {}, queue="celery").id for _ in range(3)]
+    wait_until(lambda: len(shop.ledger.starts()) == len(ids))
+    assert shop.ledger.starts() == dict.fromkeys(ids, 1)
+
+
+@pytest.mark.slow
+def test_tasks_that_are_requeued_before_they_reach_the_board_run_once(deploy, client):
+    shop = deploy(BLOCKING, handlers=["shop"], threads=100, heartbeat_interval="1s").start()
+    client.enqueue("shop.block_before_admission", {}, queue="celery")
+    wait_until(lambda: shop.notes("watches", "-"))
+    sent = []
+
+    def blocks_in_a_backlog():
+        sent.extend(client.enqueue_many([("shop.short", {}, {"queue": "celery"})] * 100))
+        wait_until(lambda: shop.notes("blocks", "-") or len(shop.ledger.starts()) == len(sent))
+        return shop.notes("blocks", "-")
+
+    wait_until(blocks_in_a_backlog)
+    wait_until(lambda: shop.log_records("tasks requeued that a worker would not start"))
+    time.sleep(3)  # after so long a pause, the first task starts before any reply is read
+    (shop.directory / "over").touch()
+    sent.append(client.enqueue("shop.short", {}, queue="celery"))  # behind the requeued tasks
+    wait_until(lambda: len(shop.ledger.starts()) == len(sent))
+    assert shop.stop() == 0
+    assert set(shop.ledger.starts().values()) == {1}
+
+
+PATCHES_FIRST = f"""{PATCH}
+import importlib, sys
+from tests.support.apps.unpatched import scan
+for name in sys.argv[1:]:
+    importlib.import_module(name.rpartition(".")[0])
+print(*scan())
+"""
+HARMLESS = {
+    # no greenlet yields while it holds one of these locks
+    "asyncio.events._lock",
+    "asyncio.mixins._global_lock",
+    "sysconfig._CONFIG_VARS_LOCK",
+    # asyncio uses its implementation in C instead
+    "asyncio.events._RunningLoop",
+    "asyncio.events._running_loop",
+    # only detects recursion in a repr
+    "asyncio.base_futures.get_ident",
+    # writing a log line and forking must not yield
+    "chronosd.log._sink",
+    "chronosd.log.sink._poll",
+    "chronosd.worker.execution.forks._forking",
+    # a green worker does not use these
+    "chronosd.broker.embedded.server.TiedProcess",
+    "chronosd.broker.embedded.tied_process.TiedProcess",
+    "chronosd.ipc.companion.poll",
+    "chronosd.supervisor.processes.fork.poll",
+    "chronosd.worker.execution.main_thread.SimpleQueue",
+    "chronosd.worker.execution.threads.SimpleQueue",
+    "chronosd.worker.process.preload.Queue",
+}
+
+
+@pytest.mark.slow
+def test_a_worker_has_no_more_native_locks_threads_or_sockets_than_a_program_that_patches_first(deploy):
+    shop = deploy("from tests.support.apps import unpatched\nscan = app.task(unpatched.scan)\n").start()
+    state, in_worker = shop.script("found = outcome(scan.delay())")
+    assert state == "SUCCESS"
+    assert "asyncio.mixins._global_lock" in in_worker, "the scan finds native locks"
+    command = [sys.executable, "-c", PATCHES_FIRST, *in_worker]
+    in_program = subprocess.check_output(command, cwd=CHECKOUT, text=True).split()
+    assert set(in_worker).difference(in_program, HARMLESS) == set()
 
 
 DJANGO = """

@@ -6,6 +6,7 @@ import celery
 import pytest
 
 from tests.support.apps.celery_deployment import GREEN
+from tests.support.servers.databases import database
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow(in_gate=True)
@@ -231,3 +232,105 @@ def test_a_task_that_has_caught_its_limit_goes_on_and_can_be_terminated(start):
         found = [float(notes("caught", first.id)[0]), outcome(first), outcome(second)]
     """)
     assert found == [1, ["SUCCESS", "went on"], ["REVOKED", "TaskRevokedError"]]
+
+
+REPORT = """
+import psycopg2
+
+@app.task(bind=True)
+def report(self, folder):
+    cursor = psycopg2.connect(host=folder, user="shop", dbname="postgres").cursor()
+    ledger.write("start", self.request.id)
+    while not notes("short"):
+        cursor.execute("SELECT pg_sleep(3)")
+        time.sleep(0.001)
+        note("query")
+
+@app.task
+def short():
+    note("short")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.databases
+def test_a_task_starts_between_the_blocking_queries_of_another(start):
+    side = start(REPORT, threads=100)
+    with database("postgresql") as server:
+        found = side.script(f"""
+            sent = [started(report.delay({server.folder!r})), short.delay()]
+            found = [outcome(one) for one in sent]
+        """)
+    assert found == [["SUCCESS", None]] * 2
+    for blame in ("lease lost", "leases lost", "tasks requeued", "waits for redis"):
+        assert blame not in side.log_text()
+
+
+EARLY_LIBRARIES = """
+import click
+from opentelemetry.sdk.metrics import MeterProvider, export
+
+class SlowExporter(export.ConsoleMetricExporter):
+    def export(self, *_, **__):
+        time.sleep(0.02)
+        return export.MetricExportResult.SUCCESS
+
+def in_ten_greenlets(call):
+    return gevent.pool.Group().map(call, range(10))
+
+@app.task
+def flush_metrics():
+    provider = MeterProvider([export.PeriodicExportingMetricReader(SlowExporter())])
+    provider.get_meter("shop").create_counter("orders").add(1)
+    flushed = in_ten_greenlets(lambda _: provider.force_flush(600_000))
+    provider.shutdown()
+    return all(flushed)
+
+@app.task
+def stop_subscriber():
+    pubsub, received = redis.Redis.from_url(REDIS_URL).pubsub(), threading.Event()
+    pubsub.subscribe(**{os.getcwd(): lambda _: received.set()})
+    thread = pubsub.run_in_thread(sleep_time=0.01)
+    while not received.wait(0.01):
+        shared_client.publish(os.getcwd(), "")
+    thread.stop()
+    thread.join()
+    return True
+
+@app.task
+def run_commands():
+    def has_own_context(_):
+        with click.Context(click.Command("export")) as context:
+            time.sleep(0.01)
+            return click.get_current_context() is context
+    return all(in_ten_greenlets(has_own_context))
+"""
+
+
+def test_the_libraries_that_chronosd_also_uses_are_patched(start):
+    found = start(EARLY_LIBRARIES).script("""
+        found = [outcome(task.delay()) for task in (flush_metrics, stop_subscriber, run_commands)]
+    """)
+    assert found == [["SUCCESS", True]] * 3
+
+
+NESTED = """
+import nest_asyncio
+
+@app.task
+def run_nested():
+    async def outer():
+        return asyncio.run(asyncio.sleep(0.01, "slept"))
+    nest_asyncio.apply()
+    return asyncio.run(outer())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at_import", ["nest_asyncio.apply()\n", ""], ids=["at import", "in a task"])
+def test_an_application_can_apply_nest_asyncio(start, at_import):
+    side = start(NESTED + at_import)
+    found = side.script("found = [outcome(run_nested.delay()) for _ in range(3)]")
+    assert found == [["SUCCESS", "slept"]] * 3
+    assert side.stop() == 0
+    assert "Traceback" not in side.log_text()

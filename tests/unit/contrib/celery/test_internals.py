@@ -70,7 +70,8 @@ def test_the_list_has_exactly_the_private_names_in_the_adapter_s_source():
 
 
 def test_the_list_has_the_private_names_of_python_that_greenlets_use():
-    source = (ROOT / "chronosd/worker/execution/greenlets.py").read_text()
+    files = ("early_imports.py", "green_loop.py", "greenlets.py")
+    source = "".join((ROOT / "chronosd/worker/execution" / name).read_text() for name in files)
     used = set(re.findall(r"(?:asyncio[\w.]*|policy|futures.thread)\.(_\w+)", source))
     unused = set() if sys.version_info >= (3, 14) else {"_swap_current_task"}
     assert used - unused == {name.path.rpartition(".")[2] for name in internals.STDLIB_NAMES}

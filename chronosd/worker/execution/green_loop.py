@@ -1,0 +1,85 @@
+"""The event loop of a green worker. It is asyncio's own, because uvloop waits in C.
+
+The other greenlets normally run between any two iterations of the loop. But a fetch takes many iterations,
+and a task may block the thread each time, as with a database driver that does not yield. So after a pause the
+loop gets its *own turn*: it keeps the thread for a small share of the pause's length.
+
+Import this module only after gevent's patch.
+"""
+
+from __future__ import annotations
+
+import _asyncio
+import asyncio
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from selectors import SelectorKey
+from typing import Any
+
+import gevent
+import gevent.monkey
+import gevent.socket
+
+_LATE_S = 0.2
+"""The loop has paused if it resumes this much later than it has asked for."""
+_OWN_SHARE = 0.05
+_MAX_OWN_S = 0.5
+
+
+class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):  # type: ignore[misc]
+    """Lets the other greenlets run while the loop waits."""
+
+    def __init__(self, on_pause: Callable[[float], None]) -> None:
+        super().__init__()
+        self._on_pause = on_pause
+        self.pause_s = 0.0
+        """The length of the pause before the loop's own turn; 0 outside such a turn."""
+        self.successor: gevent.Greenlet | None = None
+        """A greenlet that is not started yet, and gets the thread from the loop before any other."""
+        self._own_until = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
+        began_at = time.monotonic()
+        if self.successor is not None:
+            timeout = 0
+        elif (left_s := self._own_until - began_at) > 0:
+            return list(super().select(left_s if timeout is None else min(timeout, left_s)))
+        self._run_others(timeout)
+        now = time.monotonic()
+        is_late = timeout is not None and now > began_at + timeout + _LATE_S
+        self.pause_s = now - began_at if is_late else 0.0
+        self._own_until = now + min(_OWN_SHARE * self.pause_s, _MAX_OWN_S)
+        if is_late:
+            self._on_pause(self.pause_s)
+        return list(super().select(0))
+
+    def _run_others(self, timeout: float | None) -> None:
+        if (successor := self.successor) is not None:
+            self.successor = None
+            gevent.get_hub().loop.run_callback(gevent.getcurrent().switch)
+            successor.switch()
+        elif timeout == 0:
+            gevent.sleep(0)
+        else:
+            with suppress(TimeoutError):
+                gevent.socket.wait_read(self.fileno(), timeout)
+
+
+class GreenLoop(asyncio.SelectorEventLoop):
+    """An event loop that waits in gevent.
+
+    Args:
+        on_pause: called with the seconds of each pause, before the loop runs any callback.
+    """
+
+    def __init__(self, on_pause: Callable[[float], None]) -> None:
+        self.selector = GreenSelector(on_pause)
+        super().__init__(self.selector)
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """nest_asyncio replaces ``asyncio.Task`` with a class in which, from Python 3.14, timeouts raise."""
+        if sys.version_info >= (3, 14) and self.get_task_factory() is None:
+            return _asyncio.Task(coro, loop=self, **options)
+        return super().create_task(coro, **options)
