@@ -24,6 +24,7 @@ import pytest
 
 from chronosd import AsyncClient, Chain, Client, Inspector
 from chronosd.task import State
+from tests.support.apps.celery_project import TRANSPORT
 from tests.support.daemons.daemon import Daemon
 from tests.support.faults.server_faults import FaultyServer
 from tests.support.queues.queue_view import QueueView
@@ -39,6 +40,9 @@ HANDLERS = """
         with ledger.run(task.id, task.attempt):
             while not os.path.exists("may-end"):
                 await asyncio.sleep(0.01)
+        return end(task)
+
+    def end(task):
         if task.attempt <= task.args.get("failures", 0):
             raise RuntimeError("told to fail")
         return task.args.get("result")
@@ -46,6 +50,18 @@ HANDLERS = """
     async def tick(task):
         ledger.write("start", "tick:" + task.id.rpartition(":")[2])  # the time of the occurrence
 """
+
+GREEN_HANDLERS = f"""{HANDLERS}
+    import celery, time
+    app = celery.Celery(broker_transport={TRANSPORT!r}, task_default_queue="default")
+
+    def job(task):
+        with ledger.run(task.id, task.attempt):
+            while not os.path.exists("may-end"):
+                time.sleep(0.01)
+        return end(task)
+"""
+GREEN_KEYS = {"celery": "handlers:app", "worker_pool": "gevent", "greenlets": True, "overlap_workers": True}
 
 ENDINGS = ("plain", "result", "retry", "error", "successor")
 """A worker has one slot for each."""
@@ -59,6 +75,7 @@ class Cell:
     """The daemon of a cell, and what has been done to it."""
 
     daemon: Daemon
+    is_green: bool = False
     tasks: list[dict[str, str]] = field(default_factory=list)
     """For each worker, the id of its task with each ending."""
     cut_off: list[int] = field(default_factory=list)
@@ -80,6 +97,12 @@ class Cell:
         status = self.status()
         return any(worker["state"] == "draining" for worker in status["workers"] + status["leaving"])
 
+    def has_waiting_worker(self) -> bool:
+        """A new green worker is ready only when Redis answers, because it sends ``worker_ready`` first."""
+        failed = {record["pid"] for record in self.daemon.log_records("redis failed")}
+        have_run_tasks = {entry.pid for entry in self.daemon.ledger.entries("start")}
+        return self.is_green and bool(failed - have_run_tasks)
+
     def end_tasks(self) -> None:
         (self.daemon.directory / "may-end").touch()
         ids = {task_id for tasks in self.tasks for task_id in tasks.values()}
@@ -100,13 +123,16 @@ def nothing(cell: Cell) -> None:
 
 def reload(cell: Cell) -> None:
     cell.daemon.send(signal.SIGHUP)
-    cell.wait_until(lambda: cell.is_draining() or cell.status()["reload"]["last"], "the reload")
+    cell.wait_until(
+        lambda: cell.is_draining() or cell.has_waiting_worker() or cell.status()["reload"]["last"],
+        "the reload",
+    )
     cell.end_tasks()
 
 
 def recycle(cell: Cell) -> None:
     cell.end_tasks()  # they are the last of its `max_tasks`
-    cell.wait_until(lambda: cell.status()["recycled"], "the successor")
+    cell.wait_until(lambda: cell.status()["recycled"] or cell.has_waiting_worker(), "the successor")
 
 
 def scale_down(cell: Cell) -> None:
@@ -178,9 +204,11 @@ CELLS = [
     pytest.param(
         EVENTS[event],
         FAULTS[fault],
-        id=f"{event}-{fault}",
-        marks=pytest.mark.slow(in_gate=(event, fault) in IN_GATE),
+        is_green,
+        id=f"{event}-{fault}{'-greenlets' if is_green else ''}",
+        marks=pytest.mark.slow(in_gate=(event, fault) in IN_GATE and not is_green),
     )
+    for is_green in (False, True)
     for event in EVENTS
     for fault in FAULTS
 ]
@@ -189,8 +217,8 @@ CELLS = [
 # -- the scenario ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("event", "fault"), CELLS)
-def test_the_daemon_survives_an_event_during_a_fault(event, fault, server, daemon, clients):
+@pytest.mark.parametrize(("event", "fault", "is_green"), CELLS)
+def test_the_daemon_survives_an_event_during_a_fault(event, fault, is_green, server, daemon, clients):
     config = {
         "redis": {"url": server.url, "password_file": str(server.password_file)},
         "handlers": {"job": "handlers:job", "tick": "handlers:tick"},
@@ -199,7 +227,8 @@ def test_the_daemon_survives_an_event_during_a_fault(event, fault, server, daemo
         "retry": {"base": "10ms", "cap": "10ms"},
         **dict.fromkeys(("startup_timeout", "reload_timeout", "shutdown_timeout"), LONG_S),
     }
-    cell = Cell(daemon(handlers=HANDLERS, config=config | event.config))
+    handlers, keys = (GREEN_HANDLERS, GREEN_KEYS) if is_green else (HANDLERS, {})
+    cell = Cell(daemon(handlers=handlers, config=config | keys | event.config), is_green)
     occupy_workers(cell, clients.producer, event.workers)
     clients.connect()
 
