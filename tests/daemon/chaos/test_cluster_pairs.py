@@ -63,10 +63,7 @@ class Cell:
 
     def wait_until(self, condition, what):
         def gently():
-            """Unread notifications and frequent questions both slow a supervisor down."""
-            time.sleep(0.1)
-            for daemon in self.living():
-                daemon.read_notifications()
+            time.sleep(0.1)  # a supervisor that is asked all the time makes fewer round trips
             return condition()
 
         try:
