@@ -76,6 +76,20 @@ def test_a_run_of_1_0_0_is_settled_after_its_end_and_its_copy_is_not(tmp_path: P
     dead.remove()
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("is_from_here", [True, False])
+def test_a_copy_is_settled_if_its_process_is_known_to_have_ended(tmp_path: Path, is_from_here: bool) -> None:
+    left = leave(tmp_path)
+    lock = shutil.copytree(left.directory, tmp_path / "copy" / left.directory.name) / "lock"
+    name, _, inode, scope = lock.read_text().split()
+    with subprocess.Popen(["true"]) as ended:
+        lock.write_text(f"{name}\n{ended.pid}\n{inode}\n{scope if is_from_here else 'another-host'}\n")
+    found = predecessors(tmp_path / "copy")
+    assert [dead.name for dead in found] == [name] * is_from_here
+    for dead in found:
+        dead.remove()
+
+
 def test_half_made_runs_and_boards_are_passed_over(tmp_path: Path) -> None:
     left = leave(tmp_path)
     left.board_path(1, 2).write_bytes(b"not a board")
