@@ -229,6 +229,16 @@ class Suspension:
         if names_cancellation(frames):
             self.clean_up.is_named = True
 
+    async def look_at_open_blocks(self) -> None:
+        """Notes a clean-up in an ``__aexit__`` method. Only a suspended branch shows its open blocks."""
+        branches = filter(None, [asyncio.current_task()])
+
+        def look() -> None:
+            self.clean_up.note_code_around_wait(self.snapshot(running_task.get(), branches).exit_methods())
+
+        asyncio.get_running_loop().call_soon(look)
+        await asyncio.sleep(0)
+
     def note_stop_before(self, name: str) -> None:
         """See `CleanUp.note_stop_before`."""
         outer = enclosing_work(self._working)

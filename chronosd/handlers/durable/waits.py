@@ -250,10 +250,7 @@ class Waits:
             work.is_wait = True
             try:
                 with self._abandoned.watching(call.name, None if is_replay else stop):
-                    await ledger.begin_async(call)
-                    await self.admit_async(call, work)
-                    ledger.note_progress()
-                    await self._end_in_turn(look, work, turn)
+                    await self._begin_and_end(call, look, work, turn)
             except asyncio.CancelledError:
                 if unbegun is not None and ledger.is_live and not is_replay:
                     self._give_back(call.name, unbegun)
@@ -264,6 +261,17 @@ class Waits:
                 raise
             ledger.note_success(call)
             return read()
+
+    async def _begin_and_end(self, call: Call, look: _Look, work: Work, turn: Turn) -> None:
+        ledger = self._ledger
+        try:
+            await ledger.begin_async(call)
+            await self.admit_async(call, work)
+            ledger.note_progress()
+            await self._end_in_turn(look, work, turn)
+        except BrokerError:  # it postpones the attempt
+            await ledger.suspension.look_at_open_blocks()
+            raise
 
     async def _end_in_turn(self, look: _Look, work: Work, turn: Turn) -> None:
         """Returns, or raises the failure of a child, once the wait has ended and the handler may know."""

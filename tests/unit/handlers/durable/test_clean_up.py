@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
 
 import httpx
 import pytest
@@ -501,6 +503,47 @@ async def postponed_in_a_branch(task):
     await asyncio.gather(postponed_in_finally(task), task.sleep("other", 60))
 
 
+async def postponed_beside_a_branch(task):
+    async def pay():
+        try:
+            await step("charge")
+            await task.sleep("other", 60)
+        finally:
+            await asyncio.sleep(0.01)  # the attempt has ended by then
+            await step("refund")
+
+    async def ship():
+        while not task.stored.ledger.has_result("charge"):  # noqa: ASYNC110 - a replay sets no event
+            await asyncio.sleep(0)
+        await unreachable_child()
+
+    await asyncio.gather(pay(), ship())
+
+
+class RefundedOnExit:
+    async def __aenter__(self):
+        await step("charge")
+
+    async def __aexit__(self, kind, *_):
+        if kind is asyncio.CancelledError:
+            await step("refund")
+
+
+async def postponed_in_async_with(task):
+    async with RefundedOnExit():
+        await unreachable_child()
+
+
+def postponed_in_a_thread(task):
+    try:
+        step("charge")
+        with ThreadPoolExecutor() as pool:
+            pool.submit(copy_context().run, unreachable_child).result()
+    except Interrupted:
+        step("refund")
+        raise
+
+
 async def postponed_within_a_step(task):
     await task.step("order", postponed_in_finally, task)
 
@@ -521,6 +564,9 @@ def postponed_after_a_sleep_without_clean_up(task):
         postponed_in_except,
         postponed_in_finally,
         postponed_in_a_branch,
+        postponed_beside_a_branch,
+        postponed_in_async_with,
+        postponed_in_a_thread,
         postponed_within_a_step,
         postponed_after_a_sleep_without_clean_up,
     ],
@@ -545,6 +591,18 @@ def test_a_thread_that_is_stopped_while_redis_fails_its_wait_owes_its_clean_up(s
     attempts.one()
     assert effects == []
     assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
+
+
+def test_a_postponement_on_the_way_to_the_last_sleep_keeps_the_note_of_that_sleep():
+    def handler(task):
+        if task.attempt > 1:
+            task.stored.ledger.suspension.postpone("replay", RetryIn(0, charge=False))
+        task.sleep("cool off", 60)
+
+    attempts = Attempts(handler)
+    note = attempts.one().notes[ASLEEP_NOTE]
+    assert isinstance(attempts.one(), Postponed)
+    assert attempts.fields[ASLEEP_NOTE] == note
 
 
 def test_a_postponed_task_without_a_clean_up_needs_no_attempt_to_be_cancelled():
