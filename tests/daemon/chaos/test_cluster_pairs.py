@@ -137,6 +137,7 @@ CELERY_TASKS = """
 
     @app.task(name="at_most_once", bind=True)
     def at_most_once(self):
+        assert not self.request.delivery_info["redelivered"]
         return run_alone(self.request.id)
 
     @app.task(name="until", bind=True, acks_late=True)
