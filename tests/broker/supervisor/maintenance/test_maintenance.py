@@ -573,6 +573,7 @@ def test_a_queue_of_a_cluster_has_its_own_outages(tmp_path: Path, worker: Superv
         other = next(one for one in cluster.primaries if one != node)
         check_grace_periods(runner, node, [ns.queue("default"), ns.queue(cluster.queue_on(other))], clock)
         check_freshness(runner, node, ns, worker, clock)
+        check_sleeping_queues(runner, node, [ns.queue(cluster.queue_on(node, turn)) for turn in range(6)])
 
 
 def refuse_writes(node, is_refusing=True):
@@ -598,6 +599,13 @@ def check_grace_periods(runner, node, queues, clock):
     availability.watch(queues, 30.0)  # a reload
     assert [after(29), after(1)] == [[1, 0], [0, 0]]
     assert len(returns) == 2
+
+
+def check_sleeping_queues(runner, node, queues):
+    availability = Availability(sleeps=lambda *_: True)
+    availability.watch(queues, 30.0)
+    refuse_writes(node)
+    assert [len(once(runner, availability).errors) for _ in range(2)] == [4, 6], "they take turns"
 
 
 def check_freshness(runner, node, ns, worker, clock):
