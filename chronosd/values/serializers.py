@@ -50,7 +50,7 @@ def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
     if any(isinstance(part, PlainSerializer | WrapSerializer) for part in parts):
         yield path
     for part in parts:
-        owner = typing.get_origin(part) or getattr(part, "__supertype__", part)
+        owner = typing.get_origin(part) or part
         if _has_plain_fields(owner) and owner not in seen:
             seen.add(owner)
             if _has_serializer_method(owner):
@@ -88,7 +88,15 @@ def _parts(hints: list[Any], seen: set[int]) -> Iterator[Any]:
         if id(hint) not in seen:
             seen.add(id(hint))
             yield hint
-            yield from _parts([*typing.get_args(hint), getattr(hint, "__value__", None)], seen)
+            yield from _parts([*typing.get_args(hint), _aliased(hint)], seen)
+
+
+def _aliased(hint: Any) -> Any:
+    """The type behind a ``NewType`` or a ``type`` statement; None if there is none."""
+    try:
+        return hint.__supertype__ if isinstance(hint, typing.NewType) else hint.__value__
+    except Exception:  # an alias is evaluated only now, and may use names that only a type checker imports
+        return None
 
 
 def _serializes(part: Any) -> bool:

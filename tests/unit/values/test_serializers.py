@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Generic, NamedTuple, TypeVar
+from typing import Annotated, Generic, NamedTuple, NewType, TypeVar
 
 import pydantic
 import pytest
@@ -71,6 +71,8 @@ class Named(NamedTuple):
         (Annotated[str, WrapSerializer(lambda value, inner: "masked")], "4111", ["x"]),
         (dict[str, list[Masked]] | None, {"a": ["4111"]}, ["x"]),
         (TypeAliasType("Alias", Masked), "4111", ["x"]),
+        (NewType("Number", Masked), "4111", ["x"]),
+        (NewType("Own", Card), Card("4111"), ["x.number"]),
         (Card[int], Card("4111"), ["x.number"]),
         (Wallet, Wallet([Card("4111")]), ["x.cards.number"]),
         (Typed, {"number": "4111"}, ["x.number"]),
@@ -87,3 +89,14 @@ def test_a_serializer_is_reported_if_it_does_not_run(hint, value, paths):
     by_pydantic = TypeAdapter(tuple[Masked] if hint is Named else hint)  # 2.10 ignores a NamedTuple's too
     assert (encode_json(value, "x") != by_pydantic.dump_json(value)) == bool(paths)
     assert list(ignored_serializers(hint, "x", set())) == paths
+
+
+def test_an_alias_that_cannot_be_evaluated_is_passed_over():
+    class Lazy:
+        """As `type Ids = Sequence[int]` behaves from Python 3.12, if only a type checker imports the name."""
+
+        @property
+        def __value__(self):
+            raise NameError("Sequence")
+
+    assert list(ignored_serializers(tuple[Lazy(), Masked], "x", set())) == ["x"]
