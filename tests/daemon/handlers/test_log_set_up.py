@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from chronosd import State
+from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
 STRUCTLOG = """
@@ -107,3 +108,12 @@ def test_a_library_s_test_gets_no_warning(daemon):
     (one.directory / "site-packages" / "library.py").write_text(LOGGING + GUARDED.format("logger"))
     assert warnings_of_check(one) == []
     assert (one.directory / "own.log").exists()
+
+
+def test_the_manual_s_processor_adds_the_task_s_id_only_in_a_task(project, client):
+    (recipe,) = (block for block in blocks("runtime", "python") if "add_task_id" in block)
+    render = "lambda _, __, event: event.get('task_id', 'token') + ' ***'"
+    set_up = f"import contextlib, chronosd\n{recipe}structlog.configure_once([add_task_id, {render}])"
+    one = project(STRUCTLOG + set_up).start()
+    task = client.enqueue("pay", {}, max_retry=0)
+    wait_until(lambda: f"{task.id} ***" in one.log_text())
