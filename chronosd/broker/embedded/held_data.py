@@ -129,10 +129,10 @@ class HeldData:
         self._manifest, self._files, self._lines = None, {}, []
 
 
-def listed_files(folder: Path) -> list[str]:
+def listed_files(folder: Path, manifest: str = MANIFEST) -> list[str]:
     """The names of the data files in a folder's manifest; empty if it cannot be read."""
     try:
-        return _LISTED.findall((folder / MANIFEST).read_text(errors="replace"))
+        return _LISTED.findall((folder / manifest).read_text(errors="replace"))
     except OSError:
         return []
 

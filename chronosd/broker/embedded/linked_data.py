@@ -4,15 +4,19 @@ The server continues at its configured path. The moved directory gets hard links
 every write, also after a kill or after the deletion of the other directory. Their folder has another name, so
 copying the moved directory over the new one overwrites no data.
 
-Linked folders also share a note. A server locks it, so that no second one appends to the same files. The note
-is empty until a server continues in other files, as after a rewrite. That server then writes its path into
-the note, which reaches the other folders wherever they are by then, and deletes its own link to it.
+The two folders share two more files, which reach the other folder wherever it is by then:
+
+- The note. A server locks it while it uses the data. It is empty until one side continues in other files;
+  that side writes into it, and takes a new note.
+- The next manifest. Redis and Valkey write each manifest into this file and then rename it, before they use
+  a new increment. So the server itself tells the moved directory of a rewrite, even if its owner is killed.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import stat
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,64 +25,82 @@ from chronosd.config.paths import is_at
 from chronosd.errors import ChronosError
 
 LINKS = f"{DATA}.moved"
-NOTE = "continued-in"
+NOTE = "move-note"
+_NEXT_MANIFEST = f"temp-{MANIFEST}"
+_OUTDATED = b"This data is outdated.\n"
 _CHUNK_BYTES = 1 << 20
 
 
 class LinkedData:
-    """The links between a server's data folder and other folders. Methods raise OSError."""
+    """The links between a server's data folder and a moved directory."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._linked_names: list[str] = []
         self._moved_fd: int | None = None
         """The state directory that was moved last. It may be renamed again."""
         self.note_fd: int | None = None
 
     def claim(self) -> None:
-        """Locks the note, if there is one. Raises ChronosError if the data is outdated or in use."""
-        if self.note_fd is not None and is_at(self.note_fd, self._folder / NOTE):
-            return
-        self._close_note()
+        """Locks the note, if any. Raises ChronosError if the data is outdated or in use, and OSError."""
+        if self.note_fd is not None and not is_at(self.note_fd, self._folder / NOTE):
+            self._close_note()
         if (self._folder / NOTE).exists():
-            self.note_fd = _lock_note(self._folder)
-            self._linked_names = listed_files(self._folder)
+            _make_writable(*self._folder.iterdir())
+            if self.note_fd is None:
+                self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Makes the links in a moved directory its data again. Raises ChronosError as `claim` does."""
+        """Copies a moved directory's links to its data folder, and outdates the other one. Raises as `claim`.
+
+        With links under the same names, ``cp`` would refuse to copy one directory over the other.
+        """
         links = self._folder.with_name(LINKS)
         if (links / NOTE).exists():
-            os.close(_lock_note(links))
-        links.rename(self._folder)
-
-    def mark_outdated(self, moved: Path | None = None) -> None:
-        """Marks the linked folders, and a moved data folder, because the server continues in other files."""
-        place = os.fsencode(self._folder.parent)
-        if self.note_fd is not None:
-            os.pwrite(self.note_fd, place, 0)
-            os.fsync(self.note_fd)
             self._close_note()
+            self.note_fd = _lock_note(links)
+            if not all((links / name).exists() for name in listed_files(links, _NEXT_MANIFEST)):
+                raise _outdated_error(links)
+        copy = links / "copy"
+        copy.mkdir(exist_ok=True)
+        try:
+            for name in (*listed_files(links), MANIFEST):
+                sync(shutil.copyfile(links / name, copy / name))
+            (copy / NOTE).touch()  # replaces the other folder's note if this data is copied there
+            sync(copy)
+            self._write_note()
+            copy.rename(self._folder)
+            sync(self._folder.parent)
+        finally:
+            shutil.rmtree(copy, ignore_errors=True)
+
+    def mark_outdated(self, moved: Path | None) -> None:
+        """Marks the linked folder and a moved data folder: the server continues in a copy. Raises OSError."""
+        self._write_note()
         if moved is None:
             return
         with suppress(FileNotFoundError):  # the deployment is deleting it
-            (moved / NOTE).write_bytes(place)
+            _make_writable(moved, moved / NOTE)
+            (moved / NOTE).write_bytes(_OUTDATED)
             sync(moved / NOTE)
             if moved.name == DATA:
                 self.close()
-                self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
+                _make_writable(moved.parent)
                 shutil.rmtree(moved.with_name(LINKS), ignore_errors=True)  # copied here after an earlier move
                 moved.rename(moved.with_name(LINKS))
+                self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
         """Replaces the moved directory's data by links to a folder. If that fails, it stays outdated."""
         if self._moved_fd is None:
             return
         links = Path(f"/proc/self/fd/{self._moved_fd}", LINKS)
-        if not links.exists():  # deleted, or in use again
-            return
         with suppress(OSError):  # not every file system has hard links
+            if not links.exists():  # deleted, or in use again
+                return
             (current / NOTE).touch()
-            names = (*listed_files(current), MANIFEST, NOTE)  # the note last: until then it says "outdated"
+            (current / _NEXT_MANIFEST).touch()
+            # The next manifest first, to record a rewrite meanwhile. The old note says "outdated" to the end.
+            names = (_NEXT_MANIFEST, *listed_files(current), MANIFEST, NOTE)
             for name in names:
                 (links / "new").unlink(missing_ok=True)
                 (links / "new").hardlink_to(current / name)
@@ -87,15 +109,18 @@ class LinkedData:
                 (links / name).unlink()
             sync(links)
 
-    def follow_rewrite(self) -> None:
-        """Renews the links if the server has begun or finished a rewrite."""
-        if self.note_fd is None or (names := listed_files(self._folder)) in ([], self._linked_names):
+    def renew(self) -> None:
+        """Renews or outdates the links if the server has used up the next manifest. Raises as `claim`."""
+        if self.note_fd is None:
             return
-        (self._folder / NOTE).unlink(missing_ok=True)
-        self.mark_outdated()
-        self.link(self._folder)
-        self.claim()
-        self._linked_names = names  # the next call follows a rewrite that has come in between
+        if (self._folder / _NEXT_MANIFEST).exists():
+            _make_writable(self._folder / _NEXT_MANIFEST)
+        elif os.fstat(self.note_fd).st_nlink > 1:
+            (self._folder / NOTE).unlink(missing_ok=True)
+            self._write_note()
+            (self._folder / NOTE).touch()
+            self.link(self._folder)
+            self.claim()
 
     def close(self) -> None:
         self._close_note()
@@ -103,22 +128,41 @@ class LinkedData:
             os.close(self._moved_fd)
             self._moved_fd = None
 
+    def _write_note(self) -> None:
+        if self.note_fd is not None:
+            os.pwrite(self.note_fd, _OUTDATED, 0)
+            os.fsync(self.note_fd)
+            self._close_note()
+
     def _close_note(self) -> None:
         if self.note_fd is not None:
             os.close(self.note_fd)
             self.note_fd = None
 
 
+def _make_writable(*paths: Path) -> None:
+    """Undoes a ``chmod -R a-w`` of the moved directory, which also reaches the live files, for the owner."""
+    for path in paths:
+        with suppress(OSError):  # the write that follows reports it
+            if not (mode := path.stat().st_mode) & stat.S_IWUSR:
+                path.chmod(mode | stat.S_IWUSR)
+
+
+def _outdated_error(folder: Path) -> ChronosError:
+    return ChronosError(
+        f"the data in {folder} is outdated: the project was moved, and a daemon has continued in its other"
+        f" directory (after a rollback, the release that you have left); replace {folder.parent.name} here"
+        f" with the one from there, or delete {folder / NOTE} to use this data, which may repeat finished"
+        " tasks and lack newer ones"
+    )
+
+
 def _lock_note(folder: Path) -> int:
     import fcntl  # Windows lacks it
 
     with open(folder / NOTE, "r+b") as note:
-        if place := os.fsdecode(note.read()):
-            raise ChronosError(
-                f"the data in {folder} is outdated: after a move, a daemon continued with it in the directory"
-                f" that was then {place}; replace {folder.parent} with that directory, or delete"
-                f" {folder / NOTE} to use this data, which may repeat finished tasks and lack newer ones"
-            )
+        if note.read():
+            raise _outdated_error(folder)
         try:
             fcntl.flock(note, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

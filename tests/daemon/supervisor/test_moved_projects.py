@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from chronosd import Client, Inspector
+from chronosd.broker.embedded.linked_data import NOTE
 from tests.support.processes import paused, wait_gone
 from tests.support.waiting import LONG_S, wait_until
 
@@ -108,6 +109,14 @@ def test_each_task_of_an_embedded_server_runs_once(daemon_in_app, shell, tmp_pat
     assert all("do not run this set" in record["remedy"] for record in set_aside)
     uses_links = deployment != "moved" and start in ("in old", "rollback")
     assert len(one.log_records("using embedded data that was moved while a daemon ran")) == uses_links
+
+
+@pytest.mark.slow
+def test_moved_data_that_cannot_be_marked_is_reported(daemon_in_app, shell):
+    one = daemon_in_app(redis_url="embedded://")
+    shell(f"mkdir app/.chronosd/appendonlydir/{NOTE}; {DEPLOYMENTS['swapped']}")
+    wait_until(lambda: one.log_records("deleted runtime files restored"))
+    assert one.log_records("cannot mark the embedded data in a moved directory as outdated")
 
 
 @pytest.mark.slow

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import resource
 import shutil
+import stat
+import subprocess
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -297,13 +299,112 @@ def old(own, line):
     return moved
 
 
-def test_servers_take_turns_in_both_directories_after_a_move(own, state, old):
+def test_a_rollback_outdates_the_other_directory_until_the_data_is_copied_there(own, state, old):
+    own.stop()
+    with EmbeddedServer(old).start(LONG_S) as server:
+        assert count_on(server) == 3
+    assert names_in(old) == {DATA}
+    with pytest.raises(ChronosError, match=r"is outdated.*the release that you have left"):
+        count_in(state)
+    subprocess.run(["cp", "-a", f"{old}/.", state], check=True)
+    assert count_in(state) == 3
+
+
+def test_the_links_outlast_a_later_server_unless_it_writes_a_manifest(own, state, old):
+    own.stop()
+    count_on(own)
+    own.stop()
+    if "endoffset" in (state / DATA / MANIFEST).read_text():  # Redis 8 writes it at every stop
+        with pytest.raises(ChronosError, match="is outdated"):
+            count_in(old)
+    else:
+        assert count_in(old) == 3
+
+
+def test_linked_data_is_in_use_while_the_server_outlives_its_owner(own, old):
+    own._links.close()  # as the owner's death does
     with pytest.raises(ChronosError, match="is in use"):
         count_in(old)
+
+
+def end_unnoticed(server):
+    with connect(server.url) as connection:
+        connection.shutdown()
+    wait_until(lambda: server.poll() is not None, what="the server's end")
+
+
+@pytest.mark.parametrize("owner", ["first", "later"])
+@pytest.mark.parametrize("other_directory", ["kept", "used", "deleted"])
+def test_a_rewrite_that_a_killed_owner_has_missed_outdates_the_links(own, state, old, owner, other_directory):
+    if owner == "later":
+        own.stop()
+    count_on(own, after_rewrite=True)
+    end_unnoticed(own)
+    own.forget()
+    if other_directory == "used":
+        assert count_in(state) == 3
+    elif other_directory == "deleted":
+        shutil.rmtree(state)
+    with pytest.raises(ChronosError, match="is outdated"):
+        count_in(old)
+
+
+def test_the_links_follow_a_server_that_is_restarted_right_after_a_rewrite(own, old):
+    count_on(own, after_rewrite=True)
+    end_unnoticed(own)
+    own.begin()  # clients write before the owner sees that the server is ready
+    wait_until(lambda: ping(own.state_dir / SOCKET, LONG_S)).close()
+    with connect(own.url) as connection:
+        connection.incr("count")
+    end_unnoticed(own)
+    own.forget()
+    assert count_in(old) == 4
+
+
+def test_the_links_follow_a_rewrite_right_before_a_stop(own, old):
+    count_on(own, after_rewrite=True)
     own.stop()
-    for count, directory in enumerate((state, old, state, old), start=3):
-        with EmbeddedServer(directory).start(LONG_S) as server:
-            assert count_on(server) == count
+    assert count_in(old) == 3
+
+
+@contextmanager
+def read_only(directory):
+    subprocess.run(["chmod", "-R", "a-w", directory], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chmod", "-R", "u+w", directory], check=True)
+
+
+def are_writable(*paths):
+    """By their modes, because root can write to any file."""
+    return all(path.stat().st_mode & stat.S_IWUSR for path in paths)
+
+
+def test_a_read_only_moved_directory_prevents_neither_a_rewrite_nor_a_start(own, state, old):
+    with read_only(old):
+        assert not own.has_lost_files()
+        assert are_writable(state / DATA / f"temp-{MANIFEST}")
+        own.stop()
+        assert count_on(own) == 3
+        assert are_writable(*(state / DATA).iterdir())
+
+
+def test_a_directory_that_is_read_only_before_the_restore_gets_links(own, line, state, tmp_path):
+    moved = state.rename(tmp_path / "old")
+    with read_only(moved):
+        own.restore(LONG_S)
+        assert are_writable(moved, moved / LINKS)
+        count_on(own)
+        own.stop()
+    assert count_in(moved) == 2
+
+
+def test_an_error_in_the_moved_directory_does_not_abort_the_restore(own, line, state):
+    (state / DATA / NOTE).mkdir()  # not even root can write this note
+    move_away(own, "old")
+    assert count_on(own) == 2
+    assert NOTE in own.marking_error
 
 
 def test_a_moved_directory_follows_a_rewrite_without_a_stop(own, old, tmp_path):
