@@ -14,9 +14,13 @@ from __future__ import annotations
 
 import copy
 import sys
+from contextvars import ContextVar
 from typing import Any
 
 VARIABLE_NAME = "asgiref.local"
+
+owns_backends = ContextVar("chronosd_owns_backends", default=False)
+"""Whether the attempt may close the backends that it has inherited, because nothing else uses them now."""
 
 _BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")
 _THREAD_SAFE_PACKAGES = ("chronosd", "django", "django_redis")

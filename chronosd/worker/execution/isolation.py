@@ -25,6 +25,8 @@ def context_factory(*, is_concurrent: bool = False) -> Callable[[], contextvars.
         is_local = variable.name == django_locals.VARIABLE_NAME
         if is_local and is_concurrent:
             base.run(variable.set, django_locals.without_unsafe_backends(value))
+        elif is_local:
+            base.run(django_locals.owns_backends.set, True)
         if type(value) is decimal.Context or (is_local and type(value) is dict):
             mutable.append(variable)
     if not mutable:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from chronosd import TaskFailed
 from tests.support.apps.django_project import IN_MEMORY, write_project
 from tests.support.servers.memcached import memcached
 from tests.support.waiting import wait_until
@@ -9,12 +10,12 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.memcached
 
 HANDLERS = """
-    import asyncio, pathlib, threading, time
+    import asyncio, itertools, pathlib, threading, time
 
     from django.core.cache import cache, caches
     from django.utils import translation
 
-    caches.all()
+    (imported,) = caches.all()
     translation.activate("en")
     threads, coroutines = threading.Barrier(10), asyncio.Barrier(10)
 
@@ -42,16 +43,32 @@ HANDLERS = """
         pathlib.Path("asked").touch()
         while True:
             time.sleep(0.01)
+
+    def hold_a_connection(task):
+        (server,) = imported._cache.clients.values()
+        with server.client_pool.get_and_release() as connection:
+            connection.version()
+            pathlib.Path("held").touch()
+            while not pathlib.Path("over").exists():
+                time.sleep(0.01)
+            return connection.sock is not None
+
+    def take_steps(task):
+        caches["default"] = imported  # asgiref 3.12 hides it from other threads; older versions do not
+        for number in itertools.count():
+            task.step(f"step{number}", pathlib.Path("stepped").touch)
+            time.sleep(0.1)
 """
-KINDS = ("in_thread", "on_loop", "count_connections", "leave_a_reply")
+KINDS = ("in_thread", "on_loop", "count_connections", "leave_a_reply", "hold_a_connection", "take_steps")
 
 
 @pytest.fixture
 def start(daemon):
-    def start(**keys):
+    def start(use_pooling=False, **keys):
         kinds = {kind: f"handlers:{kind}" for kind in KINDS}
         site = daemon(handlers=HANDLERS, config={"handlers": kinds}, django="mysite.settings", **keys)
         cache = {"BACKEND": "django.core.cache.backends.memcached.PyMemcacheCache", "LOCATION": location}
+        cache["OPTIONS"] = {"use_pooling": use_pooling}
         write_project(site.directory, {}, f"{IN_MEMORY}CACHES = dict(default={cache})")
         return site.start()
 
@@ -81,3 +98,17 @@ def test_tasks_that_run_one_at_a_time_keep_their_connection_until_one_is_interru
     wait_until((site.directory / "asked").exists)
     client.cancel(waiting.id)
     assert count_connections() == first + 1
+
+
+@pytest.mark.slow
+def test_an_interrupted_task_does_not_close_the_pooled_connection_of_another(start, client):
+    site = start(use_pooling=True, concurrency=10)
+    holding = client.enqueue("hold_a_connection", {}, retention="1h", max_retry=0)
+    stepping = client.enqueue("take_steps", {}, retention="1h")
+    wait_until((site.directory / "held").exists)
+    wait_until((site.directory / "stepped").exists)
+    client.cancel(stepping.id)
+    with pytest.raises(TaskFailed):
+        client.result(stepping)
+    (site.directory / "over").touch()
+    assert client.result(holding) is True

@@ -1,6 +1,8 @@
 """What the contexts of attempts share of asgiref's ``Local``."""
 
+import asyncio
 import sys
+from contextlib import closing
 from contextvars import Context
 
 import pytest
@@ -9,6 +11,9 @@ from django.core.cache import CacheHandler
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.redis import RedisCache
 
+from chronosd.ipc.board import Board
+from chronosd.worker.execution.django_locals import owns_backends
+from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.isolation import context_factory
 
 
@@ -45,6 +50,33 @@ def test_concurrent_attempts_share_only_thread_safe_caches(monkeypatch, backend,
     caches = CacheHandler({"default": {"BACKEND": backend, "OPTIONS": options}})
     assert is_shared(caches) is is_safe
     assert is_shared(caches, is_concurrent=False)
+
+
+def test_concurrent_attempts_do_not_share_a_pool_that_celery_closes_after_each_task():
+    import celery.fixups.django  # noqa: F401 - as a Celery application does
+
+    backend = "django.core.cache.backends.memcached.PyMemcacheCache"
+    assert not is_shared(CacheHandler({"default": {"BACKEND": backend, "OPTIONS": {"use_pooling": True}}}))
+
+
+@pytest.mark.parametrize(
+    ("limit", "is_in_process", "is_alone"), [(1, False, True), (2, False, False), (1, True, False)]
+)
+def test_only_an_attempt_that_is_alone_in_its_process_inherits_and_owns_all_caches(
+    tmp_path, limit, is_in_process, is_alone
+):
+    caches = CacheHandler({"default": {"BACKEND": f"{__name__}.UnknownCache"}})
+
+    async def check(board):
+        created = caches.all()
+        executor = Executor(board, limit, print, print, is_in_process=is_in_process)
+        executor.equip(None, None, None, 0)
+        attempt = executor.new_context()
+        assert (attempt.run(caches.all) == created) is is_alone
+        assert attempt.run(owns_backends.get) is is_alone
+
+    with closing(Board.create(tmp_path / "board", 8, consumer="w", queues=("default",))) as board:
+        asyncio.run(check(board))
 
 
 @pytest.mark.django6
