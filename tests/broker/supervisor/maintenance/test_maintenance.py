@@ -8,6 +8,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -242,6 +243,28 @@ def test_tasks_that_wait_behind_a_blocked_loop_are_requeued_and_running_ones_sta
     (row,) = redis.xpending_range(queue.stream, GROUP, "-", "+", 10)
     assert row["message_id"] == running
     assert next(unstarted.run_once(), None) is None, "once is enough"
+
+
+def test_a_green_worker_keeps_its_unstarted_tasks_until_it_is_certain_to_verify_them(
+    runner: SyncRunner,
+    redis: redis_py.Redis,
+    ns: Namespace,
+    queue: QueueKeys,
+    client: Client,
+    worker: SupervisedWorker,
+    clock: Clock,
+    tmp_path: Path,
+) -> None:
+    green = f"{CONFIG}celery: shop:app\nworker_pool: gevent\ngreenlets: true\nconcurrency: 8\n"
+    worker.spec = replace(worker.spec, config=parse(green, source="chronos.yaml", base=tmp_path))
+    client.enqueue("k", {})
+    (waiting,) = deliver(redis, queue)
+    worker.board.claim(0, waiting, 0, 1)
+    unstarted = Unstarted(ns, [worker], 1.0, Totals(), clock)
+    for pause_s, pending in ((2.5, 1), (29.0, 1), (31.0, 0)):
+        worker.board.cells[Cell.LOOP_BEAT] = round((clock.now - pause_s) * 1e9)
+        once(runner, unstarted)
+        assert redis.xpending(queue.stream, GROUP)["pending"] == pending
 
 
 # -- dead workers -------------------------------------------------------------------------------------------
