@@ -13,6 +13,7 @@ import _asyncio
 import asyncio
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from selectors import SelectorKey
@@ -21,6 +22,8 @@ from typing import Any
 import gevent
 import gevent.monkey
 import gevent.socket
+
+from chronosd.ipc.link import MAX_PAUSE_S
 
 _LATE_S = 0.2
 """The loop has paused if it resumes this much later than it has asked for."""
@@ -37,22 +40,43 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         self.pause_s = 0.0
         """The length of the pause before the loop's own turn; 0 outside such a turn."""
         self.successor: gevent.Greenlet | None = None
-        """A greenlet that is not started yet, and gets the thread from the loop before any other."""
+        """A greenlet that has not entered its handler, and gets the thread from the loop before any other."""
+        self._waiting: deque[gevent.Greenlet] = deque()
         self._own_until = 0.0
+        self._polled_at = self._handled_until = time.monotonic()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the loop has yet to handle the events of a pause, such as an order to cancel a task."""
+        return time.monotonic() - self._handled_until > MAX_PAUSE_S
+
+    def wait_for_loop(self) -> None:
+        """Returns directly after an iteration of the loop, before another greenlet can cause a new pause."""
+        self._waiting.append(gevent.getcurrent())
+        gevent.get_hub().switch()
 
     def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
+        self._handled_until = self._polled_at
+        events = self._select(0 if self.is_behind else timeout)
+        self._polled_at = time.monotonic()
+        return events
+
+    def _select(self, timeout: float | None) -> list[tuple[SelectorKey, int]]:
         began_at = time.monotonic()
+        if self.successor is None and self._waiting:
+            self.successor = self._waiting.popleft()
         if self.successor is not None:
             timeout = 0
         elif (left_s := self._own_until - began_at) > 0:
             return list(super().select(left_s if timeout is None else min(timeout, left_s)))
         self._run_others(timeout)
         now = time.monotonic()
-        is_late = timeout is not None and now > began_at + timeout + _LATE_S
-        self.pause_s = now - began_at if is_late else 0.0
-        self._own_until = now + min(_OWN_SHARE * self.pause_s, _MAX_OWN_S)
-        if is_late:
+        if timeout is not None and now > began_at + timeout + _LATE_S:
+            self.pause_s = now - began_at
+            self._own_until = now + min(_OWN_SHARE * self.pause_s, _MAX_OWN_S)
             self._on_pause(self.pause_s)
+        elif now >= self._own_until:
+            self.pause_s = 0.0
         return list(super().select(0))
 
     def _run_others(self, timeout: float | None) -> None:

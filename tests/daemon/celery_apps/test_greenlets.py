@@ -166,8 +166,9 @@ def test_a_worker_that_stays_blocked_loses_its_unstarted_tasks_and_does_not_run_
 
 
 @pytest.mark.slow
-def test_tasks_start_although_each_pause_makes_the_worker_verify_their_leases(deploy, client):
-    shop = deploy(BLOCKING, handlers=["shop"], **SHORT_LEASES).start()
+@pytest.mark.parametrize("keys", [{}, SHORT_LEASES], ids=["orders", "leases"])
+def test_tasks_start_although_each_pause_makes_the_worker_check_its_orders_or_leases(deploy, client, keys):
+    shop = deploy(BLOCKING, handlers=["shop"], **keys).start()
     client.enqueue("shop.block_repeatedly", {}, queue="celery")
     wait_until(lambda: shop.notes("blocks", "-"))
     ids = [client.enqueue("shop.short", {}, queue="celery").id for _ in range(3)]
@@ -195,6 +196,66 @@ def test_tasks_that_are_requeued_before_they_reach_the_board_run_once(deploy, cl
     wait_until(lambda: len(shop.ledger.starts()) == len(sent))
     assert shop.stop() == 0
     assert set(shop.ledger.starts().values()) == {1}
+
+
+PAUSING = """
+@handler(queue="celery")
+def pause():
+    note("blocks")
+    block(1.1)
+    block_until_over()
+
+@handler(queue="celery")
+async def pause_on_loop():
+    pause()
+
+@handler(queue="celery")
+async def short_on_loop():
+    short()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("order", "blocker", "kind"),
+    [
+        ("cancel", "pause", "short"),
+        ("cancel", "pause_on_loop", "short_on_loop"),
+        ("pause", "pause", "short"),
+        ("quiet", "pause", "short"),
+        ("stop", "pause", "short"),
+    ],
+)
+def test_an_order_that_arrives_during_a_pause_keeps_fetched_tasks_from_starting(
+    deploy, client, inspector, order, blocker, kind
+):
+    shop = deploy(BLOCKING + PAUSING, handlers=["shop"], shutdown_timeout="10m")
+    client.enqueue(f"shop.{blocker}", {}, queue="celery")
+    ids = [client.enqueue(f"shop.{kind}", {}, queue="celery", retention="1h").id for _ in range(3)]
+    shop.start()
+    wait_until(lambda: shop.notes("blocks", "-"))
+    earlier = shop.ledger.starts()
+
+    def active():
+        tasks = [inspector.find_task(task_id) for task_id in ids if task_id not in earlier]
+        return {task.id for task in tasks if task.state is State.ACTIVE}
+
+    if order == "cancel":
+        for task_id in ids:
+            client.cancel(task_id)
+        wait_until(lambda: active() <= {record["task_id"] for record in shop.log_records("cancelling")})
+    elif order == "pause":
+        inspector.pause("celery")
+        wait_until(lambda: shop.log_records("queues paused"))
+    elif order == "quiet":
+        assert shop.ask("quiet")["ok"]
+    else:
+        shop.send(signal.SIGTERM)
+        wait_until(lambda: shop.log_records("draining"))
+    shop.ask("status")  # the supervisor has sent the order before it answers
+    (shop.directory / "over").touch()
+    wait_until(lambda: not active())
+    assert shop.ledger.starts() == earlier
 
 
 PATCHES_FIRST = f"""{PATCH}
