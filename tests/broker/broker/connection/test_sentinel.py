@@ -123,7 +123,7 @@ def test_the_last_sentinel_has_time_to_open_its_connection(sentinels: Sentinels,
         url = f"redis+sentinel://{hosts}/{SERVICE}?sentinel_password_file={password_file}"
 
         def hears_all() -> bool:
-            with closing(PrimaryTracker(SyncRunner(url).target.service)) as tracker:
+            with closing(PrimaryTracker(SyncRunner(url, timeout_s=LONG_S).target.service)) as tracker:
                 opinions, _ = tracker._collect(tracker._sentinels, time.monotonic() + LONG_S)
                 return len(opinions) == len(near) + 1
 

@@ -143,6 +143,6 @@ def test_each_reply_of_the_script_has_a_type(bench):
     exited = bench.take("exited")
     start(exited)
     hand_over(bench, exited, Stop.EXITED, detail="SystemExit: 3")
-    stop, detail, _ = start(exited)
+    stop, detail, *_ = start(exited)
     assert stop is Stop.EXITED
     assert detail == "SystemExit: 3"

@@ -15,6 +15,7 @@ import pytest
 import redis as redis_py
 
 from chronosd import Client
+from chronosd.broker.connection.cluster import slot_of
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
@@ -595,7 +596,7 @@ def test_a_queue_of_a_cluster_has_its_own_outages(tmp_path: Path, worker: Superv
         node = cluster.primary_of("default")
         other = next(one for one in cluster.primaries if one != node)
         check_grace_periods(runner, node, [ns.queue("default"), ns.queue(cluster.queue_on(other))], clock)
-        check_freshness(runner, node, ns, worker, clock)
+        check_freshness(runner, node, other, ns, worker, clock)
         check_sleeping_queues(runner, node, [ns.queue(cluster.queue_on(node, turn)) for turn in range(6)])
 
 
@@ -631,23 +632,26 @@ def check_sleeping_queues(runner, node, queues):
     assert [len(once(runner, availability).errors) for _ in range(2)] == [4, 6], "they take turns"
 
 
-def check_freshness(runner, node, ns, worker, clock):
+def check_freshness(runner, node, other, ns, worker, clock):
     """An entry that is missing after an outage was recovered by another host, unless the node is new."""
     node.redis.xgroup_create(ns.queue("default").stream, GROUP, "0", mkstream=True)
     node.redis.xadd(ns.queue("default").stream, {"task_id": "a"}, "1-1")
     worker.board.claim(0, b"1-1", 0, 1)
     wait_until(lambda: node.redis.info()["uptime_in_seconds"] >= 2)
 
+    def set_slot(*state):
+        node.redis.execute_command("CLUSTER", "SETSLOT", slot_of("default"), *state)
+
     def is_fresh_after(outage_s, new_node="the same"):
         nodes, grace = ["the same"], GracePeriod(1.0)
         heartbeat = Heartbeat(ns, [worker], 0.3, grace, clock, lambda _: nodes[-1])
         node.redis.xclaim(ns.queue("default").stream, GROUP, "w", 0, ["1-1"], force=True)
-        refuse_writes(node)
+        set_slot("MIGRATING", other.id)  # the scripts of Redis 6.2 ignore min-replicas-to-write
         grace.begin("a test", clock.now)
         clock.now += outage_s
         assert once(runner, heartbeat).errors
         assert grace.is_over(clock.now + 1), "the other queues' recovery goes on"
-        refuse_writes(node, False)
+        set_slot("STABLE")
         node.redis.xack(ns.queue("default").stream, GROUP, "1-1")
         nodes.append(new_node)
         once(runner, heartbeat)
