@@ -38,7 +38,7 @@ async def verify_leases(worker: WorkerState) -> None:
 
     If the check fails, the buffered runs are requeued.
     """
-    asked_ns, before_ns = time.monotonic_ns(), worker.executor.unverified_ns
+    asked_ns, before_ns = time.monotonic_ns(), worker.executor.leases.unverified_ns
     by_queue: dict[int, list[Run]] = {}
     for run in worker.buffer:
         if run.verified_ns < before_ns:

@@ -22,7 +22,8 @@ from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Board, Cell
-from chronosd.worker.execution.execute import GAP_S, hide
+from chronosd.worker.execution.hiding import hide
+from chronosd.worker.execution.leases import GAP_S
 from chronosd.worker.pick import Picker
 
 WATCH_S = 1.0

@@ -18,7 +18,9 @@ from chronosd.handlers.outcome import (
     Outcome,
     Postponed,
     Rejected,
+    Reported,
     Sleeping,
+    Succeeded,
     from_exception,
     safe_str,
     stack_of,
@@ -56,6 +58,16 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 def outcome_before_steps(run: Run) -> Outcome:
     """The outcome of a run whose task is cancelled before its handler has reached a step."""
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
+
+
+def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
+    """Whether a sync handler's outcome stands although its task was cancelled while it ran.
+
+    A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels the task.
+    """
+    if run.adapted and run.adapted.stopped:
+        return True
+    return isinstance(outcome, Succeeded | Sleeping | Reported) or outcome is CLEANS_UP
 
 
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:

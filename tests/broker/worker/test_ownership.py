@@ -54,7 +54,7 @@ def test_nothing_is_started_while_leases_are_verified(bench: Bench, bench_url: s
 
     async def main() -> None:
         executor = worker.executor = Executor(board, 4, partial(finish, worker), partial(take_back, worker))
-        executor.unverify()
+        executor.leases.unverify()
         question = asyncio.create_task(verify_leases(worker))
         await asyncio.sleep(0)
         start_buffered(worker)

@@ -26,7 +26,7 @@ class Rig:
         self.turn_age_s: float | None = None
         """None while the turn is free."""
         self.has_turn = False
-        worker.executor = SimpleNamespace(unverified_ns=0)
+        worker.executor = SimpleNamespace(leases=SimpleNamespace(unverified_ns=0))
         worker.writes = SimpleNamespace(add=lambda _, retried: self.delays_s.append(retried.delay_s))
         worker.isolation.share(self)
         worker.capacity.start()

@@ -31,7 +31,7 @@ from tests.support.rigs.state import make_worker
 def worker(tmp_path: Path) -> Iterator[WorkerState]:
     board = Board.create(tmp_path / "board", 64, consumer="w", queues=["q"], tally_cells=cells_needed(1))
     one = make_worker(board)
-    one.executor = cast(Any, SimpleNamespace(running=set(), unverified_ns=0))
+    one.executor = cast(Any, SimpleNamespace(running=set(), leases=SimpleNamespace(unverified_ns=0)))
     yield one
     board.close()
 

@@ -1,0 +1,53 @@
+"""What the executor does for a durable handler, which uses steps or waits.
+
+Most handlers use neither, so ``task.stored`` is at first the run itself. The first step replaces it with
+`Steps`, built from the hash fields in ``run.stored``.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosd.broker.tasks.steps import CANCELLED_NOTE
+from chronosd.handlers.durable.steps import Steps
+from chronosd.task import Task
+from chronosd.worker.execution.run import Run
+from chronosd.worker.execution.stepping import stepped
+
+
+def enforce_cancellation(run: Run, task: Task[Any]) -> None:
+    """Opens the steps of a task that was cancelled, and runs only to clean up.
+
+    The steps enforce that. If they were not open, a handler that returns before its first step would succeed.
+    """
+    if run.stored and CANCELLED_NOTE in run.stored:
+        task.stored = run.open()
+
+
+def check_finished(task: Task[Any]) -> None:
+    """Raises if a sync handler has returned with an unfinished step or wait, and warns of unread signals."""
+    if isinstance(task.stored, Steps):
+        task.stored.check_finished()
+        task.stored.waits.run_last_checks()
+
+
+async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
+    """`check_finished` for an async handler. ``cells`` are the board's."""
+    if isinstance(task.stored, Steps):
+        task.stored.check_finished()
+        if task.stored.waits.last_checks:
+            await stepped(task.stored.waits.run_last_checks_async(), cells, run.slot + 1)
+
+
+async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
+    """Lets the other asyncio tasks of a handler that has raised finish their clean-up."""
+    if isinstance(task.stored, Steps):
+        await stepped(task.stored.ledger.suspension.wind_up(), cells, run.slot + 1)
+
+
+def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
+    """Tells the steps of a sync handler of its timeout, since a stuck thread is killed without an outcome."""
+    if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
+        steps, run.opened = run.opened(), None
+        if steps is not None:
+            steps.time_out()

@@ -1,0 +1,22 @@
+"""Keeps the worker's own asyncio tasks out of ``asyncio.all_tasks()``.
+
+Commonly copied shutdown code cancels every task in that set. In a handler it would end the worker, and all
+running tasks would be charged with a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakSet
+
+hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
+"""Collects the tasks of an in-process worker, which has to end them itself."""
+
+
+def hide(task: asyncio.Task[Any]) -> None:
+    """Hides one of the worker's own tasks from the application."""
+    asyncio.tasks._unregister_task(task)
+    if (hidden := hidden_tasks.get()) is not None:
+        hidden.add(task)

@@ -1,0 +1,48 @@
+"""Decides whether the worker can still rely on the lease of a run that has not started.
+
+While a worker's event loop is blocked, the supervisor requeues its unstarted runs for other workers to start.
+A lease can also expire while Redis does not answer. After either event, all leases are *unverified*: no run
+that was fetched earlier starts until Redis has confirmed its owner (:mod:`chronosd.worker.ownership`).
+"""
+
+from __future__ import annotations
+
+import time
+
+from chronosd.ipc.board import Board, Cell
+from chronosd.worker.execution.run import Run
+
+GAP_S = 1.0
+"""After a slower reply, leases are verified before anything starts."""
+
+_LOOP_BEAT = int(Cell.LOOP_BEAT)  # when the event loop last responded; 0 before its first beat
+
+
+class Leases:
+    """Knows the last moment at which the worker may have lost leases.
+
+    Args:
+        max_pause_s: an event loop that has not responded for longer counts as blocked.
+    """
+
+    def __init__(self, board: Board, max_pause_s: float) -> None:
+        self._cells = board.cells
+        self._max_pause_ns = int(max_pause_s * 1e9)
+        self.unverified_ns = 0
+        """A lease last verified before this time may be lost, and is verified again before its run starts."""
+
+    def unverify(self) -> None:
+        """Requires all unstarted runs to be verified again, since other workers may have taken them over."""
+        self.unverified_ns = time.monotonic_ns()
+
+    def note_responsive(self, now_ns: int) -> None:
+        """Tells the supervisor that the event loop responds, and notices if it has been blocked."""
+        if 0 < self._cells[_LOOP_BEAT] < now_ns - self._max_pause_ns:
+            self.unverify()
+        self._cells[_LOOP_BEAT] = now_ns
+
+    def may_be_lost(self, run: Run, now_ns: int) -> bool:
+        """Whether another worker may have the run's task. A thread may ask while the loop is blocked."""
+        if self._cells[_LOOP_BEAT] < now_ns - self._max_pause_ns and self._cells[_LOOP_BEAT] > 0:
+            self.unverified_ns = now_ns
+        return run.verified_ns < self.unverified_ns

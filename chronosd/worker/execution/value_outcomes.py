@@ -1,0 +1,63 @@
+"""Decides the outcome of an attempt whose handler has returned a value."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from chronosd import log
+from chronosd.broker.tasks.workflow import is_followed
+from chronosd.handlers.outcome import (
+    SUCCEEDED,
+    Outcome,
+    Rejected,
+    Reported,
+    Succeeded,
+    from_result,
+    result_limit,
+)
+from chronosd.values import preview
+from chronosd.worker.execution.error_reports import report_if_final
+from chronosd.worker.execution.run import Run
+
+_log = log.get_logger("chronosd.worker")
+
+
+class ValueOutcomes:
+    """Encodes the values that are kept, or passed to a successor. One that is not JSON rejects its task.
+
+    Other values need not be JSON. Only the first such value of each kind is encoded, to warn if it is not.
+    """
+
+    def __init__(self) -> None:
+        self.max_payload = 0
+        """The clients' ``max_payload``, which also raises the size limit of results."""
+        self.makes_previews = False
+        """Whether `Run.result_text` is set."""
+        self._checked_kinds: set[str] = set()
+        """Kinds of which an unused result has been checked."""
+
+    def outcome_of(self, run: Run, value: Any) -> Outcome:
+        """The outcome of a value other than None. It may call the application's serializers."""
+        if run.adapted and isinstance(value, Reported):
+            return value
+        message = run.message
+        # an awaitable means a missing await, for which `_encode` rejects the task
+        if message.retention > 0 or is_followed(message) or inspect.isawaitable(value):
+            outcome = self._encode(run, value)
+            report_if_final(run, outcome)
+            if self.makes_previews and isinstance(outcome, Succeeded) and outcome.result:
+                run.result_text = preview.of_json(outcome.result)
+            return outcome
+        if self.makes_previews:
+            run.result_text = preview.of_value(value)
+        if message.kind not in self._checked_kinds:
+            self._checked_kinds.add(message.kind)
+            outcome = self._encode(run, value)
+            if isinstance(outcome, Rejected):
+                _log.warning("unused result ignored", error=outcome.error)
+        return SUCCEEDED
+
+    def _encode(self, run: Run, value: Any) -> Outcome:
+        max_bytes = result_limit(self.max_payload, run.message.payload, run.message.workflow)
+        return from_result(value, run.handler.result_type, max_bytes)
