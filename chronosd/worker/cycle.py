@@ -1,37 +1,50 @@
-"""Builds the commands of a cycle, a worker's round trip to Redis. `chronosd.worker.loop` sends them.
+"""Builds the commands of a *cycle*, a worker's round trip to Redis. `chronosd.worker.loop` sends them.
 
-They are, in this order:
+`compose_cycle` puts three groups of commands into one pipeline, in this order:
 
-1. the pending writes, in batches by queue: results of steps, and transitions of ended tasks;
-2. running marks for the runs that have outlasted a cycle;
-3. a fetch for each chosen queue.
+1. **Writes**, in batches by queue: the results of steps, and the transitions of ended tasks.
+2. **Running marks** for the runs that have outlasted a cycle. If the host is lost, only marked runs are
+   charged. A quicker run is acknowledged before its mark is due, and so costs no command.
+3. **Fetches**, at most one for each queue. They come last, so that they can replace the tasks that the writes
+   end, even in a queue that is at its limit.
 
-Most of this module decides how many tasks to fetch. `_max_new_tasks` bounds their total, and the worker's
-picker divides it among the queues by their weights. A queue with limits gets no more than its offer. With
-``concurrency: auto``, the governor also bounds each queue's part.
+A fetch has up to three jobs: it releases the key slots of ended tasks, reads the messages of entries that a
+blocking read has delivered, and takes new tasks. A task that this worker takes and cannot start is kept from
+other workers, so `_new_tasks_by_queue` narrows their number down in stages:
 
-Queues are known by their index. The glossary in docs/architecture.md defines the terms.
+- `_skipped_queues` leaves out the queues that must not be fetched now.
+- `_max_new_tasks` bounds the total by what the worker can start soon.
+- The *picker* divides that total by the queues' weights. It remembers which queues were empty, and only
+  probes those now and then. A queue with ``rate_limit`` or ``max_in_flight`` gets no more than its *offer*:
+  the number of tasks that the supervisor, or `_offer_replacements`, expects the limit to admit.
+- With ``concurrency: auto``, `_divide_within_resources` cuts each part to the free CPU time and memory.
+
+Redis may still deliver fewer: its script enforces the limits, and leaves other workers their part of a burst.
+
+Nothing here performs I/O, but composing a cycle takes its writes and marks out of the worker's state. If no
+reply comes, `prepare_resend` puts them back. Queues are known by their index in ``worker.queues``.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from chronosd.broker.commands import Command, in_parts
 from chronosd.broker.tasks import consume, sweep
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
+from chronosd.worker.auto.governor import Governor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 MIN_TO_OVERLAP = 8
-"""Fewer fetched tasks than this start at once. From this number on, cycles overlap."""
+"""If a reply brings this many tasks, cycles *overlap*: the next one is sent before these tasks run."""
 
 MAX_UNDER_WAY = 2
-"""The maximum number of cycles that await their replies."""
+"""The maximum number of overlapping cycles that await their replies."""
 
 
 class FetchRequest(NamedTuple):
@@ -65,49 +78,73 @@ class Cycle(NamedTuple):
 
 
 def compose_cycle(worker: WorkerState) -> Cycle:
-    """Builds the next cycle, without the queues that are in backoff after an error."""
+    """Builds the next cycle. Queues that are in backoff after an error get no writes or fetches."""
     in_backoff = worker.failures.queues_in_backoff()
     batches = worker.writes.take(in_backoff)
     marked = worker.marks.take_due(worker.executor.running)
-    if worker.controls.has_limits:
-        _offer_replacements(worker, batches)
-    freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
-    worker.publish_load()
-    requests = _fetch_requests(worker, in_backoff, freed_key_slots, is_idle=not batches)
+    requests = _plan_fetches(worker, batches, in_backoff)
+
     commands = [batch.command for batch in batches]
-    commands += _running_marks(worker, marked)
+    if marked:
+        _arm_timeouts(worker, marked)
+        commands += _mark_commands(worker, marked)
     if requests:
         sibling_loads = worker.balancer.sibling_loads()
-        commands += [_fetch(worker, request, sibling_loads) for request in requests]
+        commands += [_fetch_command(worker, request, sibling_loads) for request in requests]
     return Cycle(batches, marked, requests, commands, time.monotonic())
 
 
 def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
-    """After a lost reply: has the next cycle resend the writes, and look for tasks that were delivered."""
+    """After a lost reply, has the next cycle repeat the writes and marks.
+
+    The fetches are not repeated. They may have delivered tasks, which the worker first looks for.
+    """
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
     worker.recovery.note_lost_replies(request.queue for request in cycle.fetches)
 
 
+# -- what to fetch ----------------------------------------------------------------------------------
+
+
+def _plan_fetches(
+    worker: WorkerState, batches: Sequence[Batch], in_backoff: Collection[int]
+) -> list[FetchRequest]:
+    """A request for each queue that has freed key slots, delivered entries, or a part of the new tasks."""
+    if worker.controls.has_limits:
+        _offer_replacements(worker, batches)
+    freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
+    worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
+    delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
+    counts = _new_tasks_by_queue(worker, in_backoff, sum(map(len, delivered.values())), is_idle=not batches)
+    return [
+        FetchRequest(queue, counts.get(queue, 0), delivered.get(queue, []), freed_key_slots.get(queue, ()))
+        for queue in {**delivered, **counts, **freed_key_slots}
+    ]
+
+
 def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
     """Lets this cycle replace the tasks that it ends in queues with ``max_in_flight``.
 
-    The worker makes this offer to itself, and so need not wait for the supervisor's next offer. `refill`
-    keeps it within the worker's part of the limit.
+    The worker makes itself an offer for a single fetch, and so need not wait for the supervisor's next offer.
+    `refill` keeps it within this worker's share of the limit, so that other workers get tasks too.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
         ended, now = len(batch.entries), time.monotonic()
         if not ended or limit is None or not limit.max_in_flight:
             continue
-        left = sum(1 for queue, _ in worker.entries.runs if queue == index) - ended
-        count = worker.controls.refill(index, limit.max_in_flight, ended=ended, left=left, now=now)
+        still_held = sum(1 for queue, _ in worker.entries.runs if queue == index) - ended
+        count = worker.controls.refill(index, limit.max_in_flight, ended=ended, left=still_held, now=now)
         if count > 0:
             worker.picker.offer(index, count, is_single=True)
 
 
 def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
-    """Returns the key slots of the ended tasks by queue, and lets the picker choose these queues again."""
+    """Returns the key slots of the ended tasks by queue, and lets the picker choose these queues again.
+
+    A queue whose keys were all at their ``max_in_flight`` has delivered nothing, and so counts as empty.
+    """
     freed: dict[int, list[bytes]] = {}
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -117,44 +154,13 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
         if slots := [run.key_slot for run in runs if run is not None and run.key_slot]:
             freed.setdefault(index, []).extend(slots)
             worker.picker.note_non_empty(index)
-            # A queue with a `rate_limit` is fetched only after an offer; the fetch enforces the rate. With
-            # `max_in_flight`, `_offer_replacements` makes the offer.
-            if limit is not None and not limit.max_in_flight:
+            has_only_rate_limit = limit is not None and not limit.max_in_flight
+            if has_only_rate_limit:  # it needs an offer too, and `_offer_replacements` has made none
                 worker.picker.offer(index, len(slots), is_single=True)
     return freed
 
 
-def _running_marks(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]:
-    """The commands that mark these runs and renew their unique locks. Also arms their timeouts."""
-    by_queue: dict[int, list[Run]] = {}
-    for run in marked:
-        worker.executor.arm_timeout(run)
-        by_queue.setdefault(run.queue, []).append(run)
-    for index, runs in by_queue.items():
-        queue = worker.queues[index]
-        for part in in_parts(runs):
-            yield consume.mark_running(queue, [(run.entry, run.message.id) for run in part])
-            # unique locks may expire before the first heartbeat, or have expired while the tasks waited
-            locked = [run.entry.decode() for run in part if run.message.unique_key]
-            if locked:
-                lock_s = sweep.LOCK_INTERVALS * worker.config.heartbeat_interval
-                yield sweep.renew_leases(queue, worker.board.consumer, locked, lock_s=lock_s)
-
-
-def _fetch_requests(
-    worker: WorkerState,
-    in_backoff: Collection[int],
-    freed_key_slots: Mapping[int, Sequence[bytes]],
-    *,
-    is_idle: bool,
-) -> list[FetchRequest]:
-    """A request for each queue that has delivered entries, a part of the new tasks, or freed key slots."""
-    delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
-    counts = _new_tasks_by_queue(worker, in_backoff, sum(map(len, delivered.values())), is_idle=is_idle)
-    return [
-        FetchRequest(queue, counts.get(queue, 0), delivered.get(queue, []), freed_key_slots.get(queue, ()))
-        for queue in {**delivered, **counts, **freed_key_slots}
-    ]
+# -- how many new tasks -----------------------------------------------------------------------------
 
 
 def _new_tasks_by_queue(
@@ -163,53 +169,48 @@ def _new_tasks_by_queue(
     """How many new tasks to fetch from each queue.
 
     Args:
-        delivered: the number of entries whose messages this cycle reads. They have left the inbox, so the
-            worker's counts omit them.
-        is_idle: the cycle writes nothing. The picker then skips the queues that are known to have no work.
+        delivered: the number of entries whose messages this cycle reads. They need capacity too, but have
+            just left the inbox, so the worker's counts omit them.
+        is_idle: the cycle writes nothing. The picker then does not probe the queues that the supervisor has
+            reported as empty.
     """
-    # during a blocking read, fetch only from the queues that it omits
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
-    runs_task_alone = worker.isolation.run is not None  # one that has crashed workers
+    runs_task_alone = worker.isolation.run is not None  # a task that has crashed workers before
     if not worker.mode.is_fetching or runs_task_alone or len(being_read) == len(worker.queues):
         return {}
-    skipped = {*being_read, *in_backoff, *worker.recovery.lost_replies, *worker.excluded_queues}
-    # an offered task must not wait in the buffer, so nothing is prefetched while there is an offer
+    skipped = _skipped_queues(worker, being_read, in_backoff)
+    # A limit counts a task from its fetch, so an offered task must start at once, and not be prefetched.
     has_offer = worker.controls.has_limits and worker.picker.has_offer(skipped)
     total = _max_new_tasks(worker, delivered, prefetch=0 if has_offer else worker.prefetch.count)
     if worker.failures.is_failing:
-        # Only fetches show which queue is at fault, and when it has recovered. So the picker also tries the
-        # queues that the supervisor or a blocking read has reported as empty.
-        worker.picker.distrust_sleep()
-        worker.picker.distrust_reads()
-    now = time.monotonic()
-    if worker.governor is None:
-        return dict(worker.picker.divide(total, now, skipped, is_idle=is_idle))
-    # the fifth bound, which differs by queue: CPU time and memory
-    by_resources = {
-        queue: count - delivered
-        for queue, count in worker.fetchable(worker.governor).items()
-        if queue not in skipped
+        _probe_all_queues(worker)
+    if worker.governor is not None:
+        return _divide_within_resources(worker, worker.governor, total, skipped, delivered, is_idle=is_idle)
+    return dict(worker.picker.divide(total, time.monotonic(), skipped, is_idle=is_idle))
+
+
+def _skipped_queues(
+    worker: WorkerState, being_read: Collection[int], in_backoff: Collection[int]
+) -> set[int]:
+    return {
+        *being_read,  # a blocking read is under way, and delivers their next task
+        *in_backoff,
+        *worker.recovery.lost_replies,  # an unanswered fetch may have delivered tasks, which come first
+        *worker.excluded_queues,  # paused, or waiting for CPU time or memory
     }
-    # divide no more than can start, so that the weights also decide when only one task can
-    total = min(total, max(by_resources.values(), default=total))
-    counts = {}
-    for queue, part in worker.picker.divide(total, now, skipped, is_idle=is_idle):
-        # `chronosd.worker.held` may have lifted this bound for one fetch, to reach a task that can start
-        worker.governor.end_look_ahead(queue)
-        if (count := min(part, by_resources.get(queue, part))) > 0:
-            counts[queue] = count
-    return counts
 
 
 def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int:
     """How many new tasks the cycle may fetch from all queues together; 0 or less for none."""
     inbox, concurrency = worker.inbox, worker.capacity.concurrency
 
+    # The tasks that could start at once, and with quick handlers a reserve that keeps them busy.
     by_free_slots = worker.free_slots - delivered + prefetch
 
-    # Each task needs a slot on the board, and a blocking read may deliver one more task per queue.
-    not_on_board = delivered + inbox.requested + len(inbox.delivered) + inbox.arrived_count
-    by_board = worker.entries.free_count - not_on_board - len(worker.queues)
+    # The board has a fixed size. It needs room for all tasks that are on their way, and for the one task per
+    # queue that a blocking read may deliver.
+    on_their_way = delivered + inbox.requested + len(inbox.delivered) + inbox.arrived_count
+    by_board = worker.entries.free_count - on_their_way - len(worker.queues)
 
     # The tasks of one reply run while the next cycles are under way, so a large prefetch is spread over
     # all of them. A cycle may always fetch enough to fill the worker, and enough to overlap with the next.
@@ -221,11 +222,76 @@ def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int
     return min(by_free_slots, by_board, by_overlap, by_max_tasks)
 
 
-def _fetch(worker: WorkerState, request: FetchRequest, sibling_loads: Sequence[int]) -> Command[Delivery]:
-    """Given the task counts of the pool's other workers, a fetch leaves them their part of a burst."""
+def _probe_all_queues(worker: WorkerState) -> None:
+    """After an error, only fetches show which queue is at fault, and when it has recovered."""
+    worker.picker.distrust_sleep()  # even the queues that the supervisor has reported as empty
+    worker.picker.distrust_reads()  # and those that a blocking read has just found empty
+
+
+def _divide_within_resources(
+    worker: WorkerState,
+    governor: Governor,
+    total: int,
+    skipped: Collection[int],
+    delivered: int,
+    *,
+    is_idle: bool,
+) -> dict[int, int]:
+    """Divides the total, and cuts each queue's part to the tasks for which there is CPU time and memory.
+
+    That bound differs by queue, because their tasks have different costs. The probe of an empty queue is not
+    cut.
+    """
+    now = time.monotonic()
+    bounds = {
+        queue: count - delivered
+        for queue, count in worker.fetchable(governor).items()
+        if queue not in skipped
+    }
+    # divide no more than can start, so that the weights also decide when only one task can
+    total = min(total, max(bounds.values(), default=total))
+    counts = {}
+    for queue, part in worker.picker.divide(total, now, skipped, is_idle=is_idle):
+        # A look-ahead raises the bound for one fetch, to reach a cheap task behind tasks that cannot start.
+        governor.end_look_ahead(queue)
+        if (count := min(part, bounds.get(queue, part))) > 0:
+            counts[queue] = count
+    return counts
+
+
+# -- the commands -----------------------------------------------------------------------------------
+
+
+def _arm_timeouts(worker: WorkerState, marked: Sequence[Run]) -> None:
+    """Like its mark, a run's timer is only worth its cost once the run has outlasted a cycle."""
+    for run in marked:
+        worker.executor.arm_timeout(run)
+
+
+def _mark_commands(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]:
+    """The commands that mark these runs, and renew the locks of those that were enqueued as ``unique``."""
+    by_queue: dict[int, list[Run]] = {}
+    for run in marked:
+        by_queue.setdefault(run.queue, []).append(run)
+    for index, runs in by_queue.items():
+        queue = worker.queues[index]
+        for part in in_parts(runs):
+            yield consume.mark_running(queue, [(run.entry, run.message.id) for run in part])
+            # Renewing a lease renews its task's lock. The supervisor's heartbeat does that too, but a lock
+            # may expire before the first heartbeat, or have expired while the task waited.
+            locked = [run.entry.decode() for run in part if run.message.unique_key]
+            if locked:
+                lock_s = sweep.LOCK_INTERVALS * worker.config.heartbeat_interval
+                yield sweep.renew_leases(queue, worker.board.consumer, locked, lock_s=lock_s)
+
+
+def _fetch_command(
+    worker: WorkerState, request: FetchRequest, sibling_loads: Sequence[int]
+) -> Command[Delivery]:
+    """Given the loads of the pool's other workers, Redis delivers only as many tasks as keep them level."""
     queue, limit = worker.queues[request.queue], worker.controls.limits[request.queue]
     if limit is not None and worker.picker.is_single(request.queue):
-        sibling_loads = ()  # the others have not received this offer
+        sibling_loads = ()  # this offer is the worker's own, so the others would not fetch what it leaves
     return consume.fetch(
         queue,
         worker.board.consumer,
