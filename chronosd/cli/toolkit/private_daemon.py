@@ -15,9 +15,10 @@ from typing import Any
 import yaml
 
 from chronosd.broker.embedded.tied_process import TiedProcess
+from chronosd.config.durations import parse_duration
+from chronosd.config.schema import Config
 from chronosd.errors import ChronosError
 
-START_S = 20.0
 STOP_S = 30.0
 
 _NOT_PASSED_ON = (
@@ -50,7 +51,7 @@ def private_daemon(
         in_process: runs it with ``--in-process``. Several of those can share a folder.
 
     Raises:
-        ChronosError: it is not ready within 20 seconds; the message has the last line of its log.
+        ChronosError: it exits or hangs before it is ready; the message has the last line of its log.
     """
     file, log_file = folder / "chronos.yaml", folder / "daemon.log"
     file.write_text(yaml.safe_dump({**config, "log": {"format": "json"}}, sort_keys=False))
@@ -76,7 +77,7 @@ def private_daemon(
             env=ours,
         )
         try:
-            _wait_ready(process, log_file, logged_bytes)
+            _wait_ready(process, log_file, logged_bytes, start_limit_s(config))
             yield process
         finally:
             _end(process)
@@ -90,8 +91,14 @@ def home(package: str) -> str:
     return str(Path(spec.origin).resolve().parents[1])
 
 
-def _wait_ready(process: subprocess.Popen[bytes], log: Path, offset: int) -> None:
-    until = time.monotonic() + START_S
+def start_limit_s(config: Mapping[str, Any]) -> float:
+    """How long to wait for a start. A daemon gives up within twice its ``startup_timeout``, and stops."""
+    timeout = config.get("startup_timeout", Config.model_fields["startup_timeout"].default)
+    return 2 * parse_duration(timeout) + STOP_S
+
+
+def _wait_ready(process: subprocess.Popen[bytes], log: Path, offset: int, limit_s: float) -> None:
+    until = time.monotonic() + limit_s
     while process.poll() is None and time.monotonic() < until:
         if b'"event":"ready"' in log.read_bytes()[offset:]:
             return
