@@ -20,6 +20,7 @@ from chronosd.cli.task.actions import cancel, rm, run, run_all, signal
 from chronosd.cli.task.ended import erase_history, history_options, list_history, look_up, print_records
 from chronosd.cli.task.errors import errors
 from chronosd.cli.toolkit.arguments import Named, check_queues, kind_option, limit_option, task_argument
+from chronosd.cli.toolkit.counterparts import StateChoice, TaskCommands, state_hint
 from chronosd.cli.toolkit.failure import RUNTIME, explain, say
 from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.toolkit.output import (
@@ -55,7 +56,7 @@ _WIDE = 100
 """Characters of the result of a step."""
 
 
-@click.group(short_help="List, run, cancel and delete tasks.")
+@click.group(cls=TaskCommands, short_help="List, run, cancel and delete tasks.")
 def task() -> None:
     """Lists, runs, cancels and deletes tasks."""
 
@@ -66,7 +67,7 @@ for _command in (errors, run, run_all, signal, cancel, rm, erase_history):
 
 @task.command("ls", short_help="List tasks, by queue and state.")
 @click.argument("queue", required=False, shell_complete=complete_queues)
-@click.argument("state", metavar="[STATE]", required=False, type=click.Choice(_LABELS))
+@click.argument("state", metavar="[STATE]", required=False, type=StateChoice(_LABELS))
 @limit_option
 @click.option("--key", metavar="KEY", help="List only tasks with this fairness key.")
 @kind_option
@@ -150,7 +151,7 @@ def ls(
         tasks = list(islice(found, limit + 1))  # one more than is listed shows whether there are more
         tasks, is_more = tasks[:limit], len(tasks) > limit
         if queue is not None and not tasks:
-            check_queues(server, inspector, [queue])
+            check_queues(server, inspector, [queue], hint="" if state else state_hint(queue))
         shows_waits = not as_json and (waiting or sys.stdout.isatty())  # scripts expect ERROR to come last
         sleepers = operations.sleepers_among(inspector, tasks) if shows_waits else {}
     if as_json:

@@ -155,18 +155,19 @@ task_argument = click.argument("named", metavar="[QUEUE] ID", nargs=-1, required
 
 
 def check_queues(
-    server: Server, inspector: Inspector, names: Sequence[str], *, changes: bool = False
+    server: Server, inspector: Inspector, names: Sequence[str], *, changes: bool = False, hint: str = ""
 ) -> None:
     """Refuses names of queues that do not exist: a mistyped one must not look like an empty queue.
 
-    If the command ``changes`` queues, the error says that nothing was changed. Raises ClickException.
+    If the command ``changes`` queues, the error says that nothing was changed. ``hint`` replaces the usual
+    advice. Raises ClickException.
     """
     from chronosd.inspector.operations import known_queues
 
     known = known_queues(inspector, server.config, names)
     for name in names:
         if name not in known:
-            hint = did_you_mean(name, known) or f"; `{command('queue ls')}` lists all queues"
+            hint = hint or did_you_mean(name, known) or f"; `{command('queue ls')}` lists all queues"
             unchanged = "; nothing was changed" if changes else ""
             raise click.ClickException(f"no queue {shown(name)!r}{hint}{unchanged}")
 

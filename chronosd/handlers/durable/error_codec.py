@@ -168,7 +168,7 @@ def _is_secret_of_object(value: Any, name: str) -> bool:
 def _remnant(value: Any, attributes: dict[str, Any]) -> list[Any]:
     """The form of a `Remnant` that has only these attributes of a value."""
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
-    others += [DYNAMIC] if hasattr(type(value), "__getattr__") else []
+    others += [DYNAMIC] if _is_dynamic(value) else []
     others += [TEXT] if isinstance(value, str | bytes | bytearray) else []
     return ["remnant", type(value).__qualname__, _is_true(value), attributes, " ".join(others)]
 
@@ -205,9 +205,15 @@ def _members(value: object) -> Iterator[tuple[str, Any]]:
                 yield name, member.__get__(value)
 
 
+def _is_dynamic(value: Any) -> bool:
+    """Whether its class makes up attributes. The ``__getattr__`` of `TaskInfo` only words an error."""
+    hook = getattr(type(value), "__getattr__", None)
+    return hook is not None and getattr(hook, "adds_attributes", True)
+
+
 def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
     """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
-    if isinstance(value, Remnant) or not hasattr(type(value), "__getattr__"):
+    if isinstance(value, Remnant) or not _is_dynamic(value):
         return
     for holder in (value, *getattr(value, "__dict__", {}).values()):
         if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
