@@ -55,9 +55,9 @@ class Deployed:
         if (kind := self.kinds.get(schedule.kind)) is None:
             return no_handler(schedule.kind) if self.kinds else None
         given = json_object(schedule.payload).keys()
-        if missing := [name for name in kind.required if name not in given]:
+        if missing := kind.missing(given):
             return wrong_arguments(schedule.kind, f"the argument {missing[0]!r} is missing")
-        if kind.accepted is not None and (unknown := given - {*kind.accepted, *schedule.defaults.split()}):
+        if unknown := kind.unknown(given - set(schedule.defaults.split())):
             return wrong_arguments(schedule.kind, f"the function has no parameter {min(unknown)!r}")
         return None
 

@@ -1,0 +1,131 @@
+"""Commands name the remedy for a new user's mistakes, and do not warn of valid calls."""
+
+import json
+from typing import Annotated
+
+import pytest
+from pydantic import BaseModel, Field
+
+from chronosd import InvalidPayload, Kind, Task, handler
+from chronosd.broker.admin.kinds import Publication
+from chronosd.cli.main import main
+from chronosd.client.catalog import describe
+from chronosd.handlers.handler import make_handler
+from chronosd.handlers.kind import declarations
+from chronosd.handlers.outcome import UnknownArguments
+from tests.support.apps.application import own_application  # noqa: F401 - a fixture
+from tests.support.waiting import LONG_S, wait_until
+
+LETTER = dict.fromkeys(("id", "kind", "queue", "error", "retried", "crashes", "died_at"), "a")
+PAYLOADS = [None, [], {}, {"name": "a"}, {"Name": "a"}, {"name": "a", "more": "a"}, LETTER]
+
+
+class Person(BaseModel):
+    name: str = Field(alias="Name")
+
+
+def plain(name: str): ...
+def with_default(name: str = "a"): ...
+def with_rest(name: str, **rest): ...
+def with_alias(name: Annotated[str, Field(alias="Name")]): ...
+def with_model(person: Person): ...
+def on_dead_letter(kind: str): ...
+def with_task(task: Task[Person]): ...
+
+
+@pytest.fixture
+def publish(runner, redis, ns):
+    """Publishes a function as the kind k, as another process does. Returns that worker's validator."""
+
+    def call(function, queue="default", *, is_running=True):
+        (Kind("k").handler if function is with_task else handler("k"))(function)
+        validate = make_handler("k", function).validate
+        runner.run(Publication(ns, [queue], {"k": describe(declarations.pop())}).store())
+        renewed_at = redis.time()[0] + (LONG_S if is_running else -LONG_S)  # nothing renews the leases
+        for entry in redis.hkeys(ns.kinds):
+            if not entry.endswith(b":lease"):
+                redis.hset(ns.kinds, entry + b":lease", f"{renewed_at:.6f} 1")
+        return validate
+
+    return call
+
+
+@pytest.fixture
+def stderr_of(redis_url, namespace, capsys):
+    def call(*words, code=0):
+        assert main([*words, "--redis", redis_url, "--namespace", namespace]) == code
+        return capsys.readouterr().err
+
+    return call
+
+
+@pytest.fixture
+def warning_of(stderr_of):
+    """Repeats the command until it warns: the check is skipped whenever Redis answers slowly."""
+    return lambda *words: wait_until(lambda: stderr_of("enqueue", *words))
+
+
+@pytest.mark.filterwarnings("ignore:The '.*alias' attribute")
+@pytest.mark.parametrize(
+    "function", [plain, with_default, with_rest, with_alias, with_model, on_dead_letter, with_task]
+)
+def test_arguments_that_a_worker_accepts_get_no_warning(publish, stderr_of, function):
+    validate, accepted = publish(function), []
+    for payload in map(json.dumps, [*PAYLOADS, {"person": {"Name": "a"}}]):
+        try:
+            validate(payload.encode())
+        except (InvalidPayload, UnknownArguments):
+            continue
+        accepted.append(payload)
+    assert {stderr_of("enqueue", "k", payload) for payload in accepted} == {""}
+
+
+@pytest.mark.parametrize(
+    ("args", "problem"),
+    [
+        ('{"nmae": "a"}', "has no parameter 'nmae' (did you mean 'name'?)"),
+        ('{"who": "a"}', "has no parameter 'who' (it has name)"),
+        ("{}", "requires the argument 'name'"),
+        ('["a"]', "requires the argument 'name' in a JSON object"),
+    ],
+)
+def test_wrong_arguments_are_enqueued_with_a_warning(publish, warning_of, redis, ns, args, problem):
+    publish(plain)
+    assert (
+        warning_of("k", args) == f"warning: the running handler of kind 'k' {problem}; enqueueing it anyway\n"
+    )
+    assert redis.xlen(ns.queue("default").stream)
+
+
+def test_json_lines_get_one_warning_for_the_first_wrong_line(publish, stderr_of):
+    publish(plain)
+
+    def warnings():
+        lines = stderr_of("enqueue", "k", '{"name": "a"}\n{}\n{}').splitlines()
+        return [line for line in lines if line.startswith("warning")]
+
+    (warning,) = wait_until(warnings)
+    assert warning.startswith("warning: line 2: ")
+
+
+def test_the_parameters_of_a_stopped_daemon_may_be_outdated(publish, stderr_of):
+    publish(plain, is_running=False)
+    assert stderr_of("enqueue", "k") == ""
+
+
+def test_arguments_that_one_of_two_daemons_accepts_get_no_warning(publish, stderr_of):
+    publish(with_default)
+    publish(plain, "other")
+    assert stderr_of("enqueue", "k") == ""
+
+
+def test_a_kind_that_was_added_to_the_file_is_answered_with_the_reload(publish, warning_of, tmp_path):
+    publish(plain)
+    (file := tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: {new: 'tasks:new'}")
+    assert "run `chronosd reload --wait -c " in warning_of("new", "-c", str(file))
+
+
+def test_failed_is_answered_with_the_states_unless_it_is_a_queue(stderr_of):
+    assert "in the state 'archived', or 'retry'" in stderr_of("task", "ls", "failed", code=1)
+    stderr_of("enqueue", "k", "--queue", "failed")
+    assert stderr_of("task", "ls", "failed") == ""
