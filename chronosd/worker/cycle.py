@@ -21,8 +21,8 @@ other workers, so `_new_tasks_by_queue` narrows their number down in stages:
 
 Redis may still deliver fewer: its script enforces the limits, and leaves other workers their part of a burst.
 
-Nothing here performs I/O, but composing a cycle takes its writes and marks out of the worker's state. If no
-reply comes, `prepare_resend` puts them back. Queues are known by their index in ``worker.queues``.
+Composing a cycle changes the worker's state: the writes, marks and delivered entries are no longer pending.
+If no reply comes, `prepare_resend` makes up for that. Queues are known by their index in ``worker.queues``.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def compose_cycle(worker: WorkerState) -> Cycle:
 def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
     """After a lost reply, has the next cycle repeat the writes and marks.
 
-    The fetches are not repeated. They may have delivered tasks, which the worker first looks for.
+    The fetches are not repeated. The worker first asks Redis for all entries that were delivered to it.
     """
     worker.writes.unanswered(cycle.batches, error)
     worker.marks.unanswered(cycle.marked)
@@ -111,7 +111,7 @@ def _plan_fetches(
     worker: WorkerState, batches: Sequence[Batch], in_backoff: Collection[int]
 ) -> list[FetchRequest]:
     """A request for each queue that has freed key slots, delivered entries, or a part of the new tasks."""
-    if worker.controls.has_limits:
+    if worker.controls.has_limits:  # of whole queues; `key_limited` has the queues with limits per key
         _offer_replacements(worker, batches)
     freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
     worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
@@ -127,7 +127,7 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
     """Lets this cycle replace the tasks that it ends in queues with ``max_in_flight``.
 
     The worker makes itself an offer for a single fetch, and so need not wait for the supervisor's next offer.
-    `refill` keeps it within this worker's share of the limit, so that other workers get tasks too.
+    `refill` keeps it within the limit divided by the number of workers, so that the others get tasks too.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -179,7 +179,7 @@ def _new_tasks_by_queue(
     if not worker.mode.is_fetching or runs_task_alone or len(being_read) == len(worker.queues):
         return {}
     skipped = _skipped_queues(worker, being_read, in_backoff)
-    # A limit counts a task from its fetch, so an offered task must start at once, and not be prefetched.
+    # A limit counts a task from its fetch, so an offered task must start at once: no queue is prefetched.
     has_offer = worker.controls.has_limits and worker.picker.has_offer(skipped)
     total = _max_new_tasks(worker, delivered, prefetch=0 if has_offer else worker.prefetch.count)
     if worker.failures.is_failing:
@@ -239,8 +239,8 @@ def _divide_within_resources(
 ) -> dict[int, int]:
     """Divides the total, and cuts each queue's part to the tasks for which there is CPU time and memory.
 
-    That bound differs by queue, because their tasks have different costs. The probe of an empty queue is not
-    cut.
+    That bound differs by queue, because their tasks have different costs. A queue that counts as empty has
+    none.
     """
     now = time.monotonic()
     bounds = {
@@ -252,7 +252,7 @@ def _divide_within_resources(
     total = min(total, max(bounds.values(), default=total))
     counts = {}
     for queue, part in worker.picker.divide(total, now, skipped, is_idle=is_idle):
-        # A look-ahead raises the bound for one fetch, to reach a cheap task behind tasks that cannot start.
+        # The bound may have been raised for this one fetch, to reach a cheap task behind costly ones.
         governor.end_look_ahead(queue)
         if (count := min(part, bounds.get(queue, part))) > 0:
             counts[queue] = count
