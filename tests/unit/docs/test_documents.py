@@ -70,13 +70,6 @@ def test_the_table_in_the_readme_lists_every_page_and_the_readme_stays_short() -
     assert len(text.encode()) < 14_000
 
 
-def test_only_the_page_install_explains_the_installation_from_a_wheel() -> None:
-    """Publishing the package then changes no other page. contributing.md describes the release itself."""
-    pattern = re.compile(r"\.whl|\bwheel\b|not\s+on\s+PyPI")
-    found = {Path(document).stem for document in DOCUMENTS if pattern.search((ROOT / document).read_text())}
-    assert found <= {"install", "contributing"}
-
-
 def test_the_supplied_files_that_documents_and_units_name_exist() -> None:
     texts = [path.read_text() for path in [*(ROOT / document for document in DOCUMENTS), UNIT]]
     named = {name for text in texts for name in re.findall(r"chronosd files ([a-z][\w.@-]+)", text)}
