@@ -52,6 +52,7 @@ TESTED_ELSEWHERE = {
     "fastapi",
     "flask",
     "other-queues",
+    "security",
     "transactions",
     "tutorial",
     "workflows",

@@ -1,0 +1,111 @@
+"""The manual's recipes for pausing a kind, limiting a queue and encrypting arguments, with their limits."""
+
+from __future__ import annotations
+
+import base64
+import os
+import shlex
+
+import pytest
+import yaml
+
+from chronosd import Kind, hooks
+from chronosd.task import State
+from tests.support.apps.django_project import manage
+from tests.support.manual.documents import SERVER, blocks, execute
+from tests.support.waiting import LONG_S, wait_until
+
+IBAN = "DE02120300000000202051"
+OLD, NEW = (base64.urlsafe_b64encode(os.urandom(32)).decode() for _ in range(2))
+PRODUCER = f"""
+from chronosd import Client
+from handlers import Account, verify
+
+with Client.from_config("chronos.yaml", timeout={LONG_S}) as client:
+    print(client.enqueue(verify.bind(Account(iban="{IBAN}")), retention="1h", unique="1h").id)
+"""
+
+
+def recipe(page: str, language: str, word: str) -> str:
+    (block,) = (block for block in blocks(page, language) if word in block)
+    return block
+
+
+@pytest.mark.slow
+def test_a_paused_kind_waits_while_other_kinds_run(daemon, client, inspector):
+    kinds = {"handlers": {"crm:sync": "handlers:job", "mail": "handlers:job"}}
+    one = daemon(handlers="def job(task): return task.kind", config=kinds).start()
+    reload, pause, resume = (
+        shlex.split(line, comments=True)[1:] for line in recipe("flow", "sh", "crm:sync").splitlines()
+    )
+    old_workers = one.worker_pids()
+    one.write_config(kinds | yaml.safe_load(recipe("flow", "yaml", "crm:sync")))
+    one.run_command(*reload).check_returncode()
+    one.run_command(*pause).check_returncode()
+    one.wait_workers(1, without=old_workers)
+    paused, other = (client.enqueue(kind, retention="1h") for kind in ("crm:sync", "mail"))
+    assert client.result(other, timeout=LONG_S) == "mail"
+    assert inspector.show_task("default", paused.id).state is State.PENDING
+    one.run_command(*resume).check_returncode()
+    assert client.result(paused, timeout=LONG_S) == "crm:sync"
+
+
+def test_a_full_queue_rejects_tasks_but_one_call_can_overfill_it(client, redis_url, namespace):
+    server = f'"{redis_url}", namespace="{namespace}", timeout={LONG_S}'
+    names = {}
+    execute(recipe("enqueueing", "python", "is full").replace(SERVER, server).replace("10_000", "2"), names)
+    try:
+        client.enqueue("job", delay="1h")
+        client.enqueue("job")
+        client.enqueue("job")
+        with pytest.raises(RuntimeError, match="queue default is full"):
+            client.enqueue("job")
+        client.enqueue_many([(Kind("job", dict, queue="bulk"), {})] * 3)
+        assert [stats.pending for stats in names["inspector"].stats_of(["bulk", "default"])] == [3, 2]
+    finally:
+        hooks.remove(names["reject_if_full"])
+        names["inspector"].close()
+
+
+@pytest.fixture
+def project(daemon):
+    """Makes a project with the recipe for encryption, and these keys."""
+    source = recipe("security", "python", "Fernet")
+    return lambda *keys: daemon(
+        handlers=source, config={"handlers": ["handlers"]}, env={"TASK_KEYS": ",".join(keys)}
+    )
+
+
+def enqueue_account(project) -> str:
+    done = manage(project, "-c", PRODUCER)
+    assert done.stderr == ""
+    return done.stdout.strip()
+
+
+@pytest.mark.slow(in_gate=True)
+def test_only_the_handler_sees_an_encrypted_argument(project, client, inspector):
+    one = project(OLD)
+    first, duplicate = enqueue_account(one), enqueue_account(one)
+    assert first != duplicate
+    stored = inspector.show_task("default", first).args
+    assert stored["account"]["iban"].keys() == {"fernet"}
+    assert IBAN not in str(stored)
+    one.start()
+    assert client.result(first, timeout=LONG_S) is True
+    assert IBAN not in one.log_text()
+
+
+@pytest.mark.slow
+def test_a_missing_key_archives_a_task_and_the_steps_for_changing_keys_do_not(project, client, inspector):
+    before, first_step, second_step = project(OLD), project(OLD, NEW), project(NEW, OLD)
+    before.start()
+    assert client.result(enqueue_account(first_step), timeout=LONG_S) is True
+    too_early = enqueue_account(second_step)
+    wait_until(lambda: inspector.show_task("default", too_early).state is State.ARCHIVED)
+    assert before.stop() == 0
+    first_step.start()
+    inspector.run_task(too_early, "default")
+    assert client.result(too_early, timeout=LONG_S) is True
+    assert first_step.stop() == 0
+    second_step.start()
+    assert client.result(enqueue_account(before), timeout=LONG_S) is True
