@@ -4,7 +4,8 @@
 
 1. **Writes**, in batches by queue: the results of steps, and the transitions of ended tasks.
 2. **Running marks** for the runs that have outlasted a cycle. If the host is lost, only marked runs are
-   charged. A quicker run is acknowledged before its mark is due, and so costs no command.
+   charged. A quicker run is acknowledged before its mark is due, and so costs no command. (The loop adds the
+   marks of runs that must be marked before they start, as in an in-process worker.)
 3. **Fetches**, at most one for each queue. They come last, so that they can replace the tasks that the writes
    end, even in a queue that is at its limit.
 
@@ -41,7 +42,7 @@ from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 MIN_TO_OVERLAP = 8
-"""If a reply brings this many tasks, cycles *overlap*: the next one is sent before these tasks run."""
+"""If a reply brings this many tasks, cycles may *overlap*: the next one is sent before these tasks run."""
 
 MAX_UNDER_WAY = 2
 """The maximum number of overlapping cycles that await their replies."""
@@ -196,7 +197,7 @@ def _skipped_queues(
         *being_read,  # a blocking read is under way, and delivers their next task
         *in_backoff,
         *worker.recovery.lost_replies,  # an unanswered fetch may have delivered tasks, which come first
-        *worker.excluded_queues,  # paused, or waiting for CPU time or memory
+        *worker.excluded_queues,  # paused, or they or a queue of higher priority lack CPU time or memory
     }
 
 

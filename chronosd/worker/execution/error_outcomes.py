@@ -66,7 +66,7 @@ def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
     A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels the task.
     """
     if run.adapted and run.adapted.stopped:
-        return True
+        return True  # it has no outcome: another worker reports it
     return isinstance(outcome, Succeeded | Sleeping | Reported) or outcome is CLEANS_UP
 
 
