@@ -20,7 +20,7 @@ from chronosd.cli.task.actions import cancel, rm, run, run_all, signal
 from chronosd.cli.task.ended import erase_history, history_options, list_history, look_up, print_records
 from chronosd.cli.task.errors import errors
 from chronosd.cli.toolkit.arguments import Named, check_queues, kind_option, limit_option, task_argument
-from chronosd.cli.toolkit.counterparts import StateChoice, TaskCommands, state_hint
+from chronosd.cli.toolkit.counterparts import StateChoice, TaskCommands
 from chronosd.cli.toolkit.failure import RUNTIME, explain, say
 from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.toolkit.output import (
@@ -151,7 +151,7 @@ def ls(
         tasks = list(islice(found, limit + 1))  # one more than is listed shows whether there are more
         tasks, is_more = tasks[:limit], len(tasks) > limit
         if queue is not None and not tasks:
-            check_queues(server, inspector, [queue], hint="" if state else state_hint(queue))
+            check_queues(server, inspector, [queue])
         shows_waits = not as_json and (waiting or sys.stdout.isatty())  # scripts expect ERROR to come last
         sleepers = operations.sleepers_among(inspector, tasks) if shows_waits else {}
     if as_json:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from chronosd.cli.toolkit.counterparts import state_hint
 from chronosd.cli.toolkit.options import complete_kinds
 from chronosd.cli.toolkit.output import shown
 from chronosd.config.command_line import command
@@ -155,19 +156,19 @@ task_argument = click.argument("named", metavar="[QUEUE] ID", nargs=-1, required
 
 
 def check_queues(
-    server: Server, inspector: Inspector, names: Sequence[str], *, changes: bool = False, hint: str = ""
+    server: Server, inspector: Inspector, names: Sequence[str], *, changes: bool = False
 ) -> None:
     """Refuses names of queues that do not exist: a mistyped one must not look like an empty queue.
 
-    If the command ``changes`` queues, the error says that nothing was changed. ``hint`` replaces the usual
-    advice. Raises ClickException.
+    If the command ``changes`` queues, the error says that nothing was changed. Raises ClickException.
     """
     from chronosd.inspector.operations import known_queues
 
     known = known_queues(inspector, server.config, names)
     for name in names:
         if name not in known:
-            hint = hint or did_you_mean(name, known) or f"; `{command('queue ls')}` lists all queues"
+            listing = f"; `{command('queue ls')}` lists all queues"
+            hint = did_you_mean(name, known) or state_hint(name) or listing
             unchanged = "; nothing was changed" if changes else ""
             raise click.ClickException(f"no queue {shown(name)!r}{hint}{unchanged}")
 

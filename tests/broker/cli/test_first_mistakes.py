@@ -122,10 +122,11 @@ def test_arguments_that_one_of_two_daemons_accepts_get_no_warning(publish, stder
 def test_a_kind_that_was_added_to_the_file_is_answered_with_the_reload(publish, warning_of, tmp_path):
     publish(plain)
     (file := tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: {new: 'tasks:new'}")
-    assert "run `chronosd reload --wait -c " in warning_of("new", "-c", str(file))
+    assert "reload or restart the daemon" in warning_of("new", "-c", str(file))
 
 
 def test_failed_is_answered_with_the_states_unless_it_is_a_queue(stderr_of):
-    assert "in the state 'archived', or 'retry'" in stderr_of("task", "ls", "failed", code=1)
+    for command in "ls", "errors", "run-all":
+        assert "in the state 'archived', or 'retry'" in stderr_of("task", command, "failed", code=1)
     stderr_of("enqueue", "k", "--queue", "failed")
     assert stderr_of("task", "ls", "failed") == ""

@@ -271,7 +271,7 @@ def test_an_unknown_kind_gets_one_warning_with_a_suggestion(published, applying,
     applying.enqueue_many([("pai", 1), ("pai", 2)])
     (warning,) = warnings_in(caplog)
     assert "no daemon has announced a handler for kind 'pai'" in warning
-    assert warning.endswith("if the handler is new, run `chronosd reload --wait`")
+    assert warning.endswith("if the handler is new, reload or restart the daemon")
     assert "'pay'" in warning
 
 

@@ -150,7 +150,7 @@ def test_the_error_for_an_unknown_task_points_to_the_application(running, tasks)
     running.script("app.send_task('shop.absent', task_id='absent')")
     error = wait_until(lambda: tasks.show_task("celery", "absent").message.last_err)
     assert error.startswith("no handler for kind 'shop.absent'")
-    assert "reload the daemon if the handler is new" in error
+    assert "reload or restart the daemon" in error
     assert error.endswith("the application in the key celery must import its module")
     tasks.delete_task("absent")
 
