@@ -34,6 +34,7 @@ def _has_user_namespaces() -> bool:
 
 
 NEEDS: dict[str, Callable[[], object]] = {
+    "axe": lambda: "AXE_CORE" in os.environ,
     "browser": lambda: shutil.which("chromium") and _has("playwright"),
     "celery_sources": lambda: "CELERY_SOURCES" in os.environ,
     "databases": lambda: (

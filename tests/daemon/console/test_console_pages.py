@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import TYPE_CHECKING
 
 import pytest
 
 from chronosd import Chain, Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
+from chronosd.config.users import User, hash_password, write_users
+from chronosd.web import TEMPLATES
 from tests.support.daemons.daemon import Daemon
-from tests.support.interfaces.appearance import looks_right
+from tests.support.interfaces.appearance import axe_violations, looks_right
 from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import LONG_S, wait_until
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
 
 pytestmark = pytest.mark.browser
 
@@ -22,7 +30,7 @@ WORSE = "\"'><img src=x onerror=alert(1)><script>alert(2)</script>{{ 7 * 7 }}\u2
 
 HANDLERS = """
     import asyncio
-    from chronosd import SkipRetry, Task
+    from chronosd import Signal, SkipRetry, Task
 
     async def fail(task: Task[dict]) -> None:
         raise SkipRetry(task.args["error"])
@@ -34,6 +42,10 @@ HANDLERS = """
         task.progress(3, 10, task.args["text"])
         await asyncio.sleep(3600)
 
+    def approve(task: Task[dict]) -> None:
+        task.step("reserve", lambda: 7)
+        task.first("decide", {"yes": Signal("approve"), "no": Signal("reject")}, timeout="1d")
+
     async def work(task: Task[dict]) -> dict:
         return {"said": task.args.get("text")}
 """
@@ -42,23 +54,31 @@ HANDLERS = """
 @pytest.fixture(scope="module")
 def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     """A daemon with a console, and tasks in every state; what can be named has a hostile name."""
-    kinds = {"mail:send": "fail", "mail:digest": "retry", "image:thumb": "wait", "order:close": "work"}
+    kinds = {
+        "mail:send": "fail",
+        "mail:digest": "retry",
+        "image:thumb": "wait",
+        "order:close": "work",
+        "order:approve": "approve",
+    }
     with Daemon(
         tmp_path_factory.mktemp("shop"),
         redis_url=server.url,
         namespace="shop",
         handlers=HANDLERS,
         config={
-            "queues": {"default": 1, "mail": 1, EVIL: 1},
+            "queues": {"default": 1, "mail": 1, "tenants": {"per_key": {"max_in_flight": 1}}, EVIL: 1},
             "history": {"keep": "1d"},
             "handlers": {kind: f"handlers:{name}" for kind, name in kinds.items()} | {EVIL: "handlers:fail"},
             "schedules": {
                 "nightly": {"kind": "order:close", "cron": "0 3 * * *"},
+                "often": {"kind": "image:thumb", "args": {"text": ""}, "every": "1s", "queue": "tenants"},
                 EVIL: {"kind": EVIL, "every": "1d", "queue": EVIL},
             },
-            "http": {"listen": "127.0.0.1:0", "console": True},
+            "http": {"listen": "127.0.0.1:0", "console": True, "users_file": "users"},
         },
     ) as daemon:
+        write_users(daemon.directory / "users", {"bob": User("bob", "read", hash_password("correct horse"))})
         daemon.start()
         OF_THE_SESSION.add(daemon.pid)
         with Client(server.url, namespace="shop", timeout=LONG_S) as client:
@@ -66,6 +86,8 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
         with Inspector(server.url, namespace="shop", timeout=LONG_S) as inspector:
             inspector.pause("reports")
             wait_until(lambda: has_settled(inspector), what="the tasks")
+            wait_until(lambda: any(one.last_fired for one in inspector.schedules() if one.name == "often"))
+            inspector.pause_schedule("often")
         yield daemon
         OF_THE_SESSION.discard(daemon.pid)
 
@@ -80,6 +102,9 @@ def fill(client: Client) -> None:
     client.enqueue("image:thumb", {"text": WORSE})
     client.enqueue("order:close", {"text": WORSE}, retention="1d", task_id="kept/../a b?#%2F~")
     client.enqueue("order:close", {}, queue="reports")
+    client.enqueue("order:approve", {}, task_id="approval")
+    for _ in range(2):
+        client.enqueue("image:thumb", {"text": "resizing"}, queue="tenants", key="acme")
     client.enqueue(EVIL, {"error": WORSE, WORSE: WORSE}, queue=EVIL, task_id=WORSE)
     client.enqueue_chain(Chain().then("order:close", {}).then("mail:send", {"error": "no"}).then(EVIL, {}))
 
@@ -88,51 +113,128 @@ def has_settled(inspector: Inspector) -> bool:
     stats = {one.queue: one for one in inspector.stats_of(["default", "mail", EVIL])}
     mail, default = stats["mail"], stats["default"]
     return (mail.archived, mail.retry, stats[EVIL].archived) == (41, 1, 1) and (
-        (default.active, default.completed, default.archived) == (1, 1, 1)
+        (default.active, default.completed, default.archived, default.retry) == (1, 1, 1, 1)
     )
 
 
-"""Texts whose contrast to their background is lower than WCAG asks for (AA)."""
+@dataclass(frozen=True, slots=True)
+class View:
+    """A page with data on it, and the way there."""
 
-PAGES = {
-    "overview": "",
-    "dead letters": "dead",
-    "active": "active",
-    "history": "history",
-    "kinds": "kinds",
-    "schedules": "schedules",
-    "log of actions": "actions",
-    "find": "find?q=busy",
-    "retry": "queues/mail?state=retry",
-    "scheduled": "queues/mail?state=scheduled",
-    "archived": "queues/mail?state=archived",
-    "hostile queue": "queues/%3Cimg~2Fsrc=x~2Fonerror=alert(1)%3E?state=archived",
-    "task": "find?q=kept/../a%20b%3F%23%252F~",
-    "hostile task": "dead?queue=%3Cimg/src=x/onerror=alert(1)%3E",
+    template: str
+    path: str
+    shows: str
+    """A selector that matches only once the data is on the page."""
+    clicks: tuple[str, ...] = ()
+    status: int = 200
+
+
+ROW = "tbody td"
+EVIL_QUEUE = "queues/%3Cimg~2Fsrc=x~2Fonerror=alert(1)%3E?state=archived"
+EVIL_LETTERS = "dead?queue=%3Cimg/src=x/onerror=alert(1)%3E"
+FIRST_LETTER = (".letter summary", ".letter td a")
+
+VIEWS = {
+    "overview": View("overview.html", "", "#q-mail .spark"),
+    "dead letters": View("dead.html", "dead", ".letter td", (".letter summary",)),
+    "active": View("active.html", "active", "tr.group"),
+    "waiting": View("waiting.html", "waiting", ROW),
+    "history": View("ended.html", "history", ROW),
+    "filtered history": View("ended.html", "history?outcome=succeeded", ROW),
+    "record": View("ended.html", "history", "pre", ("tbody .name",)),
+    "kinds": View("kinds.html", "kinds", ROW),
+    "schedules": View("schedules.html", "schedules", "td a:text-is('Active')"),
+    "log of actions": View("actions.html", "actions", ROW),
+    "find": View("find.html", "find?q=busy", ROW),
+    "keys": View("queue.html", "queues/tenants?state=pending", "#keys td"),
+    "retry": View("queue.html", "queues/mail?state=retry", ".bulk", ("td input",)),
+    "scheduled": View("queue.html", "queues/mail?state=scheduled", ROW),
+    "archived": View("queue.html", "queues/mail?state=archived", ROW),
+    "hostile queue": View("queue.html", EVIL_QUEUE, ROW),
+    "task": View("task.html", "find?q=kept/../a%20b%3F%23%252F~", "pre"),
+    "hostile task": View("task.html", EVIL_LETTERS, ".two pre", FIRST_LETTER),
+    "waiting task": View("task.html", "tasks/default/approval", "#steps"),
+    "workflow": View(
+        "workflow.html", "dead?queue=default", ".flow", (*FIRST_LETTER, "text=Open the workflow")
+    ),
+    "question": View("confirm.html", EVIL_QUEUE, "h1:has-text('again?')", ("button:has-text('Run all')",)),
+    "signal": View("confirm.html", "tasks/default/approval", "textarea", ("button:has-text('Send signal')",)),
+    "missing task": View("error.html", "tasks/default/missing", "text=Look in the history", status=404),
+    "login": View("login.html", "actions", "[type=password]", (".menu summary", "text=Log out")),
 }
 
 
-@pytest.mark.parametrize("path", PAGES.values(), ids=PAGES)
-def test_every_page_fits_a_desk_and_a_phone_by_day_and_by_night(tab: Tab, shop: Daemon, path: str) -> None:
-    page = tab()
-    log_in(page, shop, path)
-    if path.startswith("dead?"):
-        page.locator(".letter summary").click()
-        page.locator(".letter td a").first.click()
-    looks_right(page)
+SLOW_VIEWS = {
+    "filtered history",
+    "record",
+    "keys",
+    "waiting task",
+    "workflow",
+    "question",
+    "signal",
+    "missing task",
+    "login",
+}
+
+
+def view_names(*, slow: set[str]) -> list[object]:
+    return [pytest.param(name, marks=pytest.mark.slow) if name in slow else name for name in VIEWS]
+
+
+def open_view(tab: Tab, shop: Daemon, view: View) -> Page:
+    page = tab(status=view.status)
+    log_in(page, shop, view.path)
+    for selector in view.clicks:
+        page.locator(selector).first.click()
+    expect(page.locator(view.shows).first).to_be_visible()
+    page.wait_for_load_state()
+    page.evaluate("$('main').removeAttribute('data-live')")  # no update may replace what is being checked
+    return page
+
+
+def test_every_page_has_a_view() -> None:
+    pages = {name for name, source in TEMPLATES.items() if "{% extends" in source}
+    assert {view.template for view in VIEWS.values()} == pages
+
+
+@pytest.mark.parametrize("name", view_names(slow=SLOW_VIEWS))
+def test_every_page_fits_a_desk_and_a_phone_by_day_and_by_night(tab: Tab, shop: Daemon, name: str) -> None:
+    looks_right(open_view(tab, shop, VIEWS[name]))
+
+
+@pytest.mark.axe
+@pytest.mark.parametrize("name", view_names(slow=VIEWS.keys() - {"schedules"}))
+def test_every_page_passes_axe_core(tab: Tab, shop: Daemon, name: str) -> None:
+    assert axe_violations(open_view(tab, shop, VIEWS[name])) == []
+
+
+def test_a_phone_shows_all_tabs_with_room_between_them(tab: Tab, shop: Daemon) -> None:
+    page = tab(width=390)
+    log_in(page, shop, "find")
+    labels = page.locator(".top nav a").evaluate_all("""links => links.map((link) => {
+      const text = new Range();
+      text.selectNodeContents(link);
+      return text.getBoundingClientRect().toJSON();
+    })""")
+    assert max(label["right"] for label in labels) <= 390
+    for label, following in pairwise(labels):
+        assert following["left"] - label["right"] >= 12 or following["top"] > label["bottom"]
 
 
 @pytest.mark.slow
-def test_the_question_and_the_login_page_fit_too(tab: Tab, shop: Daemon) -> None:
-    page = tab()
-    base = log_in(page, shop, "queues/%3Cimg~2Fsrc=x~2Fonerror=alert(1)%3E?state=archived")
-    page.get_by_role("button", name="Run all").click()
-    expect(page.locator("h1")).to_contain_text("again?")
-    looks_right(page)
-    page.context.clear_cookies()
-    page.goto(base)
-    expect(page.locator("main")).to_contain_text("chronosd console")
-    looks_right(page)
+def test_a_phone_folds_the_filters_of_the_history_unless_they_are_in_use(tab: Tab, shop: Daemon) -> None:
+    page = tab(script=False)
+    log_in(page, shop, "history")
+    outcome = page.get_by_label("Outcome")
+    expect(outcome).to_be_visible()
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.locator(".filters").bounding_box()["height"] <= 80
+    page.get_by_label("More filters").check()
+    outcome.select_option("succeeded")
+    page.get_by_role("button", name="Filter").click()
+    expect(page.get_by_role("link", name="Show all")).to_be_visible()
+    expect(page.locator("tbody")).not_to_contain_text("archived")
+    expect(outcome).to_be_visible()
 
 
 def inspect(shop: Daemon) -> Inspector:

@@ -1,7 +1,10 @@
-"""Checks that a page of the console is legible and fits its window."""
+"""Checks that a page of the console is legible and accessible, and fits its window."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -30,6 +33,23 @@ CONTRAST = """() => {
   }
   return found;
 }"""
+"""Texts whose contrast to their background is lower than WCAG asks for (AA). Far cheaper than axe-core."""
+
+VIOLATIONS = """async () => {
+  const { violations, incomplete } = await axe.run({ resultTypes: ["violations", "incomplete"] });
+  // In a table, axe-core often cannot measure the colours around an unmarked link, and leaves it undecided.
+  const links = incomplete.filter((rule) => rule.id === "link-in-text-block");
+  return [...violations, ...links].flatMap((rule) => rule.nodes.map((node) => `${rule.id}: ${node.html}`));
+}"""
+
+
+def _on_each_screen(page: Page) -> Iterator[tuple[int, str]]:
+    """Shows the page at a desk's and a phone's width, in both colour schemes."""
+    for width in (1280, 390):
+        page.set_viewport_size({"width": width, "height": 800})
+        for scheme in ("light", "dark"):
+            page.emulate_media(color_scheme=scheme)
+            yield width, scheme
 
 
 def looks_right(page: Page) -> None:
@@ -37,9 +57,17 @@ def looks_right(page: Page) -> None:
     assert page.title().endswith(" · chronosd")
     assert page.locator("h1").count() == 1
     assert page.locator("main img, main script").count() == 0
-    for width in (1280, 390):
-        page.set_viewport_size({"width": width, "height": 800})
-        for scheme in ("light", "dark"):
-            page.emulate_media(color_scheme=scheme)
-            assert page.evaluate("document.documentElement.scrollWidth") == width
-            assert page.evaluate(CONTRAST) == []
+    for width, _ in _on_each_screen(page):
+        assert page.evaluate("document.documentElement.scrollWidth") == width
+        assert page.evaluate(CONTRAST) == []
+
+
+def axe_violations(page: Page) -> list[str]:
+    """What axe-core's default rules find, on each screen. The test needs the marker ``axe``."""
+    # not as a script element, which the console's content security policy would block
+    page.evaluate(Path(os.environ["AXE_CORE"], "axe.min.js").read_text(encoding="utf-8"))
+    return [
+        f"{width} {scheme} {violation}"
+        for width, scheme in _on_each_screen(page)
+        for violation in page.evaluate(VIOLATIONS)
+    ]

@@ -19,7 +19,7 @@ from tests.support.daemons.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
+    from playwright.sync_api import Browser, ConsoleMessage, Page
 
 LIMIT_MS = 20_000
 """How long the browser waits for what a test expects: the machine may be busy."""
@@ -61,13 +61,20 @@ def _descendants() -> set[int]:
 def tab(chromium: Browser) -> Iterator[Tab]:
     """Opens tabs: ``tab(width=390, dark=True, script=False)``, each with cookies of its own.
 
-    The test fails if a page writes anything on the browser's console, throws, or opens a dialog.
+    The test fails if a page writes anything on the browser's console, throws, or opens a dialog. Chromium
+    reports each error status there; ``status=404`` allows that one.
     """
     said: list[str] = []
     with contextlib.ExitStack() as stack:
 
         def open_tab(
-            width: int = 1280, height: int = 800, *, dark: bool = False, script: bool = True, **options: Any
+            width: int = 1280,
+            height: int = 800,
+            *,
+            dark: bool = False,
+            script: bool = True,
+            status: int = 200,
+            **options: Any,
         ) -> Page:
             context = chromium.new_context(
                 viewport={"width": width, "height": height},
@@ -78,7 +85,12 @@ def tab(chromium: Browser) -> Iterator[Tab]:
             stack.callback(context.close)
             context.set_default_timeout(LIMIT_MS)
             page = context.new_page()
-            page.on("console", lambda message: said.append(f"{page.url}: {message.text}"))
+
+            def record(message: ConsoleMessage) -> None:
+                if f"responded with a status of {status}" not in message.text:
+                    said.append(f"{page.url}: {message.text}")
+
+            page.on("console", record)
             page.on("pageerror", lambda error: said.append(f"{page.url}: {error}"))
             page.on("dialog", lambda dialog: (said.append(f"{page.url}: dialog"), dialog.dismiss()))
             return page
