@@ -136,11 +136,15 @@ def run_page(page: str, client: Any, address: str = SERVER) -> dict[str, Any]:
     names["__name__"] = "app.tasks"
     with connect(client or RecordingClient()):
         for source in blocks(page, "python"):
+            source = source.replace(
+                'from_config("chronos.yaml")', f'from_config("chronos.yaml", timeout={LONG_S})'
+            )
             execute(source.replace(SERVER, address), names)
     return names
 
 
 @pytest.mark.parametrize("page", [name for name in DOCUMENTS if name not in TESTED_ELSEWHERE])
+@pytest.mark.usefixtures("in_project")
 def test_the_examples_of_a_page_run(
     page: str, daemon: Callable[..., Daemon], redis_url: str, namespace: str
 ) -> None:

@@ -12,7 +12,7 @@ import yaml
 from chronosd import Kind, hooks
 from chronosd.task import State
 from tests.support.apps.django_project import manage
-from tests.support.manual.documents import SERVER, blocks, execute
+from tests.support.manual.documents import blocks, execute
 from tests.support.waiting import LONG_S, wait_until
 
 IBAN = "DE02120300000000202051"
@@ -50,10 +50,11 @@ def test_a_paused_kind_waits_while_other_kinds_run(daemon, client, inspector):
     assert client.result(paused, timeout=LONG_S) == "crm:sync"
 
 
-def test_a_full_queue_rejects_tasks_but_one_call_can_overfill_it(client, redis_url, namespace):
-    server = f'"{redis_url}", namespace="{namespace}", timeout={LONG_S}'
+@pytest.mark.usefixtures("in_project")
+def test_a_full_queue_rejects_tasks_but_one_call_can_overfill_it(client):
+    source = recipe("enqueueing", "python", "is full").replace("10_000", "2")
     names = {}
-    execute(recipe("enqueueing", "python", "is full").replace(SERVER, server).replace("10_000", "2"), names)
+    execute(source.replace('"chronos.yaml"', f'"chronos.yaml", timeout={LONG_S}'), names)
     try:
         client.enqueue("job", delay="1h")
         client.enqueue("job")
