@@ -23,10 +23,21 @@ LONGER_THAN_AN_ALARM_S = 8.0
 NO_PERMISSION = "can't run this command|no permissions|ACL failure"
 
 
+def worker_connections(redis):
+    return [one for one in redis.client_list() if one["name"].startswith("chronosd:")]
+
+
+def wait_for_blocking_reads(redis, workers):
+    """A ready worker may still be logging in. That connection has no name yet, and would escape a fault."""
+    wait_until(
+        lambda: sum("b" in one["flags"] for one in worker_connections(redis)) == workers,
+        what="a blocking read of each worker",
+    )
+
+
 def disconnect_workers(redis):
-    for one in redis.client_list():
-        if one["name"].startswith("chronosd:"):
-            redis.client_kill_filter(_id=one["id"])
+    for one in worker_connections(redis):
+        redis.client_kill_filter(_id=one["id"])
 
 
 @contextmanager
@@ -87,6 +98,7 @@ def test_every_view_shows_it_until_the_cause_ends(daemon, fresh_server, namespac
         (one.directory / "password").write_text("right")
         where = address(one.start())
         wait_until(inspector.daemons)
+        wait_for_blocking_reads(redis, workers=2)
         pids = one.worker_pids()
 
         with cause(one, redis) as reason:
