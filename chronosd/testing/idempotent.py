@@ -12,7 +12,7 @@ from chronosd.broker.tasks.steps import is_error_field
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import Outcome, Sleeping
 from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
-from chronosd.values.payload import encode_args
+from chronosd.values.payload import encode_args, stable_part
 
 Attempt = Callable[[Steps, RecordingClient | AsyncRecordingClient], Outcome]
 """Makes one attempt with these steps and this client."""
@@ -137,8 +137,11 @@ def _listed(calls: list[str]) -> str:
 
 
 def _shown(value: Any) -> str:
-    """A value as JSON; of what has none only the type, since it may be made anew for each attempt."""
+    """A value as JSON, without its encrypted fields.
+
+    Of a value that has no JSON it shows only the type, since it may be made anew for each attempt.
+    """
     try:
-        return encode_args(value).decode()
+        return stable_part(value, encode_args(value), encode_args(value)).decode()
     except Exception:
         return f"<{type(value).__name__}>"

@@ -107,6 +107,17 @@ def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
     return go_escapes(orjson.dumps(arranged))
 
 
+def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
+    """The JSON of ``value``, without the values in which two of its canonical encodings differ.
+
+    A serializer that encrypts writes another text each time. Its field is left out as a whole, because
+    it may also contain the time or the name of a key, which differ only between processes.
+    """
+    if raw == again:
+        return raw
+    return go_escapes(orjson.dumps(_common(value, orjson.loads(raw), orjson.loads(again))))
+
+
 class Encoder:
     """Encodes one value, with pydantic for what orjson does not know: models, sets, decimals, paths ..."""
 
@@ -283,12 +294,10 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
     serialiser changed the shape, its output is taken as it is.
     """
     if isinstance(dumped, dict):
-        keys = sorted(dumped) if sort_keys else dumped
-        if isinstance(original, dict):
-            children = {str(key): value for key, value in original.items()}
-        elif has_fields(original):
-            children, keys = _written_fields(original), dumped
-        else:
+        children = _children(original)
+        has_own_order = children is not None and not isinstance(original, dict)
+        keys = sorted(dumped) if sort_keys and not has_own_order else dumped
+        if children is None:
             return {key: dumped[key] for key in keys}
         return {
             key: _arranged(children.get(key), item, sort_keys=sort_keys)
@@ -302,6 +311,25 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
         if isinstance(original, (set, frozenset)):
             return sorted(dumped, key=repr)  # the order of a set differs between processes
     return dumped
+
+
+def _common(original: Any, first: Any, second: Any) -> Any:
+    """The parts in which two JSON forms of *original* agree. It descends no deeper than *original* does."""
+    if first == second or isinstance(original, Iterator):  # the first encoding has used it up
+        return first
+    if isinstance(first, dict) and isinstance(second, dict):
+        children = _children(original) or {}
+        return {key: _common(children[key], first[key], second.get(key)) for key in first if key in children}
+    if all(isinstance(form, list | tuple) for form in (original, first, second)):
+        return list(map(_common, original, first, second))
+    return None
+
+
+def _children(original: Any) -> dict[str, Any] | None:
+    """The entries of a dict or the fields of an object, by the name they are written under."""
+    if isinstance(original, dict):
+        return {str(key): value for key, value in original.items()}
+    return _written_fields(original) if has_fields(original) else None
 
 
 def _written_fields(original: Any) -> dict[str, Any]:

@@ -86,7 +86,10 @@ def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
     if (arguments := declaration.arguments) is not None:
         try:
             values = arguments.parameters.bind((), handler.validate(schedule.payload))
-            hashed = canonical_fields(values, arguments.encode(values))
+            payload = arguments.encode(values)
+            if payload != arguments.encode(values):
+                return {}  # no call is equal to encrypted arguments, and each daemon would have its own lock
+            hashed = canonical_fields(values, payload)
         except (ChronosError, SkipRetry):
             return {}  # the check warns of arguments that do not fit
     if hashed != schedule.payload:

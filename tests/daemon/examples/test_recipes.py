@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import os
+import runpy
 import shlex
 
 import pytest
@@ -11,8 +13,10 @@ import yaml
 
 from chronosd import Kind, hooks
 from chronosd.task import State
+from chronosd.testing import assert_idempotent
+from tests.support.apps.application import own_application  # noqa: F401 - a fixture
 from tests.support.apps.django_project import manage
-from tests.support.manual.documents import blocks, execute
+from tests.support.manual.documents import execute, recipe
 from tests.support.waiting import LONG_S, wait_until
 
 IBAN = "DE02120300000000202051"
@@ -24,11 +28,6 @@ from handlers import Account, verify
 with Client.from_config("chronos.yaml", timeout={LONG_S}) as client:
     print(client.enqueue(verify.bind(Account(iban="{IBAN}")), retention="1h", unique="1h").id)
 """
-
-
-def recipe(page: str, language: str, word: str) -> str:
-    (block,) = (block for block in blocks(page, language) if word in block)
-    return block
 
 
 @pytest.mark.slow
@@ -110,3 +109,60 @@ def test_a_missing_key_archives_a_task_and_the_steps_for_changing_keys_do_not(pr
     assert first_step.stop() == 0
     second_step.start()
     assert client.result(enqueue_account(before), timeout=LONG_S) is True
+
+
+DURABLE = """
+import pathlib
+from chronosd import Chain, current_task
+
+def note(name, account):
+    with pathlib.Path(__file__).with_name("calls").open("a") as calls:
+        print(name, account.iban, file=calls)
+    if name == "refused":
+        raise ValueError("refused")
+    return account
+
+@handler("child")
+def child(account: Account, fee: int = 1) -> Account:
+    return note("child", account)
+
+@handler("parent")
+def parent(account: Account) -> str:
+    task = current_task()
+    task.step("first", note, "first", account)
+    try:
+        task.step("refused", note, "refused", account)
+    except ValueError:
+        pass
+    first = task.run("child", child.bind(account))
+    return first.iban + task.run("chain", Chain().then(child.bind(account))).iban
+"""
+
+
+@pytest.mark.slow
+def test_steps_and_children_with_an_encrypted_argument_run_once_however_often_they_are_replayed(
+    project, client
+):
+    one = project(OLD)
+    one.write_handlers(recipe("security", "python", "Fernet") + DURABLE)
+    one.start()
+    task = client.enqueue("parent", {"account": {"iban": IBAN}}, retention="1h", max_retry=0)
+    assert client.result(task, timeout=LONG_S) == IBAN * 2
+    calls = (one.directory / "calls").read_text().splitlines()
+    assert calls == [f"{name} {IBAN}" for name in ("first", "refused", "child", "child")]
+
+
+@pytest.mark.usefixtures("own_application")
+def test_assert_idempotent_compares_calls_without_their_encrypted_fields(monkeypatch, tmp_path):
+    monkeypatch.setenv("TASK_KEYS", OLD)
+    (file := tmp_path / "encrypted.py").write_text(recipe("security", "python", "Fernet"))
+    names = runpy.run_path(file)
+    account, cents = names["Account"](iban=IBAN), itertools.count()
+
+    def pay(task):
+        task.step("pay", id, account)
+        task.step("verify", lambda: task.client.enqueue(names["verify"].bind(account)).kind)
+
+    assert_idempotent(pay)
+    with pytest.raises(AssertionError, match=r"""called with \(\[{"iban":{}},1\]\) instead"""):
+        assert_idempotent(lambda task: task.step("pay", len, [account, next(cents)]))

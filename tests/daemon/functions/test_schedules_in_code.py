@@ -5,9 +5,11 @@ import re
 
 import httpx
 import pytest
+from cryptography.fernet import Fernet
 
 from chronosd import Inspector
 from chronosd.supervisor.maintenance.scheduler import LATE_S
+from tests.support.manual.documents import recipe
 from tests.support.waiting import LONG_S, wait_until
 
 CONFIG = {"handlers": ["handlers"]}
@@ -141,3 +143,25 @@ def test_daemons_of_two_pools_fire_each_occurrence_once(daemon, redis, namespace
     alone = redis.time()[0]
     wait_until(lambda: max(triggers(default), default=0) > alone)
     assert set(default.ledger.starts().values()) == {1}
+
+
+def test_an_occurrence_with_an_encrypted_argument_fires_once_on_two_daemons_and_across_a_reload(
+    daemon, inspector
+):
+    source = f"""{HANDLERS}{recipe("security", "python", "Fernet")}
+@handler("pay")
+def pay(account: Account):
+    ledger.write("start", current_task().id.replace(" ", "_"))
+
+pay.schedule("rent", every="1s", start="2026-01-01", args=dict(account=Account(iban="DE1")))
+"""
+    keys = {"TASK_KEYS": Fernet.generate_key().decode()}
+    both = [daemon(config=CONFIG, handlers=source, env=keys).start() for _ in range(2)]
+    wait_until(lambda: len(set(triggers(*both))) > 2)
+    (before,) = inspector.schedules()
+    assert both[0].run_command("reload", "--wait").returncode == 0
+    seen = len(triggers(*both))
+    wait_until(lambda: len(set(triggers(*both))) > seen + 1)
+    fired = triggers(*both)
+    assert fired == sorted(set(fired))
+    assert [one.id for one in inspector.schedules()] == [before.id]

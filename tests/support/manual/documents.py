@@ -26,6 +26,12 @@ def blocks(name: str, language: str, section: str | None = None) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
+def recipe(name: str, language: str, word: str) -> str:
+    """The only block of a document that contains ``word``."""
+    (block,) = (block for block in blocks(name, language) if word in block)
+    return block
+
+
 def execute(source: str, names: dict[str, Any]) -> None:
     """Runs an example, which may await. It finds in ``names`` what it needs, and adds what it defines."""
     coroutine = eval(compile(source, "<example>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
@@ -35,6 +41,5 @@ def execute(source: str, names: dict[str, Any]) -> None:
 
 def acl_rules() -> list[str]:
     """What the manual grants chronosd's user in Redis, with the password PASSWORD."""
-    (command,) = (block for block in blocks("redis", "sh") if "ACL SETUSER" in block)
-    words = shlex.split(command.replace("\\\n", ""))
+    words = shlex.split(recipe("redis", "sh", "ACL SETUSER").replace("\\\n", ""))
     return words[words.index("chronosd") + 1 :]

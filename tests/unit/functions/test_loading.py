@@ -6,16 +6,21 @@ import sys
 import textwrap
 
 import pytest
+from cryptography.fernet import Fernet
 
 from chronosd import ConfigError, HandlerImportError
+from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.options import Flow
-from chronosd.broker.tasks.schedule import schedules_of
+from chronosd.broker.tasks.schedule import schedule_id, schedules_of
 from chronosd.config.load import load as load_config
+from chronosd.handlers.kind import declarations
 from chronosd.handlers.loading.check import check_imports
 from chronosd.handlers.loading.load import load
 from chronosd.supervisor.maintenance.dead_workers import policy_of
 from chronosd.testing import RecordingClient
 from chronosd.worker.declared import declared_options
+from tests.support.apps.application import own_application  # noqa: F401 - a fixture
+from tests.support.manual.documents import recipe
 
 DECLARED = """
     @handler(timeout="30s", retry={"base": 1, "cap": 60}, retry_on=KeyError)
@@ -24,6 +29,30 @@ DECLARED = """
     @Kind("k", timeout=7, retry={"base": "1h"}).handler
     def k(task): ...
 """
+ENCRYPTED = """
+    import time
+    from collections.abc import Iterable
+
+    IMPORTED_AT = time.monotonic_ns()
+    seal = PlainSerializer(lambda text: {**encrypt(text), "at": IMPORTED_AT})
+
+    class Transfer(BaseModel):
+        host: str
+        account: Account
+
+    class Stamped(BaseModel):
+        secret: Annotated[str, seal, BeforeValidator(decrypt)]
+
+    class Masked(BaseModel):
+        mask: Annotated[str, PlainSerializer(lambda text: text[::-1])]
+        days: Iterable[int]
+
+    Payee = Account | Transfer | Stamped | Masked
+
+    @handler("pay", unique="1h")
+    def pay(to: Payee | list[Payee] | dict[str, Payee], cents: int = 0): ...
+"""
+QUEUE = Namespace("chronos").queue("default")
 
 
 @pytest.fixture
@@ -174,6 +203,61 @@ def test_schedules_and_calls_share_a_unique_lock(project):
     schedules, client = schedules_of(config, load(config).report), RecordingClient()
     client.enqueue(sys.modules["orders"].f.bind())
     assert [one.digest for one in schedules] == [client.enqueued[0].unique_key[-64:]] * 2
+
+
+@pytest.fixture
+def load_encrypted(project, own_application, monkeypatch):  # noqa: F811 - a fixture
+    """Imports the manual's recipe for encryption anew, as another daemon would; returns its schedules."""
+    monkeypatch.setenv("TASK_KEYS", Fernet.generate_key().decode())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # two versions may have the same size and time
+
+    def load_encrypted(args, name="rent", more=""):
+        source = recipe("security", "python", "Fernet") + textwrap.dedent(ENCRYPTED)
+        config = project(f"{source}pay.schedule({name!r}, every=2, args={args})", more=more)
+        sys.modules.pop("orders", None)
+        declarations.clear()
+        return schedules_of(config, declared_options(config, load(config).report))
+
+    return load_encrypted
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        "dict(to=Account(iban='DE1'))",
+        "dict(to=[Account(iban='DE1'), Account(iban='DE2')])",
+        "dict(to={'main': Account(iban='DE1')})",
+        "dict(to=Transfer(host='a', account=Account(iban='DE1')))",
+        "dict(to=Stamped(secret='DE1'))",
+    ],
+)
+def test_a_schedule_with_an_encrypted_field_has_the_same_id_and_lock_in_every_import(load_encrypted, args):
+    (first,), (second,) = load_encrypted(args), load_encrypted(args)
+    assert first.payload != second.payload
+    assert (first.id, first.lock(QUEUE)) == (second.id, second.lock(QUEUE))
+    assert first.lock(QUEUE)
+    assert "DE1" not in json.dumps(first.to_json())
+
+
+def test_its_name_and_its_other_fields_tell_such_schedules_apart_but_not_the_secret(load_encrypted):
+    def id_of(name="rent", host="a", iban="DE1", cents=1):
+        args = f"dict(to=[Transfer(host={host!r}, account=Account(iban={iban!r}))], cents={cents})"
+        return load_encrypted(args, name)[0].id
+
+    assert len({id_of(), id_of(name="tax"), id_of(host="b"), id_of(cents=2)}) == 4
+    assert id_of(iban="DE2") == id_of()  # or the id would be a hash with which to guess it
+
+
+def test_a_schedule_in_the_file_has_one_lock_although_its_function_encrypts(load_encrypted):
+    more = "schedules: {x: {kind: pay, every: 1h, args: {to: {iban: DE1}}}}"
+    first, second = (load_encrypted("dict(to=[])", more=more)[0] for _ in range(2))
+    assert (first.name, first.lock(QUEUE)) == ("x", second.lock(QUEUE))
+
+
+def test_a_schedule_whose_serializer_always_writes_the_same_has_the_id_of_its_payload(load_encrypted):
+    (schedule,) = load_encrypted("dict(to=Masked(mask='DE1', days=[1]), cents=1)")
+    payload = b'{"cents":1,"to":{"mask":"1ED","days":[1]}}'
+    assert schedule.id == schedule_id("pay", "@every 2s", "default", payload)
 
 
 def test_schedules_have_key_priority_and_expiry_of_their_own_or_of_their_kind(project):
