@@ -25,7 +25,7 @@ from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.broker.tasks.recover import Takeover, recover
-from chronosd.broker.tasks.schedule import Schedule, lease_schedules
+from chronosd.broker.tasks.schedule import Schedule, lease_schedules, release_schedules
 from chronosd.cli.main import main
 from chronosd.config import cron
 from chronosd.inspector.doctor.examine import examine
@@ -545,6 +545,31 @@ def test_a_schedule_that_a_mark_holds_up_is_named(bench: Bench, mark: str) -> No
     (found,) = [one for one in told if last in one.line]
     assert found.is_error
     assert found.code == ("wrong-type" if mark == "list" else "schedule-mark")
+
+
+def test_running_daemons_whose_schedules_differ_only_in_their_arguments_are_named(bench: Bench) -> None:
+    def run_on(host: str, name: str, since: int, spec: str = "@every 10s") -> Schedule:
+        one = Schedule(name, "report", "q", cron.parse(spec), b'{"since":%d}' % since, "skip")
+        bench.run(lease_schedules(bench.namespace, host, [(one, None)], by=f"{host}:c.yaml", refresh=True))
+        bench.redis.persist(bench.namespace.schedule(one.id, "q").lease)  # as its daemon would renew it
+        return one
+
+    def told() -> list[Finding]:
+        found = examine(bench.runner, bench.namespace, Expected()).findings
+        return [one for one in found if one.code == "schedule-differs"]
+
+    run_on("a", "nightly", 1)
+    run_on("b", "nightly", 1)
+    run_on("b", "on purpose", 2)
+    run_on("c", "nightly", 3, "@every 20s")
+    assert told() == []
+    differing = run_on("d", "nightly", 4)
+    (found,) = told()
+    assert not found.is_error
+    assert "nightly enqueues 2 tasks" in found.problem
+    assert "(b:c.yaml, d:c.yaml)" in found.problem
+    bench.run(release_schedules(bench.namespace, "d", "q", [differing.id], forget=False))
+    assert told() == []
 
 
 def test_a_refused_login_is_a_finding(fresh_server, capsys):
