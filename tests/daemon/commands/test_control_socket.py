@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from chronosd import Client
@@ -335,6 +336,19 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
     assert "in sync\n" in alone
     assert "in count\n" not in alone
     assert "chronosd/worker" not in alone, "only the handler's own frames"
+
+
+def test_a_stop_that_waits_outlasts_the_web_process_and_the_embedded_server(daemon: MakeDaemon) -> None:
+    one = daemon(config={"redis": "embedded://"}, http={"listen": "127.0.0.1:0"}).start()
+    servers = [child for child in psutil.Process(one.pid).children() if child.name().endswith("-server")]
+    children = [*one.children("worker"), *one.children("web"), *servers]
+    assert len(children) == 3
+    with connect(one) as line:
+        line.settimeout(LONG_S)
+        line.sendall(b'{"command": "stop", "wait": true}\n')
+        assert line.recv(1) == b""
+    assert [child for child in children if child.is_running()] == []
+    assert one.wait() == 0
 
 
 def test_stop_drains_and_waits_if_told_to(one: Daemon) -> None:
