@@ -36,7 +36,7 @@ from chronosd.contrib.outbox import Outbox
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient
 from tests.support.apps.application import own_application  # noqa: F401 - a fixture
-from tests.support.waiting import LONG_S, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 PAYMENT = {"amount": 5, "account": "acme"}
 TENANT = uuid.uuid4()
@@ -227,6 +227,13 @@ def test_a_call_before_any_publication_gets_one_warning(applying, caplog):
     assert warnings_in(caplog) == [
         "kind 'pay' gets no declared options, because no worker has published any yet"
     ]
+
+
+def test_a_client_that_has_found_no_publication_soon_looks_again(applying, request, monkeypatch):
+    monkeypatch.setattr(catalog, "FRESH_S", 3600)
+    assert applying.enqueue("pay", PAYMENT).queue == "default"
+    request.getfixturevalue("published")
+    wait_until(lambda: applying.enqueue("pay", PAYMENT).queue == "ledger", timeout_s=PROMPT_S)
 
 
 def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, applying, redis, ns):
