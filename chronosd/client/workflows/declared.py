@@ -24,6 +24,8 @@ def with_declarations(catalog: Catalog, workflow: W, expected: type[W]) -> W:
             f"expected a {expected.__name__}, got {type(workflow).__name__};"
             " use enqueue_chain for a Chain, and enqueue_group for a Group"
         )
+    if isinstance(workflow, Group):
+        workflow.check()  # first, because rebuilding too many members takes seconds
     named = [(task.message.kind, task.given) for task in tasks_of(workflow) if task.given is not None]
     if catalog.applies and named:
         rebuilt: W = _rebuilt(catalog, workflow)

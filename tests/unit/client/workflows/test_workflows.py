@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from chronosd import Chain, Group, InvalidTask, Kind, PayloadTooLarge, SkipRetry, Task
+from chronosd import Chain, Group, InvalidTask, Kind, PayloadTooLarge, SkipRetry, Task, handler
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.finish import Archived
@@ -24,6 +24,7 @@ from chronosd.handlers.earlier_results import Earlier
 from chronosd.task import State
 from chronosd.testing import AsyncRecordingClient, RecordingClient, Succeeded, make_task, run
 from chronosd.worker.decide import decide
+from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
 
 NAMESPACE = Namespace("ns")
 DRAFTER = Drafter("ns", "1MiB")
@@ -143,6 +144,16 @@ def test_a_group_of_more_than_the_most_members_is_refused() -> None:
     assert len(group_plan(group).members) == MAX_MEMBERS
     with pytest.raises(InvalidTask, match="at most 10000 members"):
         group_plan(group.add("m"))
+
+
+def test_the_members_are_counted_before_their_declarations_are_applied() -> None:
+    @handler("counted")
+    def counted(number: int) -> None: ...
+
+    group = Group().add("counted", {"number": "which its declaration rejects"})
+    group.members *= MAX_MEMBERS + 1
+    with pytest.raises(InvalidTask, match="at most 10000 members"):
+        RecordingClient(declarations=True).enqueue_group(group)
 
 
 def test_arguments_longer_than_the_clients_limit_are_refused_wherever_they_are() -> None:
