@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterable
 from datetime import datetime, timedelta
+from functools import lru_cache
 
 from chronosd.config.cron import Cron, clock_changes
 
@@ -20,11 +22,11 @@ def daylight_warning(rule: Cron, now: float) -> str | None:
     unsafe_hours: set[int] = set()
     today = int(now) // 86_400 * 86_400  # so that all schedules of a zone share one search
     for before, after in clock_changes(rule.zone, today, today + _AHEAD_S):
-        minutes = list(_minutes(*sorted((before, after))))
+        minutes = _minutes(*sorted((before, after)))
         unsafe_hours.update(minute.hour for minute in minutes)
-        if times := [minute for minute in minutes if minute.hour in fixed and rule.matches(minute)]:
-            verb, effect = ("skips", "no task is") if before < after else ("repeats", "two tasks are")
-            effects.setdefault(verb, f"{verb} {times[0]:%H:%M on %Y-%m-%d} ({effect} enqueued for it)")
+        verb, effect = ("skips", "no task is") if before < after else ("repeats", "two tasks are")
+        if verb not in effects and (time := _first_match(rule, fixed, minutes)):
+            effects[verb] = f"{verb} {time:%H:%M on %Y-%m-%d} ({effect} enqueued for it)"
     if not effects:
         return None
     hours = " and ".join(map(str, sorted(unsafe_hours)))
@@ -43,7 +45,14 @@ def _fixed_hours(rule: Cron) -> set[int]:
     return {hour for hour in hours if not hours & {(hour - 1) % 24, (hour + 1) % 24}}
 
 
-def _minutes(begin: datetime, end: datetime) -> Iterator[datetime]:
-    while begin < end:
-        yield begin
-        begin += timedelta(minutes=1)
+def _first_match(rule: Cron, hours: set[int], minutes: Iterable[datetime]) -> datetime | None:
+    """Compares hour and minute itself, because `Cron.matches` is slow."""
+    own = rule.expression.split()[0].split(",")
+    likely = (time for time in minutes if time.hour in hours and (own == ["*"] or str(time.minute) in own))
+    return next(filter(rule.matches, likely), None)
+
+
+@lru_cache
+def _minutes(begin: datetime, end: datetime) -> tuple[datetime, ...]:
+    step = timedelta(minutes=1)
+    return tuple(begin + number * step for number in range(math.ceil((end - begin) / step)))

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from chronosd.config.cron import parse, upcoming
+from chronosd.config.cron import Cron, parse, upcoming
 from chronosd.config.daylight import daylight_warning
 
 NOW = datetime(2025, 1, 1, tzinfo=UTC).timestamp()
@@ -47,3 +47,12 @@ def test_a_fixed_time_within_a_change_is_named(fields, zone, said):
 )
 def test_other_times_and_intervals_get_no_warning(fields, zone):
     assert daylight_warning(parse(fields, zone), NOW) is None
+
+
+@pytest.mark.parametrize(("fields", "most"), [("30 2 * * *", 2), ("30 2 1 1 *", 25), ("* 2 * * *", 2)])
+def test_the_expression_is_evaluated_only_for_the_times_that_may_match(monkeypatch, fields, most):
+    """An evaluation is slow, and twelve years have 1,440 minutes of changes."""
+    asked, matches = [], Cron.matches
+    monkeypatch.setattr(Cron, "matches", lambda rule, time: asked.append(time) or matches(rule, time))
+    daylight_warning(parse(fields, "Europe/Berlin"), NOW)
+    assert 0 < len(asked) <= most
