@@ -320,7 +320,7 @@ class Census:
         unknown = [
             replace(finding, queue=queue)
             for queue, kinds in self._unknown.items()
-            for finding in unknown_kinds(kinds, self._kinds or ())
+            for finding in unknown_kinds(queue, kinds, self._kinds or ())
         ]
         known = "\n".join(finding.problem for finding in self._found)
         deleted = [finding for entry, finding in self._deleted_entries.items() if f" {entry} " not in known]

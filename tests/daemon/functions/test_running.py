@@ -109,7 +109,9 @@ def test_an_unknown_argument_waits_for_newer_code_for_a_day(daemon, client, redi
             client.result(overdue, timeout=LONG_S)
         wait_until(lambda: client.status(waiting).state is State.RETRY)
         assert redis.hexists(f"{namespace}:{{default}}:t:{waiting.id}", "unknown_since")
-        assert "did not recognize the kind or an argument" in one.run_command("doctor").stdout
+        told = " ".join(one.run_command("doctor").stdout.split())
+        assert "did not recognize the kind or an argument" in told
+        assert "chronosd task ls default retry" in told
         one.stop()
         inspector.run_task(waiting.id)
     one.write_handlers(HANDLERS.replace("days: int = 1", "days: int = 1, dry_run=False"))
