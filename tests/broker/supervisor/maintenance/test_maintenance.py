@@ -363,6 +363,7 @@ def make_recoverer(
     clock: Clock,
     *,
     grace: GracePeriod | None = None,
+    availability: Availability | None = None,
     own_entries: Callable[[], dict[str, dict[str, str]]] = dict,
 ) -> Recoverer:
     """One that takes over tasks that are idle for 30 s."""
@@ -370,11 +371,28 @@ def make_recoverer(
         Rounds([queue], interval_s=15.0),
         Takeover("r", min_idle_s=30.0, policy=POLICY),
         grace=grace or GracePeriod(30.0),
-        availability=Availability(),
+        availability=availability or Availability(),
         own_entries=own_entries,
         totals=Totals(),
         clock=clock,
     )
+
+
+def test_an_expired_lease_is_recovered_only_after_the_grace_period_of_its_queue(
+    runner: SyncRunner, redis: redis_py.Redis, queue: QueueKeys, client: Client, clock: Clock
+) -> None:
+    client.enqueue("k", {})
+    redis.xclaim(queue.stream, GROUP, "away", 0, deliver(redis, queue, "away"), idle=60_000, justid=True)
+    availability = Availability(clock=clock)
+    availability.watch([queue], 20.0)
+    once(runner, availability)
+    recoverer = make_recoverer(queue, clock, availability=availability)
+
+    assert once(runner, recoverer).next_in_s == 10
+    assert len(redis.xpending_range(queue.stream, GROUP, "-", "+", 10, "away")) == 1
+    clock.now += 10
+    once(runner, recoverer)
+    assert redis.xpending_range(queue.stream, GROUP, "-", "+", 10, "away") == []
 
 
 def test_another_hosts_dead_are_recovered_behind_many_live_entries(
