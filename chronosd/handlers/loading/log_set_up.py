@@ -5,12 +5,17 @@ Such a set-up may mask secrets. Hiding the handler instead would double the line
 
 from __future__ import annotations
 
+import ast
+import linecache
 import logging
+import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from chronosd import log
+
+_REMOVAL = re.compile(r"\.handlers\.clear\(\)$|\.handlers(\[:\])? = \[\]$|\.removeHandler\(.*\)$")
 
 
 class HandlerTests:
@@ -46,7 +51,9 @@ class HandlerTests:
             f"{file}:{line}: in a worker, hasHandlers() finds the handler of the daemon's log, so a set-up"
             f" that depends on this test is skipped, including any mask for secrets; {_remedy(logger)}"
             for file, line, logger in self._calls
-            if is_application_file(file) and not _has_replaced_our_log(logger)
+            if is_application_file(file)
+            and not _has_replaced_our_log(logger)
+            and not _only_removes(file, line)
         )
         return tuple(dict.fromkeys(found))
 
@@ -60,6 +67,15 @@ def _has_replaced_our_log(logger: logging.Logger) -> bool:
     """As code does that tests for handlers in order to remove them."""
     handlers = set(log.handlers_of(logger.name))
     return bool(handlers) and handlers.isdisjoint(log.own_handlers())
+
+
+def _only_removes(file: str, line: int) -> bool:
+    """Whether the line is ``if logger.hasHandlers():``, and only a removal of handlers depends on it."""
+    with suppress(SyntaxError, ValueError):  # the file has changed since its import
+        for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
+            if isinstance(node, ast.If) and isinstance(node.test, ast.Call) and node.test.lineno == line:
+                return not node.orelse and all(_REMOVAL.search(ast.unparse(part)) for part in node.body)
+    return False
 
 
 def _remedy(logger: logging.Logger) -> str:

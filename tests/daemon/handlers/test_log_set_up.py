@@ -89,6 +89,11 @@ def test_the_token_is_masked_in_the_log_and_in_redis(project, client, inspector,
     [
         pytest.param(GUARDED.format("logger"), "`propagate` to False", id="named"),
         slow(GUARDED.format("root"), "force=True", id="root"),
+        slow(
+            "if logger.hasHandlers(): logger.handlers.clear()\nelse: logger.addHandler(masking)",
+            "",
+            id="else",
+        ),
         slow("logging.LoggerAdapter(root).hasHandlers() or root.addHandler(masking)", "force", id="adapter"),
     ],
 )
@@ -98,6 +103,19 @@ def test_check_and_the_start_name_a_test_that_finds_only_our_handler(project, te
     assert f"handlers.py:{len(LOGGING.splitlines()) + 1}: " in record["warning"]
     assert remedy in record["warning"]
     assert warnings_of_check(one) == [record["warning"]]
+
+
+@pytest.mark.parametrize(
+    "removal",
+    [
+        "logger.handlers.clear()",
+        slow("logger.handlers = []", id="assignment"),
+        slow("for old in logger.handlers[:]:\n        logger.removeHandler(old)", id="loop"),
+    ],
+)
+def test_a_test_that_only_guards_the_removal_of_handlers_gets_no_warning(project, removal):
+    one = project(f"{LOGGING}if logger.hasHandlers():\n    {removal}\nlogger.addHandler(masking)")
+    assert warnings_of_check(one) == []
 
 
 @pytest.mark.slow
