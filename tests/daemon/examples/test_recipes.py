@@ -166,3 +166,27 @@ def test_assert_idempotent_compares_calls_without_their_encrypted_fields(monkeyp
     assert_idempotent(pay)
     with pytest.raises(AssertionError, match=r"""called with \(\[{"iban":{}},1\]\) instead"""):
         assert_idempotent(lambda task: task.step("pay", len, [account, next(cents)]))
+
+
+NOT_TWICE = """
+import pathlib, time
+from chronosd import Interrupted, SkipRetry, handler
+
+@handler("send", max_retry=0)
+def send():
+    try:
+        pathlib.Path(__file__).with_name("started").touch()
+        time.sleep(3600)
+    except Interrupted:
+        raise SkipRetry("interrupted") from None
+"""
+
+
+@pytest.mark.slow
+def test_a_handler_in_the_main_thread_can_refuse_to_run_again_after_a_stop(daemon, client):
+    keys = {"handlers": ["handlers"], "pools": {"solo": {"queues": ["default"], "concurrency": 1}}}
+    one = daemon(handlers=NOT_TWICE, config=keys, shutdown_timeout="1s").start()
+    task = client.enqueue("send", {})
+    wait_until((one.directory / "started").exists)
+    assert one.stop() == 0
+    assert client.status(task).state is State.ARCHIVED
