@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import Context
 
@@ -11,7 +12,9 @@ from django.core.cache import CacheHandler
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.redis import RedisCache
 
+from chronosd.contrib.django import connections
 from chronosd.ipc.board import Board
+from chronosd.testing import make_task
 from chronosd.worker.execution.django_locals import owns_backends
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.isolation import context_factory
@@ -50,6 +53,31 @@ def test_concurrent_attempts_share_only_thread_safe_caches(monkeypatch, backend,
     caches = CacheHandler({"default": {"BACKEND": backend, "OPTIONS": options}})
     assert is_shared(caches) is is_safe
     assert is_shared(caches, is_concurrent=False)
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+@pytest.mark.parametrize("backend", ["django.core.cache.backends.redis.RedisCache", "diskcache.DjangoCache"])
+def test_attempts_in_other_threads_get_the_thread_safe_cache_of_the_imports(tmp_path, backend, is_concurrent):
+    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": str(tmp_path)}})
+    imports = Context()
+    (created,) = imports.run(caches.all)
+    new_context = imports.run(context_factory, is_concurrent=is_concurrent)
+    with closing(created), ThreadPoolExecutor(1) as thread:
+        assert thread.submit(new_context().run, caches.all).result() == [created]
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_a_task_closes_the_caches_that_no_other_task_gets(monkeypatch, is_concurrent):
+    backends = {"own": f"{__name__}.UnknownCache", "shared": f"{__name__}.MeasuredCache"}
+    caches, closed = CacheHandler({alias: {"BACKEND": name} for alias, name in backends.items()}), []
+    monkeypatch.setattr(BaseCache, "close", lambda cache: closed.append(type(cache)))
+    monkeypatch.setattr(connections, "caches", caches)
+    monkeypatch.setitem(vars(connections.connections), "settings", {})  # a project without databases
+    imports = Context()
+    imports.run(caches.all)
+    attempt = imports.run(context_factory, is_concurrent=is_concurrent)()
+    attempt.run(connections.close_connections, make_task(None), lambda _: caches.all())
+    assert closed == [UnknownCache] * is_concurrent
 
 
 def test_concurrent_attempts_do_not_share_a_pool_that_celery_closes_after_each_task():
