@@ -24,7 +24,7 @@ def add_server(document: Document, app: Celery, env: Mapping[str, str]) -> None:
     url = _complete_url(app)
     variable = _variable_with(url, env) if url else _URL
     default = url if _is_loopback_without_secrets(url) else None
-    document.keys["redis"] = Reference(variable, default, example="redis://127.0.0.1")
+    document.keys["redis"] = Reference(variable, default, example=url or "redis://unknown.invalid")
     if not url:
         document.steps.append(
             f"Set ${_URL} to the URL of a Redis or Valkey server, {_PROCESSES}. It must include any password,"

@@ -17,8 +17,8 @@ class Reference:
 
     name: str
     default: str | None
-    example: str
-    """A valid value, with which the file can be validated while the variable is not set."""
+    example: str = field(repr=False)
+    """Its likely value, or any valid one: the file is checked with it while the variable is not set."""
 
 
 @dataclass(slots=True)
@@ -32,6 +32,8 @@ class Document:
     """What must be done before the first start."""
     notes: dict[str, str] = field(default_factory=dict)
     """What was not carried over as it is, each with what to do."""
+    warnings: list[str] = field(default_factory=list)
+    """Settings of a Django project that would harm its tasks."""
 
     def text(self) -> str:
         """The YAML. PyYAML cannot write comments."""
