@@ -21,4 +21,10 @@ def completion(ctx: click.Context, shell: str) -> None:
     """
     found = get_completion_class(shell)
     assert found is not None, "click knows all three"
-    click.echo(found(ctx.find_root().command, {}, "chronosd", COMPLETE).source())
+    completer = found(ctx.find_root().command, {}, "chronosd", COMPLETE)
+    try:
+        script = completer.source()
+    except RuntimeError as error:  # click 8.1.3 raises what later versions print: this host's bash is too old
+        click.echo(error, err=True)
+        script = completer.source_template % completer.source_vars()
+    click.echo(script)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from chronosd.cli.toolkit.group import Group
 from chronosd.cli.toolkit.options import config_option, pool_option, read_config
 from chronosd.cli.toolkit.output import note, print_table
 from chronosd.config import paths, users
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 
 @click.group(
+    cls=Group,
     invoke_without_command=True,
     subcommand_metavar="[COMMAND] [ARGS]...",  # older versions of click do not show that it may be left out
     short_help="Log in to the console in a browser.",

@@ -8,12 +8,13 @@ from typing import Any
 
 import click
 
+from chronosd.cli.toolkit.group import Group
 from chronosd.cli.toolkit.output import relative
 from chronosd.client.outbox.table import DDL
 from chronosd.config.durations import span
 
 
-@click.group(short_help="Print the SQL for the transactional outbox.")
+@click.group(cls=Group, short_help="Print the SQL for the transactional outbox.")
 def outbox() -> None:
     """Sets up the outbox, for enqueueing within database transactions. See `chronosd help transactions`."""
 

@@ -2,6 +2,7 @@
 
 ::
 
+    group                the class of every group of commands
     options, arguments   the options and arguments that several commands share
     output               tables, fields, JSON and progress
     wrap                 breaks sentences into lines, and keeps shell commands whole

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from chronosd.cli.toolkit.group import Group
 from chronosd.config.command_line import command
 
 
@@ -29,21 +30,21 @@ def state_hint(name: str) -> str:
     return "; a failed task is in the state 'archived', or 'retry' if it will run again"
 
 
-class StateChoice(click.Choice[str]):
+class StateChoice(click.Choice):  # type: ignore[type-arg]  # not generic before click 8.2
     """A choice of task states whose error has the `state_hint`."""
 
-    def get_invalid_choice_message(self, value: Any, ctx: click.Context | None) -> str:
-        return super().get_invalid_choice_message(value, ctx).rstrip(".") + state_hint(value)
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter as error:
+            self.fail(error.message.rstrip(".") + state_hint(value), param, ctx)
 
 
-class TaskCommands(click.Group):
+class TaskCommands(Group):
     """The group ``task``, which names the counterparts of ``retry``."""
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] == "retry" and not ctx.resilient_parsing:  # shell completion must not fail
+    def describe_unknown(self, ctx: click.Context, name: str) -> str:
+        if name == "retry":
             # No command to paste: -c and --redis are not parsed yet, so it could address another server.
-            hint = "use 'run' to run one task again, or 'run-all' for many"
-            raise click.UsageError(f"no such command 'retry'; {hint}", ctx)
-        return super().resolve_command(ctx, args)
+            return "no such command 'retry'; use 'run' to run one task again, or 'run-all' for many"
+        return super().describe_unknown(ctx, name)

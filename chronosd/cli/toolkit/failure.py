@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import click
 
+from chronosd.cli.toolkit.group import NoCommand
 from chronosd.cli.toolkit.output import shown_lines
 from chronosd.config import command_line
 from chronosd.config.passwords import mask
@@ -52,11 +53,11 @@ def guarded(command: Callable[[], int | None]) -> int:
         return OK
     except (KeyboardInterrupt, click.Abort):
         return INTERRUPTED
-    except click.exceptions.NoArgsIsHelpError as exc:  # a group without a command: its help
+    except NoCommand as exc:
         return say([exc.format_message()], USAGE)
     except click.UsageError as exc:
         name = exc.ctx.command_path if exc.ctx else "chronosd"
-        return say([f"{name}: {_sentence(exc.format_message())}; see `{name} --help`"], USAGE)
+        return say([f"{name}: {_describe_usage(exc)}; see `{name} --help`"], USAGE)
     except click.ClickException as exc:
         return say([f"chronosd: {exc.format_message()}"], RUNTIME)
     except click.exceptions.Exit as exc:
@@ -99,8 +100,11 @@ def explain(exc: ChronosError) -> str:
     return f"{text.rstrip('.')}; {hint.format(doctor=command_line.command('doctor'))}" if hint else text
 
 
-def _sentence(text: str) -> str:
-    text = " ".join(text.split()).rstrip(".")
+def _describe_usage(exc: click.UsageError) -> str:
+    if isinstance(exc, click.NoSuchOption):  # its wording depends on the version of click
+        similar = " or ".join(map(repr, exc.possibilities or ()))
+        return f"no such option {exc.option_name!r}" + (f" (did you mean {similar}?)" if similar else "")
+    text = " ".join(exc.format_message().split()).rstrip(".")
     text = text.replace("a valid integer range", "a whole number").replace("a valid float range", "a number")
     first = text.partition(" ")[0]
     return text if first.isupper() else text[:1].lower() + text[1:]

@@ -11,9 +11,11 @@ import click
 import pytest
 
 from chronosd.cli.commands import COMMANDS, SECTIONS
+from chronosd.cli.commands import chronosd as chronosd_group
 from chronosd.cli.control import only_task, reload_line
 from chronosd.cli.main import main
 from chronosd.cli.toolkit.failure import explain
+from chronosd.cli.toolkit.group import Group
 from chronosd.errors import BrokerRefused, BrokerUnavailable
 
 NOBODY = "redis://127.0.0.1:1/0"
@@ -66,7 +68,17 @@ def test_the_help_of_a_command_has_an_example_that_calls_it(
     assert f"      chronosd {' '.join(words)}".replace("      ", "  ") in done.stdout
 
 
-@pytest.mark.parametrize(("words", "named"), [([], "enqueue"), (["queue"], "ls"), (["task"], "show")])
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ([], "enqueue"),
+        (["queue"], "ls"),
+        (["task"], "show"),
+        (["schedule"], "ls"),
+        (["workflow"], "show"),
+        (["outbox"], "ddl"),
+    ],
+)
 def test_a_group_without_a_command_lists_its_commands(
     words: list[str], named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -91,6 +103,44 @@ def test_a_mistyped_command_is_one_line_with_the_nearest_one(capsys: pytest.Capt
     assert (
         error_line(capsys) == "chronosd: no command 'enque' (did you mean 'enqueue'?); see `chronosd --help`"
     )
+
+
+def test_every_group_has_the_class_that_evens_out_the_versions_of_click() -> None:
+    commands = [chronosd_group.get_command(click.Context(chronosd_group), name) for name in COMMANDS]
+    groups = [command for command in commands if isinstance(command, click.Group)]
+    assert groups
+    assert [group.name for group in groups if not isinstance(group, Group)] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["queue", "pase"], "no such command 'pase' (did you mean 'pause'?)"),
+        (["task", "shw"], "no such command 'shw' (did you mean 'show'?)"),
+        (["queue", "xyz"], "no such command 'xyz'"),
+        (["queue", "--", "-x"], "no such command '-x'"),
+        (["status", "--jso"], "no such option '--jso' (did you mean '--json'?)"),
+        (["status", "-Z"], "no such option '-Z'"),
+    ],
+)
+def test_an_unknown_word_has_the_same_error_with_every_version_of_click(
+    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(words) == 2
+    assert error_line(capsys) == f"chronosd {words[0]}: {said}; see `chronosd {words[0]} --help`"
+
+
+@pytest.mark.integration
+def test_the_completion_script_is_printed_with_a_warning_where_bash_is_too_old(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bash").write_text("#!/bin/sh\necho 3.2.57\n")
+    (tmp_path / "bash").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert main(["completion", "bash"]) == 0
+    out, err = capsys.readouterr()
+    assert "_CHRONOSD_COMPLETE=bash_complete" in out
+    assert "older than 4.4" in err
 
 
 @pytest.mark.parametrize(

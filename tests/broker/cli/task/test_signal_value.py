@@ -13,6 +13,7 @@ from click.testing import CliRunner
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Wait
+from chronosd.cli.main import main
 from chronosd.cli.task.actions import signal
 from chronosd.errors import InvalidTask
 from tests.support.interfaces.terminal import Terminal
@@ -151,10 +152,10 @@ def test_the_advice_for_an_answer_is_a_boolean(bench_url, value, advice):
 @pytest.mark.parametrize(
     ("name", "note"), [("reject", ""), ("aprove", "the task is waiting for another signal: approve, reject")]
 )
-def test_a_note_names_the_awaited_signals_if_none_has_the_name(flow, bench_url, namespace, name, note):
+def test_a_note_names_the_awaited_signals_if_none_has_the_name(
+    flow, bench_url, namespace, name, note, capsys
+):
     parent = Gatherer(flow)
     parent.sleep_in(parent.children(1) | {"approve": Wait(until=time.time() + 3600), "reject": Wait()})
-    done = CliRunner().invoke(
-        signal, [parent.id, name, "true", "--redis", bench_url, "--namespace", namespace]
-    )
-    assert (done.exit_code, done.stderr.strip().removeprefix("chronosd: ")) == (0, note)
+    code = main(["task", "signal", parent.id, name, "true", "--redis", bench_url, "--namespace", namespace])
+    assert (code, capsys.readouterr().err.strip().removeprefix("chronosd: ")) == (0, note)
