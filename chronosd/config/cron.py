@@ -196,7 +196,7 @@ class Cron:
         offset = _offset(zone, at)
         since = at
         while True:
-            wall = next(CronSim(self.expression, _EPOCH + timedelta(seconds=at + offset)))
+            wall = _next_match(self.expression, _EPOCH + timedelta(seconds=at + offset))
             found = int((wall - _EPOCH).total_seconds()) - offset
             # Correct if the offset of the zone does not change before; else search again from the change.
             change = None if zone is None else _change(zone, since, found, offset)
@@ -207,7 +207,7 @@ class Cron:
 
     def matches(self, local: datetime) -> bool:
         """Whether the fields match a minute on a local clock, which has no time zone."""
-        return next(CronSim(self.expression, local - timedelta(seconds=1))) == local
+        return _next_match(self.expression, local - timedelta(seconds=1)) == local
 
     def first_after(self, last: int, instant: int) -> int:
         """The first time after both."""
@@ -244,7 +244,7 @@ def parse(spec: str, timezone: str | None = None) -> Rule:
     fields = _for_go(words)
     expression = _expression(_DESCRIPTORS.get(fields, fields))
     try:
-        next(CronSim(expression, _EPOCH))
+        _next_match(expression, _EPOCH)
     except (CronSimError, StopIteration):
         raise ValueError(f"{EXPECTED}; no month has that day") from None
     return Cron(fields, timezone or "", expression, None if timezone == "UTC" else zone)
@@ -336,6 +336,18 @@ def _every_from(interval: Every, start: datetime, timezone: str | None) -> Every
         if start.fold and interval.seconds % _DAY_S:  # as a local time it would mean an hour earlier
             start, zone = start.astimezone(UTC), find_zone("UTC")
     return EveryFrom(interval, start.replace(tzinfo=None, fold=0), zone.key if zone else "", zone)
+
+
+def _next_match(expression: str, after: datetime) -> datetime:
+    """The next matching time on a local clock. Raises CronSimError or StopIteration if there is none."""
+    try:
+        return next(CronSim(expression, after))
+    except CronSimError:
+        # Before 2.8, cronsim rejects 30 February also where the day of week can match instead.
+        minutes, hours, _, months, weekdays = expression.split()
+        if weekdays == "*":
+            raise
+        return next(CronSim(f"{minutes} {hours} * {months} {weekdays}", after))
 
 
 def _for_go(words: list[str]) -> str:

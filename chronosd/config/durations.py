@@ -113,7 +113,7 @@ def _sum_of_terms(text: str) -> float:
         terms += number + unit
     try:
         return float(durationpy.from_str(terms).total_seconds())
-    except ValueError:  # beyond timedelta's range
+    except (ValueError, OverflowError):  # beyond timedelta's range
         raise AmountError(DURATION_EXPECTED, text) from None
 
 
@@ -152,10 +152,21 @@ def format_duration(seconds: float) -> str:
         return str(seconds)
     sign, left = ("-", -seconds) if seconds < 0 else ("", float(seconds))
     days, left = divmod(left, _DAY_S)
-    rest = durationpy.to_str(timedelta(seconds=left))
-    if rest == "0":
+    rest = _format_time(timedelta(seconds=left) // timedelta(microseconds=1))
+    if not rest:
         return f"{sign}{days:.0f}d" if days else "0s"
     return f"{sign}{days:.0f}d{rest}" if days else sign + rest
+
+
+def _format_time(total_us: int) -> str:
+    # not durationpy's to_str, which before 0.12 keeps only six digits of the seconds
+    whole_s, fraction_us = divmod(total_us, 1_000_000)
+    if whole_s:
+        seconds = f"{whole_s % 60}.{fraction_us:06}".rstrip("0").rstrip(".")
+        terms = {"h": str(whole_s // 3600), "m": str(whole_s // 60 % 60), "s": seconds}
+    else:
+        terms = {"ms": str(fraction_us // 1000), "us": str(fraction_us % 1000)}
+    return "".join(number + unit for unit, number in terms.items() if number != "0")
 
 
 def span(seconds: float) -> str:

@@ -75,6 +75,10 @@ def test_months_and_years_are_refused_because_their_length_varies() -> None:
         (-90, "-1m30s"),
         (8640, "2h24m"),
         (0.0001, "100us"),
+        (0.0015, "1ms500us"),
+        (12.345678, "12.345678s"),
+        (60.000001, "1m0.000001s"),
+        (3610, "1h10s"),
         (float("inf"), "inf"),
     ],
 )
@@ -85,7 +89,7 @@ def test_a_duration_is_shown_as_one_would_write_it(seconds: float, text: str) ->
 @given(st.integers(min_value=-(10**10), max_value=10**10))
 def test_what_is_shown_reads_back_as_the_same_duration(milliseconds: int) -> None:
     seconds = milliseconds / 1000
-    assert parse_duration(format_duration(seconds)) == pytest.approx(seconds, abs=1e-4)
+    assert parse_duration(format_duration(seconds)) == pytest.approx(seconds, abs=1e-6)
 
 
 @pytest.mark.parametrize(
