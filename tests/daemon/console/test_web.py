@@ -154,12 +154,17 @@ def test_the_web_process_minds_its_supervisor_alone_and_goes_with_it(daemon: Mak
     wait_gone(others)
 
 
+def tcp_states(process: psutil.Process) -> list[str]:
+    connections = getattr(process, "net_connections", None) or process.connections  # its name before psutil 6
+    return [connection.status for connection in connections("tcp")]
+
+
 def connected(process: psutil.Process) -> int:
-    return [c.status for c in process.net_connections("tcp")].count(psutil.CONN_ESTABLISHED)
+    return tcp_states(process).count(psutil.CONN_ESTABLISHED)
 
 
 def listening(process: psutil.Process) -> int:
-    return sum(connection.status == psutil.CONN_LISTEN for connection in process.net_connections())
+    return tcp_states(process).count(psutil.CONN_LISTEN)
 
 
 def test_a_port_that_is_taken_ends_the_start_with_one_line(daemon: MakeDaemon) -> None:

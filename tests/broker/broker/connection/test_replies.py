@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import threading
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -316,6 +318,17 @@ def test_nobody_at_the_address_is_no_answer_and_nothing_is_in_doubt(tmp_path: Pa
         )
         assert reason.startswith(f"no answer from Redis at {place}: ")
         assert reason.count(place.removeprefix("unix:")) == 1, "the address is said once"
+
+
+def test_a_failed_connection_to_a_unix_socket_closes_its_descriptor(tmp_path: Path) -> None:
+    """The garbage collector would close it only when the error is dropped, and with a warning."""
+    runner = SyncRunner(f"unix://{tmp_path}/nobody.sock", timeout_s=LONG_S)
+    with warnings.catch_warnings(record=True, action="always", category=ResourceWarning) as given:
+        with pytest.raises(BrokerUnavailable):
+            runner.run(redis_command("PING"))
+        runner.close()
+        gc.collect()
+    assert [str(warning.message) for warning in given] == []
 
 
 def test_a_probe_finds_a_numeric_address_or_says_in_one_line_why_not(redis_url: str, proxy: Any) -> None:

@@ -7,7 +7,6 @@ import contextlib
 from contextvars import Context
 
 import pytest
-import uvloop
 
 from chronosd import current_task
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
@@ -15,6 +14,7 @@ from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.handlers.durable import order
 from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
+from tests.support.loops import run_on_uvloop
 from tests.support.rigs.attempts import Attempts
 
 LATE = "ends in another order"
@@ -311,7 +311,7 @@ def test_steps_that_are_gathered_directly_need_no_gap_between_them(monkeypatch):
     assert Attempts(handler).one() == Succeeded(b"[0,1,2]")
 
 
-@pytest.mark.parametrize("run_loop", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("run_loop", [asyncio.run, run_on_uvloop])
 def test_the_event_loops_of_a_sync_handler_keep_their_order(run_loop):
     first, second, seen = Shop("cba"), Shop("zy"), []
 
