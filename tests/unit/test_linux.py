@@ -98,4 +98,4 @@ def test_time_zones_are_known_without_a_database_of_the_system(tmp_path):
     program = "from chronosd.config.timezones import find_zone; print(find_zone('europe/berlin'))"
     assert run(tmp_path, program, PYTHONTZPATH="").stdout == "Europe/Berlin\n"
     project = (CHECKOUT / "pyproject.toml").read_text()
-    assert '"tzdata>=' in project.partition("[project.optional-dependencies]")[0]
+    assert '"tzdata"' in project.partition("[project.optional-dependencies]")[0]

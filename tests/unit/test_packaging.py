@@ -7,8 +7,10 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from itertools import chain
 
 import pytest
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 from chronosd.cli.files import FILES
@@ -24,6 +26,41 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 def test_pip_sees_a_newer_version_than_the_release(release):
     (version,) = recorded(release, "version")
     assert Version(PYPROJECT["project"]["version"]) > Version(version)
+
+
+def requirements(*extras):
+    """What the package requires with these extras."""
+    project = PYPROJECT["project"]
+    lines = chain(project["dependencies"], *(project["optional-dependencies"][extra] for extra in extras))
+    return [Requirement(line) for line in lines]
+
+
+@pytest.mark.parametrize(
+    "pin",
+    [
+        "click==8.1.3",
+        "click==8.1.7",
+        "pydantic==2.10.0",
+        "redis==5.0.1",
+        "structlog==24.4.0",
+        "tzdata==2020.1",
+        "cronsim==2.6",
+        "durationpy==0.9",
+        "hiredis==2.2.3",
+        "psutil==5.9.5",
+        "starlette==0.27.0",
+        "uvicorn==0.23.2",
+    ],
+)
+def test_the_requirements_admit_what_applications_pin(pin):
+    name, version = pin.split("==")
+    (requirement,) = (found for found in requirements("web") if found.name == name)
+    assert version in requirement.specifier
+
+
+def test_the_extra_test_has_the_bounds_of_the_extras_that_it_repeats():
+    """The gate turns all lower bounds into pins, which must not contradict each other."""
+    assert set(requirements("embedded", "web")) <= set(requirements("test"))
 
 
 @pytest.fixture
