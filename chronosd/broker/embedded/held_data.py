@@ -35,6 +35,7 @@ class HeldData:
     """The last complete set of a server's files that was seen."""
 
     def __init__(self) -> None:
+        self._folder_fd: int | None = None
         self._manifest: BinaryIO | None = None
         self._files: dict[str, BinaryIO] = {}
         self._lines: list[str] = []
@@ -44,8 +45,8 @@ class HeldData:
         return self._manifest is not None
 
     def is_in(self, folder: Path) -> bool:
-        """Whether the folder has these very files."""
-        if self._manifest is None:
+        """Whether this very folder has these very files. A copy made of hard links would miss a rewrite."""
+        if self._manifest is None or self._folder_fd is None or not is_at(self._folder_fd, folder):
             return False
         files = {MANIFEST: self._manifest, **self._files}
         return all(is_at(file.fileno(), folder / name) for name, file in files.items())
@@ -81,6 +82,8 @@ class HeldData:
             pid: the running server, which must be writing to them.
         """
         with suppress(OSError, ChronosError), ExitStack() as undo:
+            folder_fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+            undo.callback(os.close, folder_fd)
             manifest = undo.enter_context(open(folder / MANIFEST, "rb", buffering=0))
             listed = list(_LISTED.finditer(manifest.readall().decode(errors="replace")))
             files: dict[str, BinaryIO] = {}
@@ -92,6 +95,7 @@ class HeldData:
             if files and (pid is None or any(_is_last(files, opened) for opened in _open_increments(pid))):
                 undo.pop_all()
                 self.close()
+                self._folder_fd = folder_fd
                 self._manifest, self._files, self._lines = manifest, files, [line[0] for line in listed]
 
     def catch_up(self, pid: int) -> None:
@@ -126,7 +130,9 @@ class HeldData:
     def close(self) -> None:
         for file in filter(None, (self._manifest, *self._files.values())):
             file.close()
-        self._manifest, self._files, self._lines = None, {}, []
+        if self._folder_fd is not None:
+            os.close(self._folder_fd)
+        self._folder_fd, self._manifest, self._files, self._lines = None, None, {}, []
 
 
 def listed_files(folder: Path, manifest: str = MANIFEST) -> list[str]:

@@ -1,4 +1,7 @@
-"""A deployment deletes, moves, copies or swaps the project of a running daemon, and each task runs once."""
+"""A deployment deletes, moves, copies or swaps the project of a running daemon, and each task runs once.
+
+Only a start on a copy that was made from under the server cannot keep that promise, and warns.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,19 @@ import pytest
 
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.linked_data import NOTE
+from chronosd.broker.embedded.url import SOCKET, socket_url
 from tests.support.processes import paused, wait_gone
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
 DEPLOYMENTS = {
     "deleted": "rm -r app/.chronosd",
     "moved": "mv app old",
     "copied": "cp -a app/.chronosd new/; mv app old; mv new app",
+    "linked": "rm -r new; cp -al app new; mv app old; mv new app",
     "swapped": "mv app old; mv new app",
+    # what `mv app old` does if `old` is on another file system
+    "moved far": "cp -a app old; rm -r app; mv new app",
 }
 NEXT_STARTS = {
     # the commands before the start, and its directory
@@ -25,7 +33,15 @@ NEXT_STARTS = {
     "rollback": ("rm -rf app; mv old app", "app"),
     "state copied": ("mkdir -p app; cp old/chronos.yaml app/; cp -a old/.chronosd app/", "app"),
 }
-IMPOSSIBLE = {("moved", "in app"), *(("deleted", start) for start in NEXT_STARTS if start != "in app")}
+IMPOSSIBLE = {
+    ("moved", "in app"),
+    ("linked", "state copied"),  # cp refuses to copy a file onto its link
+    ("moved far", "state copied"),  # it would overwrite the current data
+    *(("deleted", start) for start in NEXT_STARTS if start != "in app"),
+}
+OUTDATED = [("moved far", "in old"), ("moved far", "rollback")]
+"""These start on a copy that nothing connects with the running server."""
+COPY_WARNING = "the embedded data may be outdated: it was copied before its server had shut down"
 IN_GATE = ("swapped", "kill", "rollback")
 CELLS = [
     pytest.param(deployment, end, start, marks=pytest.mark.slow(in_gate=(deployment, end, start) == IN_GATE))
@@ -70,6 +86,12 @@ def run_queue(one, queue):
         wait_until(lambda: (stats := inspector.queue_stats(queue)).pending + stats.active == 0, what=queue)
 
 
+def rewrite_append_only_file(one):
+    with connect(socket_url(one.directory / ".chronosd" / SOCKET)) as redis:
+        redis.bgrewriteaof()
+        wait_until(lambda: not redis.info("persistence")["aof_rewrite_in_progress"], what="the rewrite")
+
+
 @pytest.mark.parametrize(("deployment", "end", "start"), CELLS)
 def test_each_task_of_an_embedded_server_runs_once(daemon_in_app, shell, tmp_path, deployment, end, start):
     one = daemon_in_app(redis_url="embedded://", queues=["early", "late"])
@@ -78,6 +100,8 @@ def test_each_task_of_an_embedded_server_runs_once(daemon_in_app, shell, tmp_pat
     ids = enqueue(one, "early", 10)
     with paused(one.pid):
         shell(DEPLOYMENTS[deployment])
+        if deployment == "linked":  # until then, the links show every write
+            rewrite_append_only_file(one)
 
     if deployment == "moved":
         wait_until(lambda: one.log_records("cannot restore deleted runtime files"))
@@ -102,10 +126,13 @@ def test_each_task_of_an_embedded_server_runs_once(daemon_in_app, shell, tmp_pat
     enter(one, tmp_path / directory).start()
     for queue in ("early", "late"):
         run_queue(one, queue)
+    assert len(one.log_records(COPY_WARNING)) == ((deployment, start) in OUTDATED)
+    if (deployment, start) in OUTDATED:
+        return
     assert one.ledger.starts() == dict.fromkeys(ids, 1)
     assert not one.log_records("the deleted data of the embedded server is lost")
     set_aside = one.log_records("the embedded server's directory had two sets of data; one is set aside")
-    assert len(set_aside) == (deployment == "copied")
+    assert len(set_aside) == (deployment in ("copied", "linked"))
     assert all("do not run this set" in record["remedy"] for record in set_aside)
     uses_links = deployment != "moved" and start in ("in old", "rollback")
     assert len(one.log_records("using embedded data that was moved while a daemon ran")) == uses_links

@@ -193,6 +193,22 @@ def test_older_files_that_are_copied_over_the_data_are_set_aside(own, line, stat
     assert (count_of(own), count_in(aside)) == (2, 1)
 
 
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_a_copy_of_hard_links_in_its_place_is_not_taken_for_the_data(
+    own, line, state, tmp_path, is_rewritten
+):
+    subprocess.run(["sh", "-ec", "cp -al state new; mv state old; mv new state"], cwd=tmp_path, check=True)
+    if is_rewritten:
+        rewrite(line)
+    line.incr("count")
+    assert own.has_lost_files()
+    own.restore(LONG_S)
+    assert count_on(own, after_rewrite=True) == 3
+    assert (own.has_lost_files(), own.found_copy) == (False, False)
+    own.stop()
+    assert count_in(tmp_path / "old") == 3
+
+
 def test_a_foreign_base_file_is_not_taken_for_the_servers_own(own, line, state):
     rewrite(line)
     assert not own.has_lost_files()
