@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -17,6 +18,36 @@ from chronosd.errors import BrokerError
 T = TypeVar("T")
 
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
+
+_TICKS = 20
+"""More iterations of an event loop than it takes to connect, log in and get a reply."""
+
+
+@asynccontextmanager
+async def _timeout_in_ticks(patience_s: float, until: float) -> AsyncIterator[None]:
+    """Like ``asyncio.timeout(patience_s)``, but a pause of the event loop counts only as one short tick.
+
+    Otherwise a task that blocks the thread would make a healthy node seem stalled. The pauses may take half
+    of the time up to the loop's instant ``until``; the other nodes of the call need the rest.
+    """
+    loop = asyncio.get_running_loop()
+    last_tick_at = (loop.time() + until) / 2 + patience_s
+    timer: asyncio.TimerHandle
+
+    def tick(left: int) -> None:
+        nonlocal timer
+        if not left:
+            limit.reschedule(loop.time())
+        else:
+            is_last = loop.time() >= last_tick_at
+            timer = loop.call_later(patience_s / _TICKS, tick, 0 if is_last else left - 1)
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(patience_s / _TICKS, tick, _TICKS - 1)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 class AsyncClusterRunner(AsyncRunner):
@@ -113,11 +144,13 @@ class AsyncClusterRunner(AsyncRunner):
     async def _send_to(
         self, runner: AsyncRunner, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> _Call:
-        if not runner.is_connected:
-            await self._hold_login(until)
-        soon = asyncio.get_running_loop().time() + self._nodes.patience_s
         try:
-            connection = await runner.connected(min(until, soon))
+            if runner.is_connected:
+                connection = await runner.connected(until)
+            else:
+                await self._hold_login(until)
+                async with _timeout_in_ticks(self._nodes.patience_s, until):
+                    connection = await runner.connected(until, self._nodes.patience_s)
         except OSError as error:
             raise no_answer(error, runner.target) from error
         self._connection = connection  # whose client_id is asked for
@@ -131,7 +164,9 @@ class AsyncClusterRunner(AsyncRunner):
         try:
             while not asked.done() and not is_blocking(commands):
                 await asyncio.wait((asked,), timeout=self._nodes.patience_s)
-                if not asked.done() and not await self._keeps_waiting(node, commands, until, waits):
+                if asked.done() or await self._keeps_waiting(node, commands, until, waits):
+                    continue
+                if not asked.done():
                     connection.time_out(asked)
             return await connection.results(commands, asked, until)
         except OSError as error:
@@ -145,15 +180,26 @@ class AsyncClusterRunner(AsyncRunner):
         self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
         """Whether a node answers soon over another connection, or a patient call waits all the same."""
-        other = self._alike(self._runner(node).target)
         try:
-            await self._hold_login(until)
-            await other.run(redis_command("PING"), timeout_s=self._nodes.patience_s)
+            await self._ping(node, until)
             return True
         except BrokerError as error:
             if not waits:
                 return False
             decision = self._nodes.keeps_waiting(node, commands, error)
             return await self._drive_nodes(decision, monotonic() + self._nodes.patience_s)
+
+    async def _ping(self, node: str, until: float) -> None:
+        """Raises BrokerError unless a node answers soon over a new connection."""
+        other, patience_s = self._alike(self._runner(node).target), self._nodes.patience_s
+        await self._hold_login(until)
+        loop = asyncio.get_running_loop()
+        until = max(until, loop.time() + patience_s)
+        try:
+            async with _timeout_in_ticks(patience_s, until):
+                await other.connected(until, patience_s)
+                await other.run(redis_command("PING"), timeout_s=until - loop.time())
+        except OSError as error:
+            raise no_answer(error, other.target) from error
         finally:
             await other.aclose()

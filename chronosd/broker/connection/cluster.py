@@ -8,6 +8,8 @@ A node that does not answer PING in time has stalled. The daemon then fails its 
 nodes. A client is patient instead: it waits until its deadline, as it would for a single server. A request
 that it has sent stays open meanwhile, because the node will execute it when it continues, and a second copy
 would get a wrong answer, such as "no such task" for a cancellation.
+
+The runners measure that time so that a task which blocks their thread does not use it up.
 """
 
 from __future__ import annotations
@@ -269,7 +271,8 @@ class Nodes:
 
     def _learn(self, slots: SlotMap, took_s: float) -> None:
         if not self.slots.owners:
-            self.patience_s = SILENT_S + took_s  # which was several round trips
+            # It took several round trips, and perhaps pauses of this process, which must not count for ever.
+            self.patience_s = SILENT_S + min(took_s, FIRST_S)
         self.slots, self._is_stale = slots, False
         # those of the URL later: they may have left the cluster
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
-from chronosd.broker.commands import Command, Confirm, redis_command
+from chronosd.broker.commands import Command, Confirm
 from chronosd.broker.connection.cluster import Answers, Asked, Nodes, Routing, slot_of
 from chronosd.broker.connection.sync_connection import SyncConnection
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -134,4 +134,4 @@ class SyncClusterRunner(SyncRunner):
         """Raises BrokerError if a node does not answer soon."""
         credentials = self.target.credentials
         credentials.hold(credentials.get(until - time.monotonic()))
-        runner.run(redis_command("PING"), timeout_s=min(self._nodes.patience_s, until - time.monotonic()))
+        runner.ping(self._nodes.patience_s, until)

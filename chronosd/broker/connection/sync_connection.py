@@ -23,6 +23,8 @@ from chronosd.broker.connection.tls import is_name_mismatch
 from chronosd.config.paths import socket_address
 from chronosd.errors import BrokerRefused
 
+MAX_WAIT_S = 86_400.0
+
 _READ_BYTES = 65536
 _SLACK_S = 0.001
 
@@ -31,13 +33,15 @@ class Deadline:
     """The monotonic instant ``at`` which the current call has to be over."""
 
     at = float("inf")
+    max_wait_s = MAX_WAIT_S
+    """The limit for each of the call's waits: for the connection, the login, or a reply."""
 
     def left_s(self) -> float:
-        """Seconds until then, at most a day. Raises TimeoutError if it has passed."""
+        """Seconds that the next wait may take. Raises TimeoutError if the deadline has passed."""
         left = self.at - time.monotonic()
         if left <= 0:
             raise TimeoutError("timed out")
-        return left if left < 86_400.0 else 86_400.0
+        return left if left < self.max_wait_s else self.max_wait_s
 
 
 class SyncConnection:

@@ -10,10 +10,12 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from chronosd import State
+from chronosd import Client, State
 from tests.support.apps.celery_deployment import GREEN, OnChronosd
 from tests.support.paths import CHECKOUT
-from tests.support.waiting import wait_until
+from tests.support.processes import paused
+from tests.support.servers.cluster import Cluster
+from tests.support.waiting import LONG_S, wait_until
 
 PATCH = "import gevent.monkey; gevent.monkey.patch_all()\n"
 PROGRAM = """
@@ -196,6 +198,50 @@ def test_tasks_that_are_requeued_before_they_reach_the_board_run_once(deploy, cl
     wait_until(lambda: len(shop.ledger.starts()) == len(sent))
     assert shop.stop() == 0
     assert set(shop.ledger.starts().values()) == {1}
+
+
+REPEATING = """
+@app.task
+def query_repeatedly():
+    note("blocks")
+    while not os.path.exists("over"):
+        block(0.6)
+        time.sleep(0.001)
+
+@app.task(bind=True)
+def brief(self):
+    ledger.write("start", self.request.id)
+"""
+
+
+@pytest.mark.slow
+def test_repeated_blocking_calls_make_no_node_of_a_cluster_seem_silent_unless_it_is(
+    deploy, tmp_path, redis_url
+):
+    with Cluster(tmp_path, extra_args=("--cluster-require-full-coverage", "no")) as cluster:
+        queues = [cluster.queue_on(node) for node in cluster.primaries]
+        keys = {"redis_url": cluster.url, "backend_url": redis_url, "queues": queues, "handlers": ["shop"]}
+        shop = deploy(BLOCKING + REPEATING, settings={"task_ignore_result": True}, **keys).start()
+        shop.script(f"query_repeatedly.apply_async(queue={queues[0]!r})")
+        wait_until(lambda: shop.notes("blocks", "-"))
+        earlier = len(shop.log_text())
+        shop.script(f"[brief.apply_async(queue=queue) for queue in {queues * 2}]")
+
+        def blames():
+            lines = shop.log_text()[earlier:].splitlines()
+            return [line for line in lines if "no answer from Redis" in line and "chronosd.worker" in line]
+
+        wait_until(lambda: len(shop.ledger.starts()) == 6 or blames())
+        assert blames() == []
+
+        with (
+            Client(cluster.url, namespace=shop.namespace, timeout=LONG_S) as client,
+            paused(cluster.primaries[2].server.pid),
+        ):
+            wait_until(lambda: queues[2] in shop.ask("status")["unavailable_queues"])
+            sent = [client.enqueue("shop.short", {}, queue=queue).id for queue in queues[:2]]
+            wait_until(lambda: all(task_id in shop.ledger.starts() for task_id in sent))
+        shop.close()
 
 
 PAUSING = """

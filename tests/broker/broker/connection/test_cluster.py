@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import count
 from typing import Any
 
@@ -201,6 +204,67 @@ def test_a_node_that_takes_long_is_waited_for(run: Run, cluster: Cluster, namesp
     wait_until(
         lambda: run([redis_command("BLPOP", f"{key}:list", 1)]) == [None], what="the reply after a second"
     )
+
+
+def ask_beside_a_blocking_callback(url: str, warm_key: str, key: str) -> str:
+    async def main() -> str:
+        loop, runner = asyncio.get_running_loop(), async_runner(url, timeout_s=LONG_S, is_patient=False)
+        while await runner.run_many([redis_command("GET", warm_key)]) != [None]:  # reads the slots
+            continue  # a busy machine has made the node look silent
+
+        def block() -> None:
+            nonlocal following
+            time.sleep(0.15)
+            following = loop.call_soon(block)
+
+        following = loop.call_soon(block)
+        try:
+            return str((await runner.run_many([redis_command("GET", key)]))[0])
+        finally:
+            following.cancel()
+            await runner.aclose()
+
+    return asyncio.run(main())
+
+
+GREEN_PROGRAM = f"""
+from gevent import monkey; monkey.patch_all()
+import gevent, sys
+from chronosd.broker.commands import redis_command
+from chronosd.broker.connection.runners import sync_runner
+
+def block():
+    while True:
+        monkey.get_original("time", "sleep")(0.6)
+        gevent.sleep(0.001)
+
+url, warm_key, key = sys.argv[1:]
+runner = sync_runner(url, timeout_s={LONG_S})
+while runner.run_many([redis_command("GET", warm_key)]) != [None]:  # reads the slots
+    gevent.sleep(0.01)
+gevent.spawn(block)
+print(runner.run_many([redis_command("GET", key)])[0], end="")
+"""
+
+
+def ask_beside_a_blocking_greenlet(*arguments: str) -> str:
+    return subprocess.check_output(
+        [sys.executable, "-c", GREEN_PROGRAM, *arguments], text=True, timeout=LONG_S
+    )
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("ask", [ask_beside_a_blocking_callback, ask_beside_a_blocking_greenlet])
+def test_pauses_of_the_caller_neither_make_a_node_seem_silent_nor_hide_one_that_is(
+    cluster: Cluster, namespace: str, ask: Callable[..., str], is_silent: bool
+) -> None:
+    warm_key, _, key = keys(cluster, namespace)
+    node = cluster.primary_of(key)
+    with paused(node.server.pid) if is_silent else nullcontext():
+        began_at = time.monotonic()
+        answer = ask(cluster.url, warm_key, key)
+    assert time.monotonic() - began_at < LONG_S / 3, "it has not waited for the call's timeout"
+    assert answer.endswith(f"{node.port}: timed out" if is_silent else "None")
 
 
 def test_no_node_at_all_is_an_error_of_the_call(namespace: str) -> None:
