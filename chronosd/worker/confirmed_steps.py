@@ -84,14 +84,16 @@ async def _confirm(
     try:
         replies = await confirmations.redis.run_many(commands, confirm=confirm)
     except BrokerError as error:
-        confirmations.retry(batch)
-        return error
+        replies = [error] * len(batch)
     failure = None
     for storing, reply in zip(batch, replies, strict=True):
         if isinstance(reply, BrokerError):
             confirmations.retry([storing])
+            worker.holdups.step_failed(storing.steps.run, reply)
             failure = reply
-        elif reply.lost or reply.missing or storing.steps.run.dropped:
+            continue
+        worker.holdups.worked(storing.steps.run)
+        if reply.lost or reply.missing or storing.steps.run.dropped:
             stop_lost(worker, storing)
         else:
             storing.steps.may_replay = True

@@ -9,7 +9,7 @@ report: it becomes a `Stop` or, after a lost lease, ``ended`` or ``repeated``, w
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from time import monotonic, time, time_ns
 from typing import Any, NamedTuple
@@ -129,23 +129,36 @@ def hand_over(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str
 
 
 def start(
-    mark: Command[str], revocation_key: str, timeout_s: float, confirm: Confirm | None
+    mark: Command[str],
+    revocation_key: str,
+    timeout_s: float,
+    confirm: Confirm | None,
+    on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
-    """Sends `mark_started`, and reads the revocation in the same round trip. Raises BrokerError."""
+    """Sends `mark_started`, and reads the revocation in the same round trip. Raises BrokerError.
+
+    ``on_failure`` is called with the reason before the mark is sent again.
+    """
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
-    reply, is_revoked = checked((yield from insist(commands, monotonic() + timeout_s, confirm=confirm)))
+    replies = yield from insist(commands, monotonic() + timeout_s, confirm=confirm, on_failure=on_failure)
+    reply, is_revoked = checked(replies)
     return _start_of(reply, is_revoked)
 
 
 def start_on_cluster(
-    mark: Command[str], revocation_key: str, timeout_s: float, confirm: Confirm | None
+    mark: Command[str],
+    revocation_key: str,
+    timeout_s: float,
+    confirm: Confirm | None,
+    on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
     """Like `start`, but waits only for the node of the task, and not for that of the revocation."""
     until = monotonic() + timeout_s
     read = Command(("EXISTS", revocation_key), bool, need=Need.OPTIONAL)
     reply, is_revoked = yield Attempt([mark, read], timeout_s, confirm=confirm)
     if isinstance(reply, BrokerError) or isinstance(is_revoked, BrokerError):
-        (reply,) = checked((yield from insist([mark], until, confirm=confirm, first=[reply])))
+        replies = yield from insist([mark], until, confirm=confirm, on_failure=on_failure, first=[reply])
+        (reply,) = checked(replies)
         try:  # again, because the read must follow the mark, and a connection may only have been closed
             (is_revoked,) = yield Attempt([read], timeout_s)
         except BrokerError as error:

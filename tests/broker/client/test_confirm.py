@@ -158,3 +158,19 @@ def test_doctor_reports_a_server_that_cannot_confirm(redis_url, namespace):
         for confirm, count in ((None, 0), (Confirm(replicas=1, disk=True), 2)):
             findings = inspector.examine(expected=Expected(confirm=confirm)).findings
             assert [finding.code for finding in findings].count("cannot-confirm") == count
+
+
+def test_doctor_reports_a_replica_that_is_connected_but_hangs(tmp_path, namespace):
+    with (
+        replicated(tmp_path) as (primary, replica),
+        Inspector(primary.url, namespace=namespace, timeout=LONG_S) as inspector,
+    ):
+
+        def problems():
+            findings = inspector.examine(expected=Expected(confirm=Confirm(replicas=1))).findings
+            return [finding.problem for finding in findings if finding.code == "cannot-confirm"]
+
+        with paused(replica.pid):
+            wait_until(lambda: inspector.server_info().silent_replicas)  # cheaper than the examination
+            assert "0 of 1 replicas respond" in problems()[0]
+        wait_until(lambda: not problems())

@@ -1,0 +1,64 @@
+"""Notices that a worker starts no task although its cycles work, because its runs wait for their own writes.
+
+An adapter's run waits for its start mark and, with ``redis.confirm``, a step waits for its confirmation. Both
+keep their slots meanwhile. The supervisor then treats the worker as one that cannot fetch.
+
+Like `Failures`, it counts errors and never silence: a reply may be late because the worker is busy.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Set
+
+from chronosd.errors import BrokerError
+from chronosd.ipc.messages import FETCH_WORKS, FetchReport
+from chronosd.worker.execution.run import Run
+from chronosd.worker.failures import with_failure
+
+
+class Holdups:
+    """The failed writes of runs since the last successful one. Any thread may call it.
+
+    The series outlasts its runs, which a short time limit may end before the supervisor would react.
+
+    Args:
+        has_one_server: all queues are on the same server, so a start that fails in one fails in all.
+    """
+
+    def __init__(self, *, has_one_server: bool) -> None:
+        self._has_one_server = has_one_server
+        self._lock = threading.Lock()
+        self._waiting: set[Run] = set()
+        self._series = FETCH_WORKS
+        self._error = ""
+        self._stops_all_starts = False
+
+    def start_failed(self, run: Run, error: BrokerError) -> None:
+        """Records that a run waits because its start mark was not written or not confirmed."""
+        self._note(run, f"tasks cannot start: {error}", stops_all_starts=self._has_one_server)
+
+    def step_failed(self, run: Run, error: BrokerError) -> None:
+        """Records that a run waits because its step was not confirmed. Other tasks use the free slots."""
+        self._note(run, f"waiting steps hold all task slots: {error}", stops_all_starts=False)
+
+    def _note(self, run: Run, error: str, *, stops_all_starts: bool) -> None:
+        with self._lock:
+            self._waiting.add(run)
+            self._error, self._stops_all_starts = error, stops_all_starts
+            self._series = with_failure(self._series, error)
+
+    def worked(self, run: Run) -> None:
+        """Records that the write of a run has succeeded."""
+        with self._lock:
+            self._waiting.discard(run)
+            self._series = FETCH_WORKS
+
+    def report(self, running: Set[Run], *, has_room: bool) -> FetchReport:
+        """For the supervisor. ``has_room``: whether the worker could start a task beside the running ones."""
+        with self._lock:
+            self._waiting = {run for run in self._waiting if run in running}
+            if self._waiting:  # one wait for a replica may last longer than a report holds
+                self._series = with_failure(self._series, self._error)
+            hold_all_slots = not has_room and 0 < len(self._waiting) == len(running)
+            return self._series if self._stops_all_starts or hold_all_slots else FETCH_WORKS
