@@ -106,6 +106,9 @@ class Deployment(CeleryProject):
 
     def write_program(self, program: str) -> None:
         (self.directory / "shop.py").write_text(_PRELUDE + textwrap.dedent(program))
+        # Python takes a program of the same size, written within the same second, for the cached one
+        for cached in self.directory.glob("__pycache__/shop.*"):
+            cached.unlink(missing_ok=True)
 
     def differs(self, difference: str, *, celery: Any, chronosd: Any) -> Any:
         """The value to expect on this side."""
