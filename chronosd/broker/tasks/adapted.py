@@ -142,7 +142,7 @@ def start(
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
     replies = yield from insist(commands, monotonic() + timeout_s, confirm=confirm, on_failure=on_failure)
     reply, is_revoked = checked(replies)
-    return _start_of(reply, is_revoked)
+    return start_of(reply, is_revoked)
 
 
 def start_on_cluster(
@@ -164,11 +164,12 @@ def start_on_cluster(
         except BrokerError as error:
             is_revoked = error
     if isinstance(is_revoked, BrokerError):
-        return _start_of(reply, False)._replace(revocation_error=is_revoked)
-    return _start_of(reply, is_revoked)
+        return start_of(reply, False)._replace(revocation_error=is_revoked)
+    return start_of(reply, is_revoked)
 
 
-def _start_of(reply: str, is_revoked: bool) -> Start:
+def start_of(reply: str, is_revoked: bool) -> Start:
+    """Interprets the reply of `mark_started`."""
     word, _, detail = reply.partition(" ")
     return Start(_MARKS.get(word) or Stop(word), detail, is_revoked)
 

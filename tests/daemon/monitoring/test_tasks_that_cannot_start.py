@@ -97,6 +97,28 @@ def test_celery_tasks_whose_start_is_not_confirmed(tmp_path, namespace, pool, ca
         assert_that_it_recovers(shop, where, ids)
 
 
+@pytest.mark.parametrize("event", ["restart", pytest.param("time limit", marks=pytest.mark.slow)])
+def test_a_task_that_gives_up_an_unconfirmed_start_runs_later(tmp_path, namespace, event):
+    """Its start mark is on the primary, where it would tell the next attempt to report a lost worker."""
+    with (
+        replicated(tmp_path) as (primary, replica),
+        OnChronosd(tmp_path / "shop", PROGRAM, redis_url=primary.url, namespace=namespace) as shop,
+    ):
+        time_limit = 5 if event == "time limit" else None
+        ids = shop.script(f"found = [count.apply_async(time_limit={time_limit}).id]")
+        shop.write_config({"workers": 1, "shutdown_timeout": "10m"} | confirming(primary))
+        with hanging_replica(primary, replica):
+            shop.start()
+            if event == "restart":
+                wait_until(lambda: shop.log_records("task waits for redis before it starts"))
+                assert shop.stop() == 0
+                shop.start()
+            else:
+                wait_until(lambda: shop.log_records("task failed, will retry"))
+        assert shop.script(f"found = outcome(app.AsyncResult({ids[0]!r}))") == ["SUCCESS", None]
+        assert shop.ledger.ends() == dict.fromkeys(ids, 1)
+
+
 @pytest.mark.slow
 def test_unconfirmed_steps_that_hold_all_slots(daemon, tmp_path, namespace):
     with (
