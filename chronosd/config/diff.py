@@ -12,6 +12,7 @@ from typing import Any, get_args
 
 from pydantic import BaseModel
 
+from chronosd.config.durations import format_duration
 from chronosd.config.fields import Amount
 from chronosd.config.passwords import mask
 from chronosd.config.schema import (
@@ -120,6 +121,9 @@ def _section(prefix: str, name: str, old: Any, new: Any, info: Any = None) -> It
             if before != after:
                 yield from _section(f"{path}.", field.alias or attribute, before, after, field)
         return
+    if path == "alerts.wait":
+        yield Change(path, _waits(old), _waits(new))
+        return
     if name == "per_kind":
         yield from _named(path, old, new)
         return
@@ -133,6 +137,12 @@ def _marks(info: Any) -> list[Any]:
     """The annotations of a key's type, also of ``X | None``."""
     parts = (getattr(part, "__metadata__", ()) for part in get_args(info.annotation))
     return [*info.metadata, *(mark for part in parts for mark in part)]
+
+
+def _waits(value: float | Mapping[str, float]) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{queue}: {_waits(wait_s)}" for queue, wait_s in value.items()) + "}"
+    return format_duration(value) if value else "false"
 
 
 def _limits(section: BaseModel, prefix: str = "") -> list[str]:

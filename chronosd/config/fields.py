@@ -18,6 +18,7 @@ from pydantic import (
     GetCoreSchemaHandler,
     GetJsonSchemaHandler,
     PlainSerializer,
+    SecretStr,
     Strict,
     WithJsonSchema,
     WrapValidator,
@@ -114,9 +115,13 @@ class Amount:
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
     ) -> dict[str, Any]:
+        return {"anyOf": self.json_forms()}
+
+    def json_forms(self) -> list[dict[str, Any]]:
+        """The JSON Schema of each form in which it can be written."""
         number = {"type": self.json_type, "minimum": self.least, "maximum": self.most}
         off = [{"const": False}] if self.false_is_zero else []
-        return {"anyOf": [{"type": "string", "pattern": self.pattern}, number, *off]}
+        return [{"type": "string", "pattern": self.pattern}, number, *off]
 
 
 Seconds = partial(
@@ -198,3 +203,42 @@ Workers = Annotated[
     BeforeValidator(_workers),
     WithJsonSchema({"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1, "maximum": MAX_WORKERS}]}),
 ]
+
+
+def _url(value: Any) -> str:
+    if not isinstance(value, str) or "://" not in value:
+        raise ValueError("must be a URL with a scheme such as slack://")
+    return value
+
+
+def _urls(value: Any) -> Any:
+    """A single URL needs no list. It is not split at commas, which it may contain."""
+    return [_url(value)] if isinstance(value, str) else value
+
+
+SecretUrls = Annotated[
+    tuple[Annotated[SecretStr, BeforeValidator(_url)], ...],
+    Field(min_length=1),
+    BeforeValidator(_urls),
+    WithJsonSchema({"type": "array", "items": {"type": "string"}, "minItems": 1}),
+]
+
+_WAIT = Seconds(least=1, false_is_zero=True)
+_WAIT_IN_JSON = _WAIT.json_forms()
+
+
+def _waits(value: Any, validate: Callable[[Any], dict[str, float]]) -> float | dict[str, float]:
+    return validate(value) if isinstance(value, dict) else _WAIT.read(value)
+
+
+if TYPE_CHECKING:
+    Waits = float | dict[str, float]
+else:  # as for `Concurrency`
+    Waits = Annotated[
+        dict[str, Annotated[float, _WAIT]],
+        WrapValidator(_waits),
+        PlainSerializer(lambda value: value),
+        WithJsonSchema(
+            {"anyOf": [*_WAIT_IN_JSON, {"type": "object", "additionalProperties": {"anyOf": _WAIT_IN_JSON}}]}
+        ),
+    ]

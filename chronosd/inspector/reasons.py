@@ -383,7 +383,7 @@ class Reasons:
     def add(self, task: ListedTask) -> None:
         """Counts a dead letter. Older ones must be added before newer ones."""
         at = task.at or 0.0
-        pattern = _pattern_of(task)
+        pattern = pattern_of(task)
         (self._into or self)._reason(task.kind, pattern).add(task, pattern.words)
         self.seen += 1
         if is_in_child(task.id):
@@ -469,10 +469,10 @@ def is_failing(task: ListedTask) -> bool:
 
 def has_reason(task: ListedTask, name: str) -> bool:
     """Whether a task has failed for the reason or the cause with this name."""
-    return not task.is_sleeping and _pattern_of(task).has_name(name, task.kind)
+    return not task.is_sleeping and pattern_of(task).has_name(name, task.kind)
 
 
-def _pattern_of(task: ListedTask) -> ErrorPattern:
+def pattern_of(task: ListedTask) -> ErrorPattern:
     """The pattern of a task's last error; of a task that expired after a failure, that of the failure."""
     error = task.error  # only chronosd writes this field, while ``last_err`` is any text of a handler
     if error == EXPIRED and failure_before_expiry(task.last_err, task.retried, task.unknown_since):

@@ -47,8 +47,6 @@ _NAMED = 20
 
 _UNSERVED_S = 3.0
 """A daemon that has just started, or has just created a queue's group, is given that long."""
-BEHIND_S = 300.0
-"""A queue is behind if a ready task has waited longer than this."""
 
 _FOLLOW_UP_LATE_S = 3 * KEPT_S
 """A daemon that keeps up has deleted a record long before."""
@@ -259,7 +257,7 @@ def check_service(
         if all(one.is_stale for one in consumers) and queue.name not in expected.served:
             if waited_s > _UNSERVED_S:
                 findings.append(_unserved(stats, consumers, pool))
-        elif waited_s > BEHIND_S:
+        elif waited_s > expected.behind_s(queue.name):
             findings.append(_behind(stats, pool))
     return findings
 

@@ -26,7 +26,7 @@ from chronosd.broker.tasks.options import Flow
 from chronosd.cli.queue import keys as keys_command
 from chronosd.cli.task.command import show as show_command
 from chronosd.config.load import parse
-from chronosd.inspector.doctor import queues
+from chronosd.inspector.doctor import finding, queues
 from chronosd.task import State
 from tests.support.interfaces.views import page, shown
 from tests.support.queues.bench import Bench
@@ -281,7 +281,7 @@ def test_the_limit_of_its_key_is_named(
     assert [run.task_id for run in q.fetch()] == ["a0"]
     add(q, "b0", key="b")
     assert (why(inspector, "a1"), why(inspector, "b0")) == ([code], ["backlog"])
-    monkeypatch.setattr(queues, "BEHIND_S", -1.0)
+    monkeypatch.setattr(finding, "BEHIND_S", -1.0)
     behind = codes(inspector)["behind"]
     assert f"because its {'kind ' if limits.per_kind else 'key '}" in behind.problem
     assert "scale" not in behind.remedy

@@ -100,6 +100,7 @@ def test_the_manual_has_every_key_with_its_default() -> None:
         "schedules: {nightly: {kind: 'report:build', cron: '0 3 * * *'}}\n"
         "on_dead_letter: {kind: 'alert:dead'}\n"
         "history: {}\n"
+        "alerts: {to: 'slack://A/B/C'}\n"
         "http: {listen: '127.0.0.1:9980', proxy: {user_header: X-Forwarded-User}}\n"
     )
     examples = {"low": "mail", "job": "email:welcome", "tick": "nightly"}
@@ -245,7 +246,7 @@ def test_every_key_takes_its_right_value_from_the_environment(style: str) -> Non
     values = [(path, key.good) for path, key in KEYS.items() if not key.good.startswith(("[", "{"))]
     values = [(p, v) for p, v in values if v != "null" and p.split(".")[0] != "http"]
     env = {path.replace(".", "_").upper(): value for path, value in values}
-    required = [("pools.heavy.queues", "[low]")]
+    required = [("pools.heavy.queues", "[low]"), ("alerts.to", KEYS["alerts.to"].good)]
     variables = [(path, f'"${{{path.replace(".", "_").upper()}}}"') for path, _ in values]
     written = write(style, variables + required)
     plain = parse(write(style, values + required).text, source="chronos.yaml", base=Path("/x"), env={})
