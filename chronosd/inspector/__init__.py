@@ -25,6 +25,7 @@ print. The engine never imports this package.
     workflows      outlines a chain or group, and explains what blocks it
     hosts          lists the daemons of all hosts, and sends them orders
     doctor/        finds faults, and the commands that fix them
+    alerts/        reports those faults to a chat when they begin and when they end
 
 The queries and actions that the engine also needs are in :mod:`chronosd.broker.admin`.
 

@@ -15,6 +15,7 @@
     companion       its other end in a process that runs no tasks
     main_thread     how the supervisor signals a worker whose sync handlers have the main thread
     page            the state of the daemon: the supervisor writes it, the web process serves it
+    alerts          what a pass of ``alerts`` is given, and what it reports
     metrics         names, types and labels of all metrics
     control_client  how commands talk to a running daemon
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +17,9 @@ from chronosd.config.pools import select_pools
 from chronosd.errors import ChronosError, ConfigError
 from chronosd.ipc.page import WebSpec, web_problem
 from chronosd.linux import IS_UNIX, require_linux
+
+if TYPE_CHECKING:
+    from chronosd.ipc.alerts import PassReport, PassSpec
 
 
 @click.command(short_help="Run the daemon.")
@@ -114,12 +118,17 @@ def _supervise(config_file: str | None, burst: bool, pools: tuple[str, ...]) -> 
     command_line.remember(program=("chronosd",), config_file=str(config.path.absolute()))
     if problem := web_problem(config):
         raise ConfigError([problem])
+    if config.alerts is not None:
+        from chronosd.config.alerts import require_apprise
+
+        require_apprise(config)
     share_state(config)
     return supervisor.run(
         config,
         worker_target=worker.run,
         application=PreloadedApplication(),
         web_target=_serve,
+        alert_target=_look_for_problems,
         server=begin_server(config),
         burst=burst,
     )
@@ -129,3 +138,9 @@ def _serve(spec: WebSpec) -> int:
     from chronosd.web import app  # in the child, as no other process needs these modules
 
     return app.run(spec)
+
+
+def _look_for_problems(spec: PassSpec) -> PassReport:
+    from chronosd.inspector.alerts.watch import run_pass  # likewise
+
+    return run_pass(spec)

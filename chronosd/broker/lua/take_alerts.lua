@@ -1,0 +1,22 @@
+-- Purpose  Stores what one daemon has found wrong with itself, and takes or renews the lease of the daemon that sends
+--          the alerts.
+-- KEYS     1 alerts (hash: sender, until, ledger, and "daemon NAME" for each daemon with alerts)
+-- ARGV     1 daemon  2 its own problems  3 the length of the lease in milliseconds  4 seconds to keep the hash
+--          then the running daemons (none = they are not known)
+-- Returns  {now in milliseconds, the fields and values of the hash}
+-- Note     The lease of a daemon that no longer runs is void, and so is one that would last far beyond its length, as
+--          after the clock was set back.
+--#include clock
+local key, daemon, problems, length, kept_s = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+local running = {}
+for i = 5, #ARGV do running[ARGV[i]] = true end
+
+local sender, ends = unpack(redis.call('HMGET', key, 'sender', 'until'))
+local left = (tonumber(ends) or 0) - now_ms
+local is_gone = running[daemon] and not running[sender]
+if sender == daemon or is_gone or left <= 0 or left > 2 * length then
+  redis.call('HSET', key, 'sender', daemon, 'until', string.format('%d', now_ms + length))
+end
+redis.call('HSET', key, 'daemon ' .. daemon, now_ms .. ' ' .. problems)
+redis.call('EXPIRE', key, kept_s)
+return { now_ms, redis.call('HGETALL', key) }

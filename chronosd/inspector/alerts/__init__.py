@@ -1,0 +1,17 @@
+"""The key ``alerts``: one message when a problem of ``doctor`` begins, and one when it ends.
+
+An alert needs no queue and no worker. At each interval, every daemon forks a process for one *pass*, which
+stores the problems that only its own host can see. One daemon, the *sender*, holds a lease. Its pass also
+examines Redis, compares all problems with the *ledger* of those that were reported, and sends the difference.
+
+While Redis is away, the daemon that was the sender keeps a ledger in memory for that one problem. It may have
+died with the server, so another daemon, the *deputy*, reports an outage that lasts long.
+
+::
+
+    watch       one pass
+    selection   chooses the findings that are worth a message, and strips them of the application's text
+    ledger      decides which problems have begun, grown or ended, and which URLs have yet to be told
+    store       the hash in Redis that the daemons share
+    message     words a message, and delivers it with Apprise
+"""

@@ -1,0 +1,72 @@
+"""The hash `Namespace.alerts`, which the daemons with alerts share.
+
+::
+
+    sender          the daemon that sends the alerts
+    until           the end of its lease, in unix milliseconds by the server's clock
+    ledger          the `Ledger`, as JSON
+    daemon <name>   when that daemon last had a pass (as above), a space, and its own problems as JSON
+
+Any program may write to Redis, so a field that cannot be read counts as absent.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import orjson
+from pydantic import TypeAdapter
+
+from chronosd.broker.commands import Command, by_name, call, redis_command, text
+from chronosd.broker.keys import Namespace
+from chronosd.inspector.alerts.ledger import Alert, Ledger
+
+_DAEMON = "daemon "
+_KEPT_S = 7 * 86_400
+
+
+@dataclass(slots=True)
+class Shared:
+    """The contents of the hash. Instants are unix seconds by the server's clock."""
+
+    now: float
+    sender: str
+    ledger: Ledger = field(default_factory=Ledger)
+    daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
+    """For each daemon with alerts, the time of its last pass and its own problems."""
+
+
+def take_alerts(
+    namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]
+) -> Command[Shared]:
+    """Stores a daemon's own problems, makes it the sender unless a running daemon is, and reads the hash."""
+    args = [daemon, orjson.dumps(own), math.ceil(lease_s * 1000), _KEPT_S, *running]
+    return call("take_alerts", (namespace.alerts,), args, _shared)
+
+
+def store_ledger(namespace: Namespace, ledger: Ledger) -> Command[Any]:
+    """Replaces the ledger. Only the sender may."""
+    return redis_command("HSET", namespace.alerts, "ledger", orjson.dumps(ledger))
+
+
+def forget_daemons(namespace: Namespace, names: Collection[str]) -> Command[Any]:
+    """Deletes the problems of daemons that no longer report any."""
+    return redis_command("HDEL", namespace.alerts, *(_DAEMON + name for name in names))
+
+
+def _shared(reply: Any) -> Shared:
+    fields = by_name(reply[1])
+    shared = Shared(int(reply[0]) / 1000, text(fields["sender"]))
+    with suppress(KeyError, ValueError):
+        shared.ledger = TypeAdapter(Ledger).validate_json(fields["ledger"])
+    read_alerts = TypeAdapter(list[Alert]).validate_json
+    for name, value in fields.items():
+        if name.startswith(_DAEMON):
+            at_ms, _, alerts = value.partition(b" ")
+            with suppress(ValueError):
+                shared.daemons[name.removeprefix(_DAEMON)] = int(at_ms) / 1000, read_alerts(alerts)
+    return shared

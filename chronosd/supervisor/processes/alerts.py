@@ -1,0 +1,135 @@
+"""Forks a process for each pass of ``alerts``: see :mod:`chronosd.inspector.alerts`.
+
+A short-lived process takes no memory between passes, and a chat or a server that hangs delays nothing else. A
+reload does not end it, so it notes each message that it has sent.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from chronosd.config.durations import span
+from chronosd.handlers.outcome import describe
+from chronosd.ipc.alerts import PASS_S, PassReport, PassSpec
+from chronosd.log import get_logger
+from chronosd.supervisor.processes import fork, interpreter
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.fork import Child
+from chronosd.supervisor.selector import Selector
+
+log = get_logger("chronosd.supervisor")
+
+AlertTarget = Callable[[PassSpec], PassReport]
+
+_PIPE_BYTES = 1 << 16
+"""A report has a few lines, so the child can write it before the supervisor reads."""
+
+
+class Alerts:
+    """Runs one pass at a time, while the daemon runs and has the key. Instants are monotonic.
+
+    Args:
+        measures: returns the daemon's answer to the command ``measures``.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        measures: Callable[[], dict[str, Any]],
+        redis_url: str,
+        target: AlertTarget,
+        selector: Selector,
+    ) -> None:
+        self._fleet = fleet
+        self._measures = measures
+        self._redis_url = redis_url
+        self._target = target
+        self._selector = selector
+        self._report = PassReport({})
+        self._child: Child | None = None
+        self._pipe = -1
+        self._began_at = time.monotonic()
+        self._is_overdue = False
+        self._may_use_new_libraries = True
+        selector.on_fork(self._close)
+
+    @property
+    def error(self) -> str:
+        """Why alerts do not arrive; empty if they do."""
+        return self._report.error if self._fleet.config.alerts else ""
+
+    @property
+    def due_at(self) -> float:
+        if self._child is not None:
+            return math.inf if self._is_overdue else self._began_at + PASS_S
+        alerts = self._fleet.config.alerts
+        if alerts is None or self._fleet.stopping or not self._fleet.gate_open:
+            return math.inf
+        return self._began_at + alerts.every
+
+    def tick(self, now: float) -> None:
+        """Forks the next pass, or kills the present one at its time limit."""
+        if self._child is not None:
+            self._is_overdue = True
+            self._child.kill()
+            return
+        self._began_at, self._is_overdue = now, False
+        spec = PassSpec(self._fleet.config, self._redis_url, self._measures(), self._report.memory)
+        python = self._fleet.libraries().new_interpreter if self._may_use_new_libraries else None
+        try:
+            self._child, self._pipe = fork.fork_with_pipe(
+                lambda pipe: interpreter.call(python, partial(_run, self._target, spec, pipe), [pipe]),
+                title="chronosd: alerts",
+                selector=self._selector,
+            )
+        except OSError as error:
+            self._take(PassReport(spec.memory, error=f"cannot fork: {error}"))
+        else:
+            self._selector.watch(self._child, partial(self._handle_exit, self._child))
+
+    def _handle_exit(self, child: Child) -> None:
+        self._selector.unwatch(child)
+        exit_ = child.reap()
+        try:
+            report = PassReport(**json.loads(os.read(self._pipe, _PIPE_BYTES)))
+        except (BlockingIOError, ValueError):
+            how = f"took longer than {span(PASS_S)}" if self._is_overdue else str(exit_)
+            report = PassReport(self._report.memory, error=f"the process that looks for problems {how}")
+        self._close()
+        if exit_ is not None and exit_.code in interpreter.UNUSABLE and self._may_use_new_libraries:
+            self._may_use_new_libraries = False  # as after an upgrade of chronosd; the supervisor's will do
+        elif not self._fleet.stopping:  # some platforms stop a daemon by sending SIGTERM to every process
+            self._take(report)
+
+    def _take(self, report: PassReport) -> None:
+        if report.sent:
+            log.info("alert sent", lines=report.sent)
+        if report.error:
+            log.error("alerts failed", error=report.error)
+        self._report = report
+
+    def _close(self) -> None:
+        if self._child is not None:
+            self._child.close()
+            os.close(self._pipe)
+        self._child, self._pipe = None, -1
+
+
+def _run(target: AlertTarget, spec: PassSpec, pipe: int) -> int:
+    """Runs in the child. All arguments can be pickled."""
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    for output in (1, 2):  # a library may print a URL
+        os.dup2(nowhere, output)
+    try:
+        report = target(spec)
+    except Exception as error:
+        report = PassReport(spec.memory, error=f"cannot look for problems: {describe(error)}")
+    os.write(pipe, json.dumps(asdict(report)).encode())
+    return 0

@@ -1,0 +1,189 @@
+"""Passes against real daemons. The test runs them itself, so it need not wait for their interval."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from chronosd.config.load import parse
+from chronosd.inspector.alerts.watch import DEPUTY_S, run_pass
+from chronosd.ipc.alerts import PassSpec
+from tests.support.apps.troubles import HANDLERS, SECRET, codes
+from tests.support.servers.chat import TOKEN, Chat, serving
+from tests.support.waiting import wait_until
+
+
+class Watched:
+    """A daemon, and what its supervisor would keep from one pass to the next."""
+
+    def __init__(self, daemon, urls, keys):
+        self.daemon, self.memory, self.error = daemon, {}, ""
+        self.redis_url = daemon.redis_url
+        alerts = json.dumps({"to": urls, **keys})
+        text = f"{daemon.config_path.read_text()}alerts: {alerts}"
+        self._config = parse(text, source="chronos.yaml", base=Path(daemon.directory), env={})
+
+    def run(self, passes=1):
+        for _ in range(passes):
+            report = run_pass(
+                PassSpec(self._config, self.redis_url, self.daemon.ask("measures"), self.memory)
+            )
+            self.memory, self.error = json.loads(json.dumps(report.memory)), report.error
+
+
+@pytest.fixture
+def watched(daemon, chat, inspector):
+    def start(*urls, keys=None, **alerts):
+        one = daemon(handlers=HANDLERS, config={"handlers": ["handlers"], **(keys or {})}).start()
+        wait_until(lambda: any(found.name == one.name and found.ready for found in inspector.daemons()))
+        return Watched(one, [*urls] or [chat.url], alerts)
+
+    return start
+
+
+def wait_for(inspector, state, count, queue="default"):
+    wait_until(lambda: getattr(inspector.queue_stats(queue), state) == count)
+
+
+def test_dead_letters_are_counted_by_kind_and_reported_once_by_two_daemons(
+    watched, chat, client, inspector, redis, namespace
+):
+    both = [watched(), watched()]
+    client.enqueue_many([("send", {"token": SECRET})] * 120 + [("pay", {"token": SECRET})] * 80)
+    wait_for(inspector, "archived", 200)
+    for one in both * 4:
+        one.run()
+    sentence = "New: Tasks were archived after failures in the last 24 hours (new-dead-letters, queue default"
+    assert [sorted(lines) for lines in chat.messages] == [
+        [f"{sentence}, kind pay, 80 tasks)", f"{sentence}, kind send, 120 tasks, OSError)"]
+    ]
+    inspector.purge("default", ["archived"])
+    for one in both * 5:
+        one.run()
+    assert codes(chat)[1:] == [["Ended new-dead-letters"] * 2]
+    stored = str(redis.hgetall(f"{namespace}:alerts"))
+    assert not any(secret in f"{chat.posts} {stored}" for secret in (SECRET, TOKEN))
+
+
+def test_a_failed_subtask_is_counted_without_its_parents_until_only_they_remain(
+    watched, chat, client, inspector
+):
+    one = watched()
+    client.enqueue("order", {"token": SECRET, "depth": 1})
+    wait_for(inspector, "archived", 3)
+    one.run(2)
+    ((line,),) = chat.messages
+    assert line.endswith("kind send, 1 task, OSError)")
+    inspector.purge("default", ["archived"], kind="send")
+    one.run(2)
+    assert chat.messages[1][0].endswith("kind order, 1 task)")
+
+
+def test_waiting_delayed_paused_and_cancelled_tasks_and_a_single_retry_cause_no_message(
+    watched, chat, client, inspector
+):
+    one = watched(keys={"queues": ["default", "paused"]}, wait="1s")
+    inspector.pause("paused")
+    client.enqueue("hold", queue="paused", delay=2)
+    client.enqueue("hold", delay="1h")
+    naps = client.enqueue_many([("nap", {})] * 6)
+    wait_for(inspector, "retry", 6)
+    client.cancel(naps[0].id)
+    client.enqueue("sync", {"token": SECRET, "failures": 1})
+    wait_until(lambda: (inspector.queue_stats("paused").oldest_pending_s or 0) > 1)
+    one.run(3)
+    assert (chat.posts, one.error) == ([], "")
+
+
+def test_a_failing_kind_is_reported_without_a_console(watched, chat, client, inspector):
+    one = watched()
+    client.enqueue("sync", {"token": SECRET, "failures": 3}, key=SECRET)
+    wait_until(lambda: [task.retried for task in inspector.list_tasks("default", "active").tasks] == [3])
+    one.run(3)
+    assert chat.messages == [
+        ["New: Tasks keep failing (failing, queue default, kind sync, 1 task, KeyError)"]
+    ]
+
+
+def test_each_queue_has_a_backlog_after_its_own_wait(watched, chat, client, inspector):
+    queues = ["default", "bulk", "slow"]
+    one = watched(
+        keys={"queues": queues, "concurrency": 1}, wait={"default": "1s", "bulk": False, "old": False}
+    )
+    for queue in [*queues, "old"] * 3:
+        client.enqueue("hold", queue=queue)
+    wait_until(lambda: (inspector.queue_stats("old").oldest_pending_s or 0) > 1.1)
+    one.run(3)
+    ((line,),) = chat.messages
+    assert line.startswith("New: Tasks wait too long for their start (behind, queue default, ")
+
+
+@pytest.mark.slow
+def test_a_blocked_loop_of_one_daemon_is_reported_once_whichever_daemon_sends(
+    watched, chat, client, inspector, tmp_path
+):
+    sender = watched(keys={"queues": ["other"]})
+    sender.run()
+    blocked = watched()
+    client.enqueue("block")
+    wait_until(lambda: blocked.daemon.ask("status")["workers"][0]["beat_age_s"] > 3)
+    for one in [blocked, sender] * 2 + [sender] * 4:
+        one.run()
+    assert sender.daemon.stop() == 0
+    blocked.run(4)
+    assert {code for lines in codes(chat) for code in lines} == {"New blocked-loop"}
+    assert len(chat.messages) == 1
+    assert blocked.memory["role"] == "sender"
+
+
+def test_only_the_url_that_has_refused_gets_a_message_again(watched, chat, client, inspector):
+    with serving(Chat()) as down:
+        down.mode = "refuse"
+        sender, other = watched(chat.url, down.url), watched(chat.url, down.url)
+        client.enqueue("send", {"token": SECRET})
+        wait_for(inspector, "archived", 1)
+        sender.run(3)
+        other.run()
+        assert (
+            sender.error == other.error == "alerts.to[1] did not accept a message, which will be sent again"
+        )
+        down.mode = "accept"
+        sender.run(2)
+        other.run()
+        assert (len(chat.posts), down.posts, down.requests) == (1, chat.posts, 3)
+        assert sender.error == other.error == ""
+
+
+def test_the_sender_reports_an_outage_and_one_deputy_repeats_it_much_later(watched, chat, tmp_path):
+    daemons = [watched() for _ in range(3)]
+    for one in daemons * 2:
+        one.run()
+    assert sorted(one.memory["role"] for one in daemons) == ["deputy", "other", "sender"]
+
+    def run_all(passes, url):
+        for one in daemons:
+            one.redis_url = url or one.daemon.redis_url
+            one.run(passes)
+
+    run_all(3, f"unix://{tmp_path}/none")
+    assert codes(chat) == [["New daemon-without-redis"]]
+    for one in daemons:
+        one.memory["outage_since"] = time.time() - DEPUTY_S
+    run_all(2, f"unix://{tmp_path}/none")
+    run_all(4, None)
+    assert codes(chat) == [["New daemon-without-redis"]] * 2 + [["Ended daemon-without-redis"]] * 2
+
+
+def test_a_daemon_that_has_started_with_a_bad_url_says_so(watched):
+    one = watched("slak://s3cret")
+    one.run()
+    assert "alerts.to[0]: is not a URL that Apprise can send to" in one.error
+
+
+@pytest.mark.parametrize("field", ["ledger", "until", "daemon other"])
+def test_a_field_that_another_program_has_written_is_ignored(watched, chat, redis, namespace, field):
+    one = watched()
+    redis.hset(f"{namespace}:alerts", field, "[1")
+    one.run(2)
+    assert (chat.posts, one.error, one.memory["outage_since"]) == ([], "", None)

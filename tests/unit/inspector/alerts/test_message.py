@@ -1,0 +1,118 @@
+"""What a message says, and the forms in which Apprise sends it."""
+
+import ast
+import decimal
+import json
+import string
+from pathlib import Path
+
+import httpx
+import pytest
+
+import chronosd.inspector.doctor
+from chronosd import SkipRetry
+from chronosd.config.load import parse
+from chronosd.handlers.outcome import describe
+from chronosd.inspector.alerts import selection
+from chronosd.inspector.alerts.ledger import Alert, Entry
+from chronosd.inspector.alerts.message import SENTENCES, compose, deliver, inert
+from tests.support.servers.chat import Chat, MailServer, serving
+
+MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
+FAILING = Entry(Alert("failing", "mail", MARKUP, count=12, exception="OSError"), 0, "New")
+
+
+def config_with(*urls, more=""):
+    text = f"queues: [mail]\nhandlers: [tasks]\nalerts: {{to: {json.dumps(urls)}}}\n{more}"
+    return parse(text, source="chronos.yaml", base=Path("/"), env={})
+
+
+def test_a_message_names_the_problem_its_place_and_its_size():
+    dead = Alert("new-dead-letters", "mail", "shop.tasks.send_mail", "", 1000, True, "httpx.ReadTimeout")
+    entries = [Entry(Alert("behind", "bulk", count=9), 0, "Ended"), Entry(dead, 0, "Still")]
+    entries.append(Entry(Alert("reload-failed", host="web_1"), 0, "New"))
+    assert compose(config_with("json://chat"), entries) == (
+        "chronosd chronos: 2 problems",
+        [
+            "New: A reload has failed, so the previous code still runs (reload-failed, host web_1)",
+            "Still: Tasks were archived after failures in the last 24 hours (new-dead-letters, queue mail,"
+            " kind shop.tasks.send_mail, at least 1000 tasks, httpx.ReadTimeout)",
+            "Ended: Tasks wait too long for their start (behind, queue bulk)",
+        ],
+        "failure",
+    )
+
+
+def test_a_long_message_counts_its_further_problems():
+    entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
+    title, lines, tone = compose(config_with("json://chat"), entries)
+    assert (title, len(lines), tone) == ("chronosd chronos: 25 problems ended", 21, "success")
+    assert lines[-1] == "And 5 more problems."
+
+
+@pytest.mark.parametrize("name", ["email:send", "shop.tasks.send_mail", "a/b-c", "größe 2"])
+def test_usual_names_are_shown_as_they_are(name):
+    assert inert(name) == name
+
+
+def test_no_name_keeps_a_character_of_markup():
+    assert set(inert(f"{MARKUP} {string.punctuation}"[-100:]) + inert(MARKUP)) & {
+        *string.punctuation,
+        "\n",
+    } <= {*"-./?"}
+
+
+@pytest.mark.parametrize(
+    ("error", "named"),
+    [
+        (KeyError("hunter2"), "KeyError"),
+        (TimeoutError(), "TimeoutError"),
+        (httpx.ReadTimeout("hunter2: late"), "httpx.ReadTimeout"),
+        (decimal.DivisionByZero(), "decimal.DivisionByZero"),
+        (SkipRetry(ValueError("hunter2")), "ValueError"),
+        (SkipRetry("AnnaMeier: card declined"), ""),
+        (SkipRetry("anna@example.com: unknown"), ""),
+        (SkipRetry("eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.SflKxwRJSMeKKF2QT4fwpM"), ""),
+        (SkipRetry("print"), ""),
+    ],
+)
+def test_only_the_type_of_an_exception_is_taken_from_an_error(error, named):
+    assert selection.exception_in(describe(error)) == named
+
+
+def error_codes():
+    """The codes of the findings that doctor may report as errors, without ``--deep`` and a control socket."""
+    for file in Path(chronosd.inspector.doctor.__file__).parent.glob("*.py"):
+        for node in () if file.stem in ("census", "diagnosis") else ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding":
+                is_warning = "is_error=False" in map(ast.unparse, node.keywords)
+                if isinstance(node.args[0], ast.Constant) and not is_warning:
+                    yield node.args[0].value
+
+
+def test_each_code_that_can_be_reported_has_a_sentence():
+    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - selection._SAME_AS.keys()
+    assert reported == SENTENCES.keys()
+
+
+@pytest.mark.integration
+def test_slack_mail_and_json_get_the_same_plain_text(monkeypatch):
+    from apprise.plugins.slack import NotifySlack
+
+    with serving(Chat()) as slack, serving(Chat()) as hook, serving(MailServer()) as mail:
+        monkeypatch.setattr(NotifySlack, "webhook_url", f"http://{slack.address}")
+        http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
+        config = config_with("slack://T1/B2/c3", hook.url, mail.url, more=http)
+        message = compose(config, [FAILING])
+        assert deliver(config, dict.fromkeys(range(3), message)) == {0, 1, 2}
+    text = f"{message.lines[0]}\nhttps://ops.shop.test/tasks"
+    assert [(post["title"], post["message"], post["type"]) for post in hook.posts] == [
+        (message.title, text, "failure")
+    ]
+    ((attachment,),) = (post["attachments"] for post in slack.posts)
+    assert (attachment["title"], attachment["text"].replace("\\n", "\n")) == (message.title, text)
+    assert "githubusercontent" not in str(slack.posts), "no icon is loaded from elsewhere"
+    (sent,) = mail.mails
+    plain = next(part for part in sent.walk() if part.get_content_type() == "text/plain")
+    assert " ".join(plain.get_payload(decode=True).decode().split()) == " ".join(text.split())
+    assert sent["To"] == "ops@shop.test"
