@@ -77,7 +77,8 @@ SENTENCES = {
 
 _MAX_LINES = 20
 _MAX_NAME = 100
-_SEND_S = PASS_S / 2
+_SEND_S = PASS_S / 3
+"""A pass may send two messages, one of them about an outage."""
 
 _MARKUP = re.compile(r"[!-,;-@\[-^`{-~]|(?<![^\W_])[_:]|[_:](?![^\W_])")
 """The punctuation of ASCII, except ``-./``, and ``_`` and ``:`` within a word."""

@@ -43,8 +43,8 @@ _IN_REDIS = {"workers-missing", "reload-failed", "reload-waits", "recycling-wait
 """A daemon's problems that `check_hosts` finds too, even if that daemon has no alerts."""
 _OF_BACKLOG = {"behind", "late", "no-group", "unserved"}
 """``wait: false`` turns these off."""
-_SAME_AS = {"retrying": "failing", "blocking": "blocked-loop"}
-"""Stages or views of one problem."""
+_OVER = {"blocking"}
+"""Errors about the past. While a loop is blocked, its daemon reports that."""
 
 _SUBTASK = re.compile(r"\btask ([0-9a-f-]{36}:\S+) failed: ")
 """How the error of a parent names its failed subtask."""
@@ -87,9 +87,9 @@ def _exceeds_wait(namespace: Namespace, finding: Finding, expected: Expected) ->
 
 
 def _alerts_of(finding: Finding) -> Iterator[Alert]:
-    if not finding.is_error and finding.code not in _WARNINGS:
+    if finding.code in _OVER or not (finding.is_error or finding.code in _WARNINGS):
         return
-    code = _SAME_AS.get(finding.code, finding.code)
+    code = "failing" if finding.code == "retrying" else finding.code  # two stages of one problem
     has_one_kind = len(finding.kinds) == 1 and code != "behind"  # whose kind may come and go
     yield Alert(
         code,
@@ -123,12 +123,8 @@ def _dead_letters(namespace: Namespace, findings: Sequence[Finding]) -> Operatio
     letters: list[ListedTask] = []
     partly_read: set[str] = set()
     for queue in dict.fromkeys(one.queue for one in findings if one.code in ("new-dead-letters", "poison")):
-        unread, newest = (
-            yield from if_reachable(namespace, recent_dead_letters(namespace.queue(queue)))
-        ) or (
-            0,
-            [],
-        )
+        read = yield from if_reachable(namespace, recent_dead_letters(namespace.queue(queue)))
+        unread, newest = read or (0, [])
         letters += [task for task in newest if is_reported(task) and pattern_of(task) not in NO_FAILURES]
         partly_read.update([queue] if unread else [])
     ids = {task.id for task in letters}
@@ -142,10 +138,9 @@ def _dead_letters(namespace: Namespace, findings: Sequence[Finding]) -> Operatio
             "new-dead-letters",
             queue,
             kind,
-            "",
-            types.total(),
-            queue in partly_read,
-            types.most_common()[0][0],
+            count=types.total(),
+            is_estimate=queue in partly_read,
+            exception=types.most_common(1)[0][0],
         )
         for (queue, kind), types in exceptions.items()
     ]

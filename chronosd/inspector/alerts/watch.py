@@ -16,7 +16,7 @@ from chronosd.config.alerts import check_urls, key_of
 from chronosd.config.schema import AlertsConfig
 from chronosd.errors import BrokerError, ConfigError
 from chronosd.handlers.loading.credentials import password_of
-from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
+from chronosd.inspector.alerts.ledger import Alert, Ledger
 from chronosd.inspector.alerts.message import OUTAGE, compose, deliver
 from chronosd.inspector.alerts.selection import own_alerts, shared_alerts
 from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
@@ -58,6 +58,7 @@ class _Pass:
         self._memory = TypeAdapter(_Memory).validate_python(spec.memory)
         # through JSON, as from the control socket
         self._measures = DaemonStatus(json.loads(json.dumps(spec.measures)))
+        self._name: str = spec.measures["name"]
         self._lease_s = alerts.every + 2 * PASS_S
         """Outlasts a pass that hangs, and the wait for the next."""
         self._sent: list[str] = []
@@ -85,55 +86,43 @@ class _Pass:
 
     def _use_redis(self, inspector: Inspector) -> None:
         """Stores this daemon's own problems. The sender also reports all problems. Raises BrokerError."""
-        runner, namespace, name = (
-            inspector.core.sender.runner,
-            inspector.core.namespace,
-            self._measures["name"],
-        )
+        runner, namespace, name = inspector.core.sender.runner, inspector.core.namespace, self._name
         daemons = runner.drive(if_reachable(namespace, with_vanished(namespace))) or ()
         running = [daemon.name for daemon in daemons if daemon.state != "vanished"]
         own = own_alerts(self._measures, lambda entries: _names_if_reachable(inspector, entries))
         shared = runner.run(take_alerts(namespace, name, own, self._lease_s, running))
         gone = self._gone(shared, running)
-        others = sorted(shared.daemons.keys() - {*gone, shared.sender})
-        self._memory.role = (
-            "sender" if name == shared.sender else "deputy" if [name] == others[:1] else "other"
-        )
+        shared.daemons = {daemon: seen for daemon, seen in shared.daemons.items() if daemon not in gone}
         if name == shared.sender:
+            self._memory.role = "sender"
             if gone:
                 runner.run(forget_daemons(namespace, gone))
-            sightings = [
-                (alert, at)
-                for daemon, (at, own) in shared.daemons.items()
-                if daemon not in gone
-                for alert in own
-            ]
-            self._report(inspector, shared, daemons, sightings)
+            self._report(inspector, shared, daemons)
+        else:
+            self._memory.role = "deputy" if name == min(shared.daemons.keys() - {shared.sender}) else "other"
         self._memory.untold = sorted(shared.ledger.untold)
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
         """The daemons in the hash that have ended, or no longer have alerts."""
-        knows_daemons = self._measures["name"] in running  # after an outage, they first have to reconnect
+        knows_daemons = self._name in running  # after an outage, they first have to reconnect
         return [
             name
             for name, (at, _) in shared.daemons.items()
             if shared.now - at > self._lease_s or (knows_daemons and name not in running)
         ]
 
-    def _report(
-        self, inspector: Inspector, shared: Shared, daemons: Sequence[Daemon], of_daemons: Sequence[Sighting]
-    ) -> None:
+    def _report(self, inspector: Inspector, shared: Shared, daemons: Sequence[Daemon]) -> None:
+        """Sends the news, and only then stores the ledger: a crash may repeat a message, but loses none."""
         runner, namespace = inspector.core.sender.runner, inspector.core.namespace
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
         alerts = runner.drive(shared_alerts(namespace, findings, daemons, expected, shared.now))
-        sightings = [*of_daemons, *((alert, shared.now) for alert in alerts)]
+        sightings = [(alert, at) for at, own in shared.daemons.values() for alert in own]
+        sightings += [(alert, shared.now) for alert in alerts]
         is_partial = any(finding.code == "redis-unavailable" for finding in findings)
         shared.ledger.advance(sightings, shared.now, len(self._alerts.to), is_partial=is_partial)
         self._tell(shared.ledger)
-        runner.run(
-            store_ledger(namespace, shared.ledger)
-        )  # afterwards: a crash repeats a message, and loses none
+        runner.run(store_ledger(namespace, shared.ledger))
 
     def _report_outage(self, now: float) -> None:
         memory, since = self._memory, self._memory.outage_since

@@ -132,8 +132,7 @@ def test_a_blocked_loop_of_one_daemon_is_reported_once_whichever_daemon_sends(
         one.run()
     assert sender.daemon.stop() == 0
     blocked.run(4)
-    assert {code for lines in codes(chat) for code in lines} == {"New blocked-loop"}
-    assert len(chat.messages) == 1
+    assert codes(chat) == [["New blocked-loop"]]
     assert blocked.memory["role"] == "sender"
 
 

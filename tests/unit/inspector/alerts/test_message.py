@@ -91,16 +91,17 @@ def error_codes():
 
 
 def test_each_code_that_can_be_reported_has_a_sentence():
-    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - selection._SAME_AS.keys()
+    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - {*selection._OVER, "retrying"}
     assert reported == SENTENCES.keys()
 
 
 @pytest.mark.integration
 def test_slack_mail_and_json_get_the_same_plain_text(monkeypatch):
-    from apprise.plugins.slack import NotifySlack
+    import apprise  # not while all tests are collected
 
+    slack_plugin = type(apprise.Apprise.instantiate("slack://T1/B2/c3"))
     with serving(Chat()) as slack, serving(Chat()) as hook, serving(MailServer()) as mail:
-        monkeypatch.setattr(NotifySlack, "webhook_url", f"http://{slack.address}")
+        monkeypatch.setattr(slack_plugin, "webhook_url", f"http://{slack.address}")
         http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
         config = config_with("slack://T1/B2/c3", hook.url, mail.url, more=http)
         message = compose(config, [FAILING])
