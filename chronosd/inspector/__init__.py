@@ -8,7 +8,7 @@ print. The engine never imports this package.
     inspector      the class `Inspector`; its methods act on exactly the queue that is named
     operations     the operations that commands and the console share; they include Django's levels
     levels         Django's .high and .low queues; no other code for operators knows them
-    describe       the labelled facts of a task
+    describe       the labelled facts of a task, and the options of a kind
     search         selects tasks by conditions or by a snapshot
     spellings      the escaped forms of a text that is searched for
     bulk           counts, runs or deletes tasks of a queue
@@ -19,6 +19,7 @@ print. The engine never imports this package.
     sleepers       says what a sleeping task waits for, and since when
     ended          searches the records of ended tasks, which the key `history` keeps
     history        reads the counts for the console's charts, including the current minute
+    deployments    compares those counts before and after a start or reload
     timeline       lists the steps, subtasks and waits of a task in their order
     signals        sends a value to one wait, and tells whether the task has rejected it
     group_status   shows which members of a group have failed

@@ -8,6 +8,7 @@ an hour, another the quarters of an hour of a day. ``17`` is the number of the m
     17 wait 0.025     tasks that started after at most so many seconds, and not within the next lower bound
     17 reports        how often a daemon has added to it: without any it is not known what has ended
     17 began 1020.5   a daemon began to count at this unix time
+    17 reloads        reloads that have succeeded; 1.1.0 and earlier neither write nor read it
     kind 17 resize    the `KindCounts` of the kind ``resize``, separated by spaces; earlier releases ignore it
     by <daemon>       the time of this daemon's newest report (unix time / 60), so that none is added twice
 
@@ -71,6 +72,17 @@ class KindCounts:
         """All counts, in their stored order."""
         return self.ended, self.failed, self.run_ms, *self.run_times
 
+    @property
+    def mean_s(self) -> float | None:
+        """The mean run time, including failed attempts; None if none was timed, as when all have crashed."""
+        timed = sum(self.run_times)
+        return self.run_ms / 1000 / timed if timed else None
+
+    @property
+    def failed_share(self) -> float:
+        """The share of the attempts that have failed, from 0 to 1."""
+        return self.failed / (self.ended or 1)
+
     @classmethod
     def of(cls, numbers: Iterable[int]) -> KindCounts:
         """The reverse of `numbers`."""
@@ -100,6 +112,8 @@ class Counts:
     kinds: dict[str, KindCounts] = field(default_factory=dict, kw_only=True)
     """By kind; the empty name has the kinds that are not counted by name. Daemons of earlier releases count
     no kinds."""
+    reloads: int = field(default=0, kw_only=True)
+    """Reloads that have succeeded. Daemons of 1.1.0 and earlier count none."""
 
     def since(self, earlier: Counts) -> Counts:
         """The increase since an earlier reading of the same counters."""
@@ -109,6 +123,7 @@ class Counts:
             self.failed - earlier.failed,
             self.waits - earlier.waits,
             kinds={kind: counts for kind, counts in kinds.items() if any(counts.numbers)},
+            reloads=self.reloads - earlier.reloads,
         )
 
 
@@ -122,6 +137,8 @@ class HistoryPoint(Counts):
     """60 or 900."""
     is_known: bool = False
     """Whether any daemon has written what it counted."""
+    starts: int = field(default=0, kw_only=True)
+    """How many daemons began to count, which they do when they start."""
 
     def wait_s(self, share: float) -> float | None:
         """The time within which this share of the tasks has started: 0.5 for the median.
@@ -186,6 +203,8 @@ def add_history(
         args: list[Any] = [span + kept_s, f"by {daemon}", position, f"{place} reports", 1]
         if began_at is not None:
             args += (f"{place} began {began_at:.1f}", 1)
+        if counts.reloads:
+            args += (f"{place} reloads", counts.reloads)
         for what, count in _fields(counts):
             args += (f"{place} {what}", count)
         for kind, of_kind in _busiest(counts.kinds).items():
@@ -311,6 +330,8 @@ def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, Hi
             seconds,
             is_known=True,
             kinds=kinds[at],
+            reloads=parts["reloads"].total(),
+            starts=parts["began"].total(),
         )
         for at, parts in found.items()
     }

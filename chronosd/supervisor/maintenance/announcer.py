@@ -6,7 +6,8 @@ and those tasks would run twice. Its ``on_dead_letter`` and renamed kinds are pu
 
 Its state follows each announcement. The reply says whether any daemon has a console. While one has, and for
 an hour afterwards, the state includes the running tasks, and this daemon also adds the attempts that have
-ended on it to the history. It reports only at the end of a minute without attempts, or with too many kinds.
+ended on it to the history, with its start and its reloads. It reports only at the end of a minute without
+attempts, or with too many kinds.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.options import Declared
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
-from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED
+from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED, RELOADS
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Values
 from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.recent_attempts import RecentAttempts
@@ -263,7 +264,7 @@ class ConsoleData:
 
     def _counts(self, values: Values) -> Counts:
         """Everything that was counted since the daemon started."""
-        counts = Counts(kinds=values.by_kind())
+        counts = Counts(kinds=values.by_kind(), reloads=values.counters.get((RELOADS, ("success",)), 0))
         for (name, labels), count in values.counters.items():
             if name == PROCESSED and count and labels[2] in ENDED:
                 queue = self._named(labels[0])

@@ -3,8 +3,8 @@
 A request passes ``guard``, which requires a login (``login``, ``sessions``, ``forms``). ``app`` has the URLs.
 Each page has a module that collects what its template shows: ``overview`` with ``attention`` and
 ``history``, ``one_queue``, ``one_task``, ``one_workflow``, ``dead``, ``active``, ``waiting``, ``kinds``,
-``ended`` (the page History), ``schedules``, ``find``, ``log_of_actions``. ``listing`` has what lists of tasks
-share, ``sorting`` what other tables share, ``remedies`` the buttons that replace commands, and
+``one_kind``, ``ended`` (the page History), ``schedules``, ``find``, ``log_of_actions``. ``listing`` has what
+lists of tasks share, ``sorting`` what other tables share, ``remedies`` the buttons that replace commands, and
 ``dead_letters`` the grouped dead letters.
 
 The pages read from ``sources``, which calls an `Inspector` in threads and caches values that are slow to read

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import Any
 
 from starlette.requests import Request
@@ -26,18 +27,19 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     groups = [one for one in reasons if queue in one.queues] if queue else list(causes)
     if order == "newest":
         groups.sort(key=lambda one: -one.times[-1])
-    now = time.time()
     return {
         "found": found,
         "queue": queue,
         "order": order,
         "queues": sorted({one.queues[0] for one in reasons} | ({queue} - {""})),
-        "groups": [(one, _last_day(one, now)) for one in groups[:_SHOWN]],
+        "groups": with_last_day(groups[:_SHOWN]),
         "reasons": len(groups),
         "letters": sum(one.count for one in groups),
         "retention_s": sources.config.janitor.archived_retention,
     }
 
 
-def _last_day(group: DeadLetterGroup, now: float) -> Bars:
-    return draw(count_over_time(group.times, now - _DAY_S, now, _PARTS))
+def with_last_day(groups: Iterable[DeadLetterGroup]) -> list[tuple[DeadLetterGroup, Bars]]:
+    """Each group with the bars of its last 24 hours, as ``letters.html`` shows them."""
+    now = time.time()
+    return [(group, draw(count_over_time(group.times, now - _DAY_S, now, _PARTS))) for group in groups]

@@ -45,7 +45,9 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     }
 
 
-async def search(sources: Sources, filters: Mapping[str, str], after: str, limit: int) -> dict[str, Any]:
+async def search(
+    sources: Sources, filters: Mapping[str, str], after: str, limit: int, within_s: float = _MAX_S
+) -> dict[str, Any]:
     """Searches for a moment, and returns what ``records.html`` shows. Raises BrokerError and ValueError."""
     since, until = (_seconds(filters.get(name)) for name in ("since", "until"))
 
@@ -60,7 +62,7 @@ async def search(sources: Sources, filters: Mapping[str, str], after: str, limit
             until=until,
             after=after,
             limit=limit,
-            within_s=_MAX_S,
+            within_s=within_s,
         )
         return found, inspector.core.drive(still_stored(inspector.core.namespace, found.tasks))
 

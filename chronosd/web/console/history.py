@@ -1,4 +1,4 @@
-"""The bar charts of the console, and the overview's history of what all daemons have counted.
+"""The bar charts of the console, and the history of what all daemons have counted, in total and of one kind.
 
 A chart is the path of an SVG whose height is 100 and in which each bar is 1 wide.
 """
@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from chronosd.config.durations import span
 from chronosd.inspector.history import LiveHistory
-from chronosd.inspector.inspector import HistoryPoint
+from chronosd.inspector.inspector import HistoryPoint, KindCounts
 from chronosd.ipc.metrics import BOUNDS_S
 from chronosd.web.filters import clock, number
 
@@ -39,18 +39,20 @@ class Chart:
 
     title: str
     now: str
-    """The newest value."""
+    """The value above the bars."""
     unit: str
     bars: Bars
     labels: tuple[str, ...]
     """The label of each bar."""
     most: str
-    """The highest value."""
+    """The value of the full height."""
     begin: str
     """When the first bar begins."""
     front: Bars | None = None
     """Lower bars before the others."""
     tone: str = ""
+    marks: tuple[int, ...] = ()
+    """The bars within which a daemon has started or reloaded."""
 
 
 def draw(values: Sequence[float], top: float = 0.0) -> Bars:
@@ -88,6 +90,7 @@ class Part:
     minutes: float
     """How long the daemons have counted for it."""
     total: HistoryPoint
+    points: Sequence[HistoryPoint]
 
     @property
     def ended(self) -> float:
@@ -99,6 +102,15 @@ class Part:
         """Attempts that have failed per minute."""
         return self.total.failed.total() / self.minutes
 
+    @property
+    def has_deployment(self) -> bool:
+        """Whether a daemon has started or reloaded."""
+        return any(point.starts or point.reloads for point in self.points)
+
+    def of_kind(self, kind: str) -> KindCounts:
+        """The attempts of one kind."""
+        return KindCounts.total(point.kinds[kind] for point in self.points if kind in point.kinds)
+
     def wait(self, share: float) -> float:
         """The seconds within which this share of the tasks has started; 0 if none has."""
         return min(self.total.wait_s(share) or 0.0, _MAX_S)
@@ -109,39 +121,91 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
     if not any(one.is_known for one in live.points):
         return []
     parts, newest = _together(live, _MAX_BARS), _newest(live)
-    times = [one.at for one in parts]
-    begin = clock(times[0], now)
     # In the first minute, a rate would exceed the highest bar.
     minutes = min(newest.minutes, 1.0)
     period = f"in {span(round(60 * minutes))}" if minutes < 1 else "per minute"
-
-    def chart(title: str, value: float, unit: str, values: list[float], tone: str = "") -> Chart:
-        *earlier, last = label(values, times, now)
-        labels = (*earlier, f"{last}, so far")
-        return Chart(title, number(value), unit, draw(values), labels, number(max(values)), begin, tone=tone)
-
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
+    axis = _Axis(parts, now)
     half, most = [one.wait(0.5) for one in parts], [one.wait(0.99) for one in parts]
+    top = max(*most, newest.wait(0.99))
     return [
-        chart("Attempts", newest.ended * minutes, period, [one.ended for one in parts]),
-        chart(
+        axis.chart("Attempts", newest.ended * minutes, period, [one.ended for one in parts]),
+        axis.chart(
             "Failed attempts",
             newest.failed * minutes,
             f"{period}, {share:.1f}%",
             [one.failed for one in parts],
-            "red",
+            tone="red",
         ),
-        Chart(
-            "Wait time",
-            span(newest.wait(0.5)),
-            f"median, p99 {span(newest.wait(0.99))}",
-            draw(most),
-            label(most, times, now, lambda wait: f"p99 {span(wait)}"),
-            span(max(most)),
-            begin,
-            draw(half, max(most)),
+        replace(
+            axis.chart("Wait time", top, f"median, p99 {span(newest.wait(0.99))}", most, say=span),
+            now=span(newest.wait(0.5)),
+            labels=axis.labels(most, lambda wait: f"p99 {span(wait)}"),
+            front=draw(half, top),
         ),
     ]
+
+
+def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
+    """A kind's attempts, failures and run time, each below its mean; empty if it has no attempts."""
+    whole = _part(live, live.points)
+    total = whole.of_kind(kind)
+    if not total.ended:
+        return []
+    axis = _Axis(_together(live, _MAX_BARS), now)
+    bars = [(part.of_kind(kind), part.minutes) for part in axis.parts]
+    return [
+        axis.chart(
+            "Attempts",
+            total.ended / whole.minutes,
+            f"per minute, {number(total.ended)} in total",
+            [counts.ended / minutes for counts, minutes in bars],
+        ),
+        axis.chart(
+            "Failed attempts",
+            total.failed / whole.minutes,
+            f"per minute, {100 * total.failed_share:.1f}%",
+            [counts.failed / minutes for counts, minutes in bars],
+            tone="red",
+        ),
+        axis.chart("Run time", total.mean_s or 0, "mean", [one.mean_s or 0 for one, _ in bars], say=span),
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class _Axis:
+    """The bars' times and marks, which the charts of a page share."""
+
+    parts: Sequence[Part]
+    now: float
+
+    def chart(
+        self,
+        title: str,
+        value: float,
+        unit: str,
+        values: Sequence[float],
+        *,
+        say: Callable[[float], str] = number,
+        tone: str = "",
+    ) -> Chart:
+        """The scale includes ``value``, which may exceed every bar if it covers another time than they do."""
+        top = max(*values, value)
+        return Chart(
+            title,
+            say(value),
+            unit,
+            draw(values, top),
+            self.labels(values, say),
+            say(top),
+            clock(self.parts[0].at, self.now),
+            tone=tone,
+            marks=tuple(place for place, part in enumerate(self.parts) if part.has_deployment),
+        )
+
+    def labels(self, values: Sequence[float], say: Callable[[float], str]) -> tuple[str, ...]:
+        *earlier, last = label(values, [part.at for part in self.parts], self.now, say)
+        return *earlier, f"{last}, so far"
 
 
 def of_queues(live: LiveHistory) -> dict[str, tuple[float, Bars]]:
@@ -188,4 +252,4 @@ def _part(live: LiveHistory, points: Sequence[HistoryPoint], least_s: float = 60
         failed.update(one.failed)
         waits.update(one.waits)
     minutes = max(live.counted_s(points), least_s) / 60
-    return Part(points[0].at if points else 0.0, minutes, HistoryPoint(ended, failed, waits))
+    return Part(points[0].at if points else 0.0, minutes, HistoryPoint(ended, failed, waits), points)

@@ -1,20 +1,29 @@
-"""The kinds of tasks on all daemons: their rate, failure rate and run time."""
+"""The kinds of tasks on all daemons: their rate, failure rate and run time, and what a deployment changed."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from starlette.requests import Request
 
+from chronosd.inspector.deployments import (
+    MIN_ATTEMPTS,
+    Change,
+    choose,
+    deployments,
+    kind_totals,
+)
 from chronosd.inspector.history import LiveHistory
 from chronosd.inspector.inspector import KindCounts
 from chronosd.ipc.metrics import BOUNDS_S, quantile
+from chronosd.web.console.listing import number_in
 from chronosd.web.console.sorting import Columns, table
 from chronosd.web.console.sources import Sources, hours_in
 
 _SHOWN = 200
+_DEPLOYMENTS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +40,8 @@ class KindRow:
     median_s: float | None
     """The upper bound of a histogram's bucket, like ``p99_s``; infinite above the highest bound."""
     p99_s: float | None
+    change: Change | None = None
+    """None without a deployment, or with too few attempts on one side of it."""
 
 
 _COLUMNS: Columns[KindRow] = {
@@ -40,6 +51,7 @@ _COLUMNS: Columns[KindRow] = {
     "mean": ("Mean run time", lambda row: row.mean_s or 0),
     "median": ("Median", lambda row: row.median_s or 0),
     "p99": ("p99", lambda row: row.p99_s or 0),
+    "change": ("Change", lambda row: row.change.severity if row.change else 0),
 }
 
 
@@ -50,8 +62,14 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     live = await history.get()
     if live is None and history.error is not None:
         raise history.error
-    rows, points = (kind_rows(live), live.points) if live else ([], ())
+    points = live.points if live else ()
+    offered = deployments(points)[-_DEPLOYMENTS:]
+    chosen = choose(offered, number_in(request.query_params, "at"))
+    rows = kind_rows(live, chosen.changes if chosen else None) if live else []
     return {
+        "deployments": [deployment.began_at for deployment in offered],
+        "compared_at": chosen and chosen.began_at,
+        "min_attempts": MIN_ATTEMPTS,
         "hours": hours,
         "is_read": live is not None,
         "kinds": table(rows, lambda row: row.kind, _COLUMNS, request.query_params, "attempts"),
@@ -61,24 +79,22 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     }
 
 
-def kind_rows(live: LiveHistory) -> list[KindRow]:
+def kind_rows(live: LiveHistory, changes: Mapping[str, Change] | None = None) -> list[KindRow]:
     """A row for each kind. Rates are averaged over the time for which a daemon has reported."""
-    parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
-    for point in live.points:
-        for kind, counts in point.kinds.items():
-            parts[kind].append(counts)
     minutes = max(live.counted_s(live.points), 1.0) / 60
-    return [_row(kind, KindCounts.total(some), minutes) for kind, some in parts.items()]
+    totals = kind_totals(live.points)
+    return [_row(kind, counts, minutes, (changes or {}).get(kind)) for kind, counts in totals.items()]
 
 
-def _row(kind: str, counts: KindCounts, minutes: float) -> KindRow:
+def _row(kind: str, counts: KindCounts, minutes: float, change: Change | None) -> KindRow:
     timed = sum(counts.run_times)
     return KindRow(
         kind,
         counts.ended,
         counts.ended / minutes,
-        counts.failed / (counts.ended or 1),
-        counts.run_ms / 1000 / timed if timed else None,
+        counts.failed_share,
+        counts.mean_s,
         quantile(counts.run_times, 0.5) if timed else None,
         quantile(counts.run_times, 0.99) if timed else None,
+        change,
     )

@@ -24,10 +24,12 @@ class Table(Generic[Sortable]):
     """A numeric column, with the highest value first; or ``name``."""
     filter: str
     hours: str
+    at: str = ""
+    """The time of the deployment that a column compares."""
 
     def link(self, **changes: str) -> str:
         """The query of the same page with other parameters."""
-        query = {"hours": self.hours, "sort": self.sort, "filter": self.filter, **changes}
+        query = {"hours": self.hours, "at": self.at, "sort": self.sort, "filter": self.filter, **changes}
         return f"?{urlencode({name: value for name, value in query.items() if value})}"
 
 
@@ -45,4 +47,4 @@ def table(
     if sort in columns:
         kept.sort(key=columns[sort][1], reverse=True)
     headings = {name: heading for name, (heading, _) in columns.items()}
-    return Table(kept, headings, sort, text, asked.get("hours", ""))
+    return Table(kept, headings, sort, text, asked.get("hours", ""), asked.get("at", ""))

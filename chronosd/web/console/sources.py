@@ -30,6 +30,7 @@ from chronosd.inspector.inspector import (
     QueueStats,
 )
 from chronosd.inspector.levels import without_empty_levels
+from chronosd.inspector.operations import PublishedKind, declared_kinds
 from chronosd.ipc.control_client import DaemonStatus
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.dead_letters import DeadLetters, read_dead_letters
@@ -51,6 +52,7 @@ _STACKS_S = 60.0
 """How long the stack of a stuck task is shown before it is requested again."""
 _QUEUES_S = 1.0
 _DAEMONS_S = 2.0
+_KINDS_S = 5.0
 _HISTORY_S = 2.5
 """Daemons add to the history every 5 s."""
 _STALE_S = 10.0
@@ -207,6 +209,9 @@ class Sources:
             hours: Recent(partial(self._read_history, span_s), every_s=_HISTORY_S)
             for hours, span_s in SPANS.items()
         }
+        self.kinds: Recent[dict[str, PublishedKind]] = Recent(
+            lambda _: self.ask(declared_kinds), every_s=_KINDS_S
+        )
         self.dead_letters: Recent[DeadLetters] = Recent(self._read_dead_letters, every_s=_DEAD_LETTERS_S)
         self.examination: Recent[Examination] = Recent(self._examine, every_s=_EXAMINE_S)
         self.diagnosis: Recent[Diagnosis] = Recent(

@@ -116,7 +116,7 @@ def test_histograms_of_different_lengths_add_up(bench: Bench, inspector: Inspect
 def test_the_page_sorts_filters_and_says_what_older_daemons_leave_out(bench: Bench, bench_url: str) -> None:
     def kinds(query: str) -> list[str]:
         return re.findall(
-            r'Find its tasks">(.*?)<', page(bench_url, bench.namespace.prefix, f"/kinds{query}")
+            r'href="./kinds/.*?">(.*?)<', page(bench_url, bench.namespace.prefix, f"/kinds{query}")
         )
 
     minute = recently(bench)
