@@ -11,7 +11,6 @@ name, except::
     drop_index                     ``queue drop-index``
     manual                         ``help``
     check_imports, check_meaning   the import check of ``check``, and its explanation of the settings
-    argument_check                 the warning of ``enqueue`` for arguments that do not fit
     starter/                       the files that ``init`` copies
     collector                      postpones the first garbage collection, for a faster start
 

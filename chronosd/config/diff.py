@@ -124,7 +124,7 @@ def _section(prefix: str, name: str, old: Any, new: Any, info: Any = None) -> It
     if path == "alerts.wait":
         yield Change(path, _waits(old), _waits(new))
         return
-    if name == "per_kind":
+    if name in ("per_kind", "enqueue"):
         yield from _named(path, old, new)
         return
     info = info or Config.model_fields.get(name)

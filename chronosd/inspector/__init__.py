@@ -22,6 +22,8 @@ print. The engine never imports this package.
     deployments    compares those counts before and after a start or reload
     timeline       lists the steps, subtasks and waits of a task in their order
     signals        sends a value to one wait, and tells whether the task has rejected it
+    enqueue        enqueues a task of a kind that ``http.enqueue`` lists, once for each request
+    argument_check compares a task's arguments with the parameters of the running handlers
     group_status   shows which members of a group have failed
     workflows      outlines a chain or group, and explains what blocks it
     hosts          lists the daemons of all hosts, and sends them orders

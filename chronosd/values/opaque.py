@@ -14,6 +14,9 @@ from typing import Any
 
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
+SENT = "chronosd:sent"
+"""In the result of a task that had no message, and has only sent one: the id of the library's task."""
+CALL_FORM = 'the arguments of a Celery task must have the form {"args": [...], "kwargs": {...}}'
 
 _KEY = f',"{OPAQUE}":'
 """No JSON string contains it, because the quotes would be escaped."""
@@ -23,6 +26,16 @@ _COUNT = re.compile(rf'\{{"{RETRIES}":(\d{{1,18}}),'.encode())
 def has_opaque(payload: bytes) -> bool:
     """Whether encoded arguments have the key."""
     return _KEY.encode() in payload
+
+
+def is_call(args: Any) -> bool:
+    """Whether decoded arguments have `CALL_FORM`, from which an adapter makes a message."""
+    return (
+        isinstance(args, dict)
+        and args.keys() <= {"args", "kwargs"}
+        and isinstance(args.get("args", []), list)
+        and isinstance(args.get("kwargs", {}), dict)
+    )
 
 
 def library_retries(payload: bytes) -> int:

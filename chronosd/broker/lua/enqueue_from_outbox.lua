@@ -1,11 +1,13 @@
 -- Purpose  Stores tasks from the outbox of an application's database, each once. The application sends such a task after
---          its commit, and a relay sends it again until its row is deleted; the receipt tells them apart.
+--          its commit, and a relay sends it again until its row is deleted; the receipt tells them apart. A form of the
+--          console, which a user may send twice, is stored likewise.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
 -- ARGV     1 task key prefix  2 milliseconds for which receipts are kept  3 the queue's key `flow`
 --          then per task: what the long form of enqueue.lua takes, and the key of its receipt
 -- Returns  per task three, as the long form of enqueue.lua; the word is 'sent' if the task was stored before
--- Note     A receipt is '1' for a task that was stored, else its refusal: 'word state holder'. A refusal is final, as it
---          is for enqueue: the task is not stored later, when the other one has ended.
+-- Note     A receipt is '1' for a task that was stored, 'sent  id' for a call that was merged into the debounced task
+--          `id`, else its refusal: 'word state holder'. A refusal is final, as it is for enqueue: the task is not stored
+--          later, when the other one has ended.
 --#include place_with_options
 local out, found = {}, nil
 
@@ -19,7 +21,8 @@ for i = 4, #ARGV, 9 do
   else
     word, holder, state = place_with_options(i, ARGV[1], ARGV[3], true)
     local is_refused = word == 'conflict' or word == 'duplicate'
-    redis.call('SET', receipt, is_refused and word .. ' ' .. (state or '') .. ' ' .. holder or '1', 'PX', ARGV[2])
+    local stored = holder == '' and '1' or 'sent  ' .. holder
+    redis.call('SET', receipt, is_refused and word .. ' ' .. (state or '') .. ' ' .. holder or stored, 'PX', ARGV[2])
   end
   out[n + 1], out[n + 2], out[n + 3] = word or 'sent', holder or '', state or ''
 end

@@ -26,12 +26,19 @@ HANDLERS = {
     "video:notify": "handlers_example.videos:notify",
 }
 
+LISTED_KINDS = {
+    "report:build": {"queue": "low", "args": {"month": "2026-02"}},
+    "video:publish": {},
+}
+"""The kinds that the console may enqueue."""
+
 DESCRIPTION = """\
 The daemon keeps running, with these tasks:
   invoice:send-all  runs every 30s, and waits for three slow subtasks
   invoice:book      runs every 30s, and fails because of a bug
   email:send        runs every 2s
-  video:publish     waits for the signal "review\""""
+  video:publish     waits for the signal "review"
+On the console's page Kinds, you can enqueue report:build and video:publish."""
 REVIEW = '{"approved": true, "editor": "ada"}'
 """A value for that signal."""
 

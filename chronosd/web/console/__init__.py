@@ -12,6 +12,7 @@ or shown often. ``render`` turns the data into HTML.
 
 Buttons send forms to ``actions``, which asks for confirmation if many tasks would change (``questions``).
 Long actions run in the background (``jobs``). ``signals`` checks and sends the value of a signal.
+``new_task`` has the form that enqueues a task.
 
 The server makes whole pages, and they work without JavaScript. ``static/console.js`` fetches the same page
 again every two seconds and changes what has changed.

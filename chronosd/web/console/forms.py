@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any, NoReturn
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from starlette.requests import ClientDisconnect, Request
@@ -37,9 +39,23 @@ class Form:
             raise InvalidTask(f"{name} must be a number")
         return number
 
+    def json(self, name: str) -> Any:
+        """The decoded JSON in the first field with this name. Raises InvalidTask."""
+        try:
+            return json.loads(self.get(name), parse_constant=_reject_constant)
+        except (ValueError, RecursionError) as error:
+            raise InvalidTask(
+                f"the value is not valid JSON: {error}; write true and false in lower case, and names and"
+                " strings in double quotes"
+            ) from None
+
     def all(self, name: str) -> list[str]:
         """Every field with this name."""
         return [value for key, value in self.fields if key == name]
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"JSON has no {name}")
 
 
 class BadForm(Exception):

@@ -70,6 +70,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "deployments": [deployment.began_at for deployment in offered],
         "compared_at": chosen and chosen.began_at,
         "min_attempts": MIN_ATTEMPTS,
+        "listed": sources.listed_kinds,
         "hours": hours,
         "is_read": live is not None,
         "kinds": table(rows, lambda row: row.kind, _COLUMNS, request.query_params, "attempts"),

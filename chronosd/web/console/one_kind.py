@@ -36,6 +36,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     return {
         **records,
         "kind": kind,
+        "is_listed": kind in sources.listed_kinds,
         "hours": hours,
         "links": table((), str, {}, {}),
         "is_read": live is not None,

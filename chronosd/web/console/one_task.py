@@ -17,6 +17,7 @@ from chronosd.inspector.operations import parent_of, timeline_of
 from chronosd.inspector.sleepers import ends_at
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
+from chronosd.values.opaque import SENT
 from chronosd.web.console.listing import for_page
 from chronosd.web.console.remedies import buttons_for
 from chronosd.web.console.render import decode, pretty
@@ -69,6 +70,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "log": log_rows(task.log) if task.log else [],
         "args": pretty(task.args) if message and not task.problem else "",
         "result": pretty(task.result) if message and message.result else "",
+        "sent_id": task.result.get(SENT) if isinstance(task.result, dict) else None,
         "timeline": timeline,
         "reasons": [reason for reason in reasons if not _is_shown_elsewhere(reason, task)],
         "buttons": buttons_for(queue, key=task.key),

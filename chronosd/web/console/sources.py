@@ -194,6 +194,8 @@ class Sources:
     def __init__(self, page: Page, spec: ConsoleSpec) -> None:
         self.page = page
         self.config = spec.config
+        self.listed_kinds = list(spec.config.http.enqueue) if spec.config.http else []
+        """The kinds that the role operate may enqueue."""
         self._ahead_s = 0.0
         """The server's clock, less that of this host."""
         self.ask = Asker(_inspector_of(spec))

@@ -424,15 +424,18 @@ def test_the_development_configuration_runs_its_examples(
         with Inspector.from_config(one.config_path, timeout=LONG_S) as look:
             wait_until(lambda: look.find_task("m").state is State.COMPLETED, what="the mail")
         assert "completed" in shell.plain("task", "show", "m", "-c", str(one.config_path)).stdout
-        assert page_of(one.ask("console")["link"]) == 200
+        assert "Queues" in page_of(one.ask("console")["link"])
         assert one.stop() == 0
 
 
-def page_of(link: str) -> int:
-    """The status of the page to which a login link leads."""
+def page_of(link: str, path: str = "") -> str:
+    """A page of the console, after following a login link."""
     browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-    with browser.open(link, timeout=LONG_S) as answer:
-        return int(answer.status)
+    with (
+        browser.open(link, timeout=LONG_S) as first,
+        browser.open(first.url + path, timeout=LONG_S) as answer,
+    ):
+        return str(answer.read().decode())
 
 
 def check_ongoing_work(folder: Path, said: list[str]) -> None:
@@ -472,7 +475,7 @@ def test_the_demo_accounts_for_every_task_and_leaves_nothing_behind(tmp_path: Pa
             if "Ctrl-C to end" in line:
                 link = next(one.split()[-1] for one in said if "Log in to the console:" in one)
                 try:
-                    assert page_of(link) == 200
+                    assert 'value="enqueue"' in page_of(link, "kinds/video:publish")
                     check_ongoing_work(next(temporary.glob("chronosd-demo-*")), said)
                 finally:
                     process.send_signal(signal.SIGINT)

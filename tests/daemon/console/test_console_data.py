@@ -10,6 +10,7 @@ import redis as redis_py
 
 from chronosd import Client, Inspector
 from chronosd.broker.commands import script
+from chronosd.inspector.history import LiveHistoryReader
 from tests.support.daemons.daemon import Daemon
 from tests.support.queues.queue_view import QueueView
 from tests.support.servers.monitor import Monitor
@@ -80,3 +81,15 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
     # 200 have succeeded and one was cancelled; those that the dead worker ran have failed once
     assert counted("ended") - counted("failed") == 201
     assert counted("failed") > 0
+
+
+def test_a_reload_is_marked_in_the_history_unless_it_has_failed(
+    daemon: Callable[..., Daemon], inspector: Inspector
+) -> None:
+    one = daemon(http=WITH_CONSOLE["http"]).start()
+    assert one.ask("reload", wait=True)["ok"]
+    one.write_config({"workers": "many"})
+    assert not one.ask("reload", wait=True)["ok"]
+    assert one.stop() == 0
+    points = LiveHistoryReader(inspector).read(inspector.server_time() - 3600).points
+    assert (sum(point.starts for point in points), sum(point.reloads for point in points)) == (1, 1)

@@ -27,10 +27,11 @@ pytestmark = pytest.mark.browser
 EVIL = "<img/src=x/onerror=alert(1)>"
 """As far as names of queues and kinds allow it."""
 WORSE = "\"'><img src=x onerror=alert(1)><script>alert(2)</script>{{ 7 * 7 }}\u202e"
+LONG = "shop.warehouse.tasks.reconcile_the_stock_of_every_location_with_the_ledger"
 
 HANDLERS = """
     import asyncio
-    from chronosd import Signal, SkipRetry, Task
+    from chronosd import Signal, SkipRetry, Task, handler
 
     async def fail(task: Task[dict]) -> None:
         raise SkipRetry(task.args["error"])
@@ -46,6 +47,9 @@ HANDLERS = """
         task.step("reserve", lambda: 7)
         task.first("decide", {"yes": Signal("approve"), "no": Signal("reject")}, timeout="1d")
 
+    @handler(key=lambda location: location, max_retry=3)
+    def keyed(location: str) -> None: ...
+
     async def work(task: Task[dict]) -> dict:
         return {"said": task.args.get("text")}
 """
@@ -60,7 +64,9 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
         "image:thumb": "wait",
         "order:close": "work",
         "order:approve": "approve",
+        LONG: "keyed",
     }
+    listed = {EVIL: {"args": {WORSE: WORSE}}, "order:close": {}, LONG: {}}
     with Daemon(
         tmp_path_factory.mktemp("shop"),
         redis_url=server.url,
@@ -75,7 +81,7 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
                 "often": {"kind": "image:thumb", "args": {"text": ""}, "every": "1s", "queue": "tenants"},
                 EVIL: {"kind": EVIL, "every": "1d", "queue": EVIL},
             },
-            "http": {"listen": "127.0.0.1:0", "console": True, "users_file": "users"},
+            "http": {"listen": "127.0.0.1:0", "console": True, "users_file": "users", "enqueue": listed},
         },
     ) as daemon:
         write_users(daemon.directory / "users", {"bob": User("bob", "read", hash_password("correct horse"))})
@@ -143,6 +149,12 @@ VIEWS = {
     "filtered history": View("ended.html", "history?outcome=succeeded", ROW),
     "record": View("ended.html", "history", "pre", ("tbody .name",)),
     "kinds": View("kinds.html", "kinds", ROW),
+    "hostile kind": View(
+        "kind.html", "kinds", "main:has(.letter):has(#records td) .chart", ("td a:has-text('<img')",)
+    ),
+    "unused kind": View("kind.html", f"kinds/{LONG}", "#options dd"),
+    "new task": View("confirm.html", "kinds", "[name=option-key]", ("#enqueue button:has-text('ledger')",)),
+    "hostile new task": View("confirm.html", "kinds", "textarea", ("#enqueue button:has-text('<img')",)),
     "schedules": View("schedules.html", "schedules", "td a:text-is('Active')"),
     "log of actions": View("actions.html", "actions", ROW),
     "find": View("find.html", "find?q=busy", ROW),
@@ -167,6 +179,9 @@ VIEWS = {
 SLOW_VIEWS = {
     "filtered history",
     "record",
+    "unused kind",
+    "new task",
+    "hostile new task",
     "keys",
     "waiting task",
     "workflow",
@@ -235,6 +250,16 @@ def test_a_phone_folds_the_filters_of_the_history_unless_they_are_in_use(tab: Ta
     expect(page.get_by_role("link", name="Show all")).to_be_visible()
     expect(page.locator("tbody")).not_to_contain_text("archived")
     expect(outcome).to_be_visible()
+
+
+@pytest.mark.slow
+def test_the_page_of_a_kind_has_only_its_own_errors_and_needs_no_script(tab: Tab, shop: Daemon) -> None:
+    page = tab(script=False)
+    log_in(page, shop, "kinds/mail:send")
+    wait_until(lambda: page.reload() and page.locator(".letter").count() and page.locator(".chart").count())
+    expect(page.locator(".letter summary > b")).to_have_text(["41", "1"])
+    expect(page.locator(".letter .error").first).to_contain_text("SMTPServerDisconnected")
+    expect(page.locator("#records tbody .name")).to_have_text(["mail:send"] * 10)
 
 
 def inspect(shop: Daemon) -> Inspector:

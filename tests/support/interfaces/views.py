@@ -1,6 +1,8 @@
 """A task as `chronosd task show` and the console present it, without a daemon."""
 
 import asyncio
+import html
+import re
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -24,6 +26,13 @@ def visitor(url: str, namespace: str) -> Visitor:
 
 async def get(browser: Visitor, path: str, **headers: str) -> Answer:
     return await browser.send("GET", path, headers, [])
+
+
+def form_with(answer, part):
+    """The hidden fields of the first form of a page that contains this text."""
+    form = next(form for form in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if part in form)
+    fields = re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form)
+    return [(name, html.unescape(value)) for name, value in fields]
 
 
 def shown(url: str, namespace: str, *words: str) -> str:

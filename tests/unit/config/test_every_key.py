@@ -69,7 +69,7 @@ def schema_paths(model: type[BaseModel] = Config, prefix: str = "") -> Iterator[
         path = prefix + key
         sections = [info.annotation, *get_args(info.annotation)]
         section = next((s for s in sections if isinstance(s, type) and issubclass(s, BaseModel)), None)
-        if key == "per_kind":  # has no entry by default: see test_key_limits.py
+        if key in ("per_kind", "enqueue"):  # no entry by default: see test_key_limits.py, test_enqueue.py
             section = None
         if key in names and section is not None and prefix == "":
             yield path, True

@@ -13,7 +13,7 @@ from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, LiveHistory, add_history, read_live_history
 from chronosd.broker.commands import Operation
 from chronosd.config.load import parse
-from chronosd.ipc.metrics import PROCESSED, CountedOutcome
+from chronosd.ipc.metrics import PROCESSED, RELOADS, CountedOutcome
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
@@ -72,6 +72,16 @@ def test_a_steady_load_has_its_count_and_its_rate_from_the_first_report_on(
         chart = history.charts(live, start)[0]
         expected = f"{10 * reports} in {5 * reports}s" if reports < 12 else "120 per minute"
         assert f"{chart.now} {chart.unit}" == expected
+        assert int(chart.most) >= int(chart.now)
+
+
+def test_every_chart_of_the_overview_marks_the_start_and_a_reload(bench: Bench) -> None:
+    daemon = Reporter(bench, "a-1", HOUR)
+    for at in (60, 120):
+        daemon.announce(HOUR + at, 1)
+    daemon.totals.add(RELOADS, "success")
+    daemon.announce(HOUR + 125, 0)
+    assert [chart.marks for chart in history.charts(timeline_at(bench, HOUR + 126), HOUR)] == [(58, 60)] * 3
 
 
 def test_the_rate_falls_while_an_idle_daemon_adds_nothing(bench: Bench) -> None:

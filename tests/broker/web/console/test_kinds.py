@@ -9,7 +9,7 @@ from chronosd import Inspector
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, KindCounts, add_history
 from chronosd.inspector.history import LiveHistory
-from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, CountedOutcome
+from chronosd.ipc.metrics import DURATION, OTHER, PROCESSED, RELOADS, CountedOutcome
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.web.console.kinds import KindRow, kind_rows
@@ -61,6 +61,50 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     first.run("send", 4.0, 5, CountedOutcome.ARCHIVED)
     first.report()
     assert kind_rows(LiveHistory(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
+
+
+def test_only_a_successful_reload_is_counted_and_only_once(bench: Bench, inspector: Inspector) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    for results in ((), ("failure",), ("success", "failure"), ()):
+        for result in results:
+            daemon.totals.add(RELOADS, result)
+        daemon.report(times=2)
+    marks = [(point.starts, point.reloads) for point in inspector.history() if point.is_known]
+    assert marks == [(1, 0), (0, 0), (0, 1), (0, 0)]
+
+
+def test_the_column_change_compares_the_sides_of_the_chosen_reload(bench: Bench, bench_url: str) -> None:
+    def changes(query: str) -> list[tuple[str, str]]:
+        text = page(bench_url, bench.namespace.prefix, f"/kinds?sort=change{query}")
+        rows = re.findall(r'<tr id="k-(\w+)".*?<td class="n change"[^>]*>(.*?)</td>', text, re.DOTALL)
+        return [(kind, re.sub(r"<.*?>", "", cell.replace('red">', ">!"))) for kind, cell in rows]
+
+    minute = recently(bench)
+    daemon = Reporter(bench, "a-1", minute)
+    for seconds, failures, reloads in (
+        (0.064, 0, 0),
+        (9, 0, 1),
+        *[(0.185, 4, 0)] * 2,
+        (9, 0, 1),
+        (0.07, 0, 0),
+    ):
+        daemon.run("slower", seconds, 20)
+        daemon.run("failing", 0.5, 20 - failures)
+        daemon.run("failing", 0.5, failures, CountedOutcome.RETRIED)
+        daemon.run("brief", seconds / 64, 20)
+        daemon.run("rare", seconds)
+        daemon.totals.add(RELOADS, "success", n=reloads)
+        daemon.report()
+    assert dict(changes(""))["slower"] == "185ms → 70ms"
+    assert changes(f"&at={(minute + 1) * 60}") == [
+        ("failing", "500ms → 500ms !failed 0% → 20%"),
+        ("slower", "!64ms → 185ms"),
+        ("brief", "1ms → 2.9ms"),
+        ("rare", ""),
+    ]
+    assert f'href="?at={minute * 60}&amp;sort=p99' in page(
+        bench_url, bench.namespace.prefix, f"/kinds?at={minute * 60}"
+    )
 
 
 def test_a_row_links_to_the_records_of_its_kind(bench: Bench, bench_url: str) -> None:

@@ -27,6 +27,7 @@ from chronosd.inspector.signals import send_to_wait
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
+from tests.support.interfaces.views import form_with
 from tests.support.interfaces.visitor import Visitor
 from tests.support.queues.sleepers import CHAIN, store
 from tests.support.waiting import LONG_S
@@ -62,13 +63,6 @@ def operator(bench_url, namespace, tmp_path, monkeypatch):
     browser = Visitor(Guard(build(Page(), spec), spec))
     assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
     return browser
-
-
-def form_with(answer, part):
-    """The hidden fields of the first form of a page that contains this text."""
-    form = next(form for form in re.findall(r"<form.*?</form>", answer.text, re.DOTALL) if part in form)
-    fields = re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form)
-    return [(name, html.unescape(value)) for name, value in fields]
 
 
 def open_form(operator, parent):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 import textwrap
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -465,3 +467,21 @@ def test_the_decorator_leaves_the_function_as_it_is(project: Project) -> None:
 def test_a_path_that_is_no_import_path_is_refused(project: Project, path: str) -> None:
     with pytest.raises(ConfigError):
         project.load(f"handlers: {{kind: {path!r}}}")
+
+
+@pytest.mark.parametrize(
+    ("entry", "problem"),
+    [
+        ("reindex: {queue: default}", ""),
+        ("reindx: {}", "http.enqueue.reindx: no handler for this kind (did you mean 'reindex'?)"),
+        ("reindex: {}", "http.enqueue.reindex.queue: queue 'search' is not in this configuration; set queue"),
+        ("reindex: {queue: defualt}", "is not in this configuration (did you mean 'default'?)"),
+    ],
+)
+def test_a_kind_that_the_console_may_enqueue_needs_a_handler_and_a_queue_of_the_file(
+    project: Project, entry: str, problem: str
+) -> None:
+    project.write("jobs", "from chronosd import handler\n@handler('reindex', queue='search')\ndef f(): ...")
+    text = f"handlers: [APP.jobs]\nhttp: {{listen: '127.0.0.1:0', enqueue: {{{entry}}}}}\n"
+    with pytest.raises(ConfigError, match=re.escape(problem)) if problem else nullcontext():
+        project.load(text)

@@ -1,4 +1,4 @@
-"""Compares the arguments of ``chronosd enqueue`` with the parameters of the running handlers.
+"""Compares the arguments of an operator's task with the parameters of the running handlers.
 
 It uses the names that workers publish in Redis, which only ``@handler`` functions have. The client has
 already read their newest version. That version may be outdated, or differ between daemons, so a mismatch
@@ -16,7 +16,7 @@ from chronosd.broker import server
 from chronosd.broker.admin.kinds import LEASE_S, PublishedKind, leased_versions
 from chronosd.broker.tasks.once import insist
 from chronosd.client.catalog import BRIEF_S
-from chronosd.client.client import Client
+from chronosd.client.core import Core
 from chronosd.errors import BrokerError
 from chronosd.handlers.dead_letter_args import letter_without
 from chronosd.wording import did_you_mean, shortened
@@ -27,10 +27,10 @@ _MAX_NAME = 60
 class ArgumentCheck:
     """Checks the arguments for one kind. It reads Redis once at most, and only after a mismatch."""
 
-    def __init__(self, client: Client, kind: str) -> None:
-        self._core = client.core
+    def __init__(self, core: Core, kind: str) -> None:
+        self._core = core
         self._kind = kind
-        self._newest = client.core.drafter.catalog.published(kind)
+        self._newest = core.drafter.catalog.published(kind)
 
     def problem(self, args: Any) -> str:
         """Why no running handler accepts these decoded arguments; empty if that is not certain."""

@@ -1,0 +1,157 @@
+"""Enqueues a task for an operator, if ``http.enqueue`` lists its kind.
+
+The task gets the options that its kind declares, whatever ``declarations`` says. Each request has an id,
+under which the script stores a receipt, as for a row of the outbox. A repeated request therefore enqueues
+nothing, even if its task has been deleted, or merged into a debounced task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from chronosd.broker.admin.action_log import Action
+from chronosd.broker.admin.kinds import PublishedKind
+from chronosd.broker.commands import Confirm
+from chronosd.broker.message import DEFAULT_MAX_RETRY
+from chronosd.client.core import Core
+from chronosd.client.delivery import Batch, accepted
+from chronosd.client.draft import DEFAULT_QUEUE, Draft, Drafter
+from chronosd.errors import InvalidTask
+from chronosd.inspector.argument_check import ArgumentCheck
+from chronosd.inspector.describe import declared_options
+from chronosd.inspector.inspector import Inspector
+from chronosd.inspector.operations import declared_kinds
+from chronosd.values.opaque import CALL_FORM, OPAQUE, is_call
+from chronosd.wording import shortened
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config, EnqueueConfig
+
+_RETENTION = "1h"
+"""For a kind that declares none, so that the task's page can show the result."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedKind:
+    """A kind's entry under ``http.enqueue``, and its declaration as workers have published it."""
+
+    entry: EnqueueConfig
+    published: PublishedKind
+
+    @property
+    def queue(self) -> str:
+        """The queue of its tasks."""
+        return self.entry.queue or str(self.published.options.get("queue", DEFAULT_QUEUE))
+
+    @property
+    def proposed_args(self) -> Any:
+        """The entry's arguments, or else the required names. Never a default, which may be a secret."""
+        if self.entry.args is not None:
+            return self.entry.args
+        return (
+            {"args": [], "kwargs": {}}
+            if self.published.is_adapted
+            else dict.fromkeys(self.published.required)
+        )
+
+    @property
+    def options(self) -> list[tuple[str, str]]:
+        """The name and value of the queue, the retries and the other options that need no input."""
+        usual = {} if self.published.is_adapted else {"max_retry": DEFAULT_MAX_RETRY}
+        options = {**usual, **self.published.options, "queue": self.queue}
+        return declared_options(PublishedKind(options))
+
+    @property
+    def optional(self) -> list[str]:
+        """The parameters that have a default."""
+        return [name for name in self.published.accepted or () if name not in self.published.required]
+
+
+@dataclass(frozen=True, slots=True)
+class Enqueued:
+    """The task of a request."""
+
+    queue: str
+    task_id: str
+    is_repeat: bool
+    """Whether an earlier request with the same id has enqueued it."""
+
+
+def listed_kind(inspector: Inspector, config: Config, kind: str) -> ListedKind:
+    """What is known of a kind before its task is enqueued. Raises InvalidTask, BrokerError."""
+    return _listed(config, kind, declared_kinds(inspector).get(kind))
+
+
+def _listed(config: Config, kind: str, published: PublishedKind | None) -> ListedKind:
+    if config.http is None or kind not in config.http.enqueue:
+        raise InvalidTask(f"kind {shortened(kind, 80)!r} is not listed under http.enqueue")
+    if published is None:  # its task would lose the declared options
+        raise InvalidTask(f"no worker has announced a handler for kind {kind!r} yet; try again")
+    listed = ListedKind(config.http.enqueue[kind], published)
+    if listed.queue not in config.all_queues:  # another daemon's code may declare it
+        raise InvalidTask(f"queue {listed.queue!r} is not in {config.path.name}")
+    return listed
+
+
+def enqueue_listed(
+    inspector: Inspector,
+    config: Config,
+    kind: str,
+    args: Any,
+    *,
+    request_id: str,
+    computed: Mapping[str, str],
+) -> Enqueued:
+    """Enqueues the task of a request once, and adds it to the log of actions.
+
+    Args:
+        request_id: a UUID, which becomes the task's id.
+        computed: the values of the options that the kind computes in Python, such as ``key``.
+
+    Raises InvalidTask, PayloadTooLarge, TaskIdConflict, BrokerError, and DuplicateTask, which is final for
+    this request id.
+    """
+    is_cluster = inspector.core.namespace.is_cluster
+    drafter = Drafter(config.namespace, config.max_payload, is_cluster=is_cluster, declarations=True)
+    settings = replace(inspector.core.settings, drafter=drafter, confirm=Confirm.of(config.redis.confirm))
+    with closing(Core(settings, "chronosd-inspector")) as core:
+        core.drive(drafter.catalog.read(settings.timeout_s))
+        listed = _listed(config, kind, drafter.catalog.find(kind))
+        # A message of Celery's own could name further tasks, which the file does not list.
+        if (listed.published.is_adapted or (isinstance(args, dict) and OPAQUE in args)) and not is_call(args):
+            raise InvalidTask(CALL_FORM)
+        if problem := ArgumentCheck(core, kind).problem(args):
+            raise InvalidTask(problem)
+        draft = _draft(drafter, kind, args, _options(listed, computed), _checked_id(request_id))
+        core.sender.deliver([Batch([draft])])
+    is_repeat = draft.reply == "sent"
+    task = draft.info if is_repeat else accepted(draft)
+    if not is_repeat:
+        inspector._log(Action("enqueue", task.queue, kind, task.id))
+    return Enqueued(task.queue, task.id, is_repeat)
+
+
+def _options(listed: ListedKind, computed: Mapping[str, str]) -> dict[str, Any]:
+    options = {name: computed.get(name) for name in listed.published.computed}
+    if missing := [name for name, value in options.items() if not value]:
+        raise InvalidTask(f"{missing[0]} is required, because only the handler's code can compute it")
+    retention = None if "retention" in listed.published.options else _RETENTION
+    return {**options, "queue": listed.queue, "retention": retention}
+
+
+def _checked_id(request_id: str) -> str:
+    try:
+        return str(UUID(request_id))
+    except ValueError:
+        raise InvalidTask("the request has no valid id") from None
+
+
+def _draft(drafter: Drafter, kind: str, args: Any, options: Mapping[str, Any], request_id: str) -> Draft:
+    draft = drafter.draft(kind, args, **options, _id=request_id)  # debounce excludes task_id
+    draft.new = draft.new._replace(is_custom=True)  # so it never overwrites an unfinished task
+    draft.receipt = request_id
+    return draft

@@ -1,0 +1,230 @@
+"""The form that enqueues a task: who may send it, what it proposes, and that it enqueues one task."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from urllib.parse import urlsplit
+
+import pytest
+
+from chronosd import State
+from chronosd.broker.admin.kinds import Publication, PublishedKind
+from chronosd.config.load import parse
+from chronosd.config.users import User, hash_password, write_users
+from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.web.console.app import build
+from chronosd.web.console.guard import Guard
+from tests.support.interfaces.views import form_with
+from tests.support.interfaces.visitor import Visitor
+
+HOSTILE = "<b>a/b</b>"
+KINDS = {
+    "reindex": PublishedKind(
+        {"queue": "search", "max_retry": 3},
+        shape={"defaults": {"token": "hunter2"}},
+        defaults={"token": "hunter2"},
+        required=["product"],
+        accepted=["product", "token"],
+    ),
+    "kept": PublishedKind({"retention": "2d"}),
+    "unique": PublishedKind({"unique": "1h"}),
+    "debounced": PublishedKind({"debounce": "1h"}),
+    "keyed": PublishedKind(computed=["key"]),
+    "shop.add": PublishedKind(is_adapted=True),
+    "elsewhere": PublishedKind({"queue": "unserved"}),
+    HOSTILE: PublishedKind(),
+    "unlisted": PublishedKind(),
+}
+LISTED = {kind: {} for kind in (*KINDS, "unpublished") if kind != "unlisted"} | {
+    "shop.add": {"queue": "search"},
+    "kept": {"args": {"month": "2026-02"}},
+}
+
+password_hash = cache(hash_password)
+
+
+@pytest.fixture
+def log_in(bench, bench_url, tmp_path):
+    bench.run(Publication(bench.namespace, ["default"], KINDS).store())
+
+    def log_in(role="operate", url=bench_url, **http):
+        write_users(tmp_path / "users", {"anna": User("anna", role, password_hash("correct horse"))})
+        keys = {
+            "redis": url,
+            "namespace": bench.namespace.prefix,
+            "queues": ["default", "search"],
+            "declarations": False,
+            "handlers": {"k": "m:f"},
+            "http": {"listen": "127.0.0.1:9980", "console": True, "users_file": "users", **http},
+        }
+        config = parse(json.dumps(keys), source="chronos.yaml", base=tmp_path, env={})
+        spec = ConsoleSpec(config, url, b"s" * 32, b"")
+        browser = Visitor(Guard(build(Page(), spec), spec))
+        assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
+        return browser
+
+    return log_in
+
+
+@pytest.fixture
+def operator(log_in):
+    return log_in(enqueue=LISTED)
+
+
+def press(browser, kind, *fields):
+    token = browser.get("/actions").token
+    return browser.post("/do", [("token", token), ("do", "enqueue"), ("kind", kind), *fields])
+
+
+def filled(question, value, *fields):
+    return [*form_with(question, "<textarea"), ("value", value), *fields]
+
+
+def text_area(question):
+    return html.unescape(re.search(r"<textarea.*?>\n(.*?)</textarea>", question.text, re.DOTALL)[1])
+
+
+def problem(question):
+    return html.unescape(re.search(r'role="alert">(.*?)</p>', question.text)[1])
+
+
+def task_of(answer, inspector):
+    assert answer.status == 303, answer.text
+    _, page, queue, task_id = urlsplit(answer.leads_to).path.split("/")
+    assert page == "tasks"
+    return inspector.show_task(queue, task_id)
+
+
+def count(inspector):
+    return sum(one.pending + one.scheduled for one in inspector.stats_of(inspector.queue_names()))
+
+
+@pytest.mark.parametrize(
+    ("role", "http", "kind"),
+    [
+        ("operate", {}, "kept"),
+        ("operate", {"enqueue": LISTED}, "unlisted"),
+        ("read", {"enqueue": LISTED}, "kept"),
+    ],
+    ids=["without the key", "unlisted", "read"],
+)
+def test_it_needs_the_role_and_the_list(log_in, inspector, role, http, kind):
+    form = form_with(press(log_in(enqueue={kind: {}}), kind), "<textarea")  # from before the change
+    browser = log_in(role, **http)
+    for path in ("/kinds", f"/kinds/{kind}"):
+        assert f'name="kind" value="{kind}"' not in browser.get(path).text
+    assert press(browser, kind).status == press(browser, kind, *form, ("value", "{}")).status == 403
+    assert count(inspector) == 0
+
+
+def test_the_form_proposes_the_required_parameters_and_no_default(operator):
+    question = press(operator, "reindex")
+    assert json.loads(text_area(question)) == {"product": None}
+    assert "Optional parameters: token." in question.text
+    assert "hunter2" not in question.text
+    assert json.loads(text_area(press(operator, "kept"))) == {"month": "2026-02"}
+    assert json.loads(text_area(press(operator, "shop.add"))) == {"args": [], "kwargs": {}}
+
+
+def test_the_task_has_its_declared_options_and_the_log_has_the_user(operator, inspector):
+    form = filled(
+        press(operator, "reindex"), '{"product": 7}', ("queue", "default"), ("option-priority", "9")
+    )
+    task = task_of(operator.post("/do", form), inspector)
+    assert (task.queue, task.args, task.priority) == ("search", {"product": 7}, 0)
+    assert (task.message.max_retry, task.message.retention) == (3, 3600)
+    (action,) = inspector.actions()
+    assert (action.action, action.user, action.source) == ("enqueue", "anna", "console")
+    assert (action.kind, action.task, action.detail) == ("reindex", task.id, "")
+    kept = task_of(operator.post("/do", filled(press(operator, "kept"), "{}")), inspector)
+    assert kept.message.retention == 2 * 86_400
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "explanation"),
+    [
+        ("reindex", '{"prodcut": "</textarea>"}', "has no parameter 'prodcut' (did you mean 'product'?)"),
+        ("reindex", "{}", "requires the argument 'product'"),
+        ("reindex", "{'product': 7}", "not valid JSON"),
+        ("kept", '["\\ud800", 1e999]', "Not done: "),
+        ("shop.add", '{"a": 1}', '{"args": [...], "kwargs": {...}}'),
+        (
+            "shop.add",
+            '{"args": "", "kwargs": "", "chronosd:opaque": "{}"}',
+            '{"args": [...], "kwargs": {...}}',
+        ),
+        ("keyed", "{}", "key is required"),
+    ],
+)
+def test_a_mistake_is_explained_and_the_input_stays(operator, inspector, kind, value, explanation):
+    question = operator.post("/do", filled(press(operator, kind), value))
+    assert explanation in problem(question)
+    assert text_area(question) == value
+    assert (count(inspector), inspector.actions()) == (0, ())
+
+
+def test_a_computed_key_is_entered_and_survives_a_mistake(operator, inspector):
+    question = press(operator, "keyed")
+    assert '<input name="option-key" value=""' in question.text
+    question = operator.post("/do", filled(question, "{", ("option-key", "<acme>")))
+    assert '<input name="option-key" value="&lt;acme&gt;"' in question.text
+    assert task_of(operator.post("/do", filled(question, "{}", ("option-key", "b"))), inspector).key == "b"
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason"), [("elsewhere", "is not in chronos.yaml"), ("unpublished", "no worker")]
+)
+def test_a_task_that_would_not_run_is_rejected(operator, inspector, kind, reason):
+    some_id = ("id", "00000000-0000-4000-8000-000000000000")
+    assert reason in problem(press(operator, kind, ("sure", "yes"), some_id, ("value", "{}")))
+    assert press(operator, kind).status == 303
+    assert count(inspector) == 0
+
+
+@pytest.mark.parametrize("kind", ["kept", "unique", "debounced", "shop.add", HOSTILE])
+def test_a_form_enqueues_one_task_even_after_that_is_gone(operator, inspector, kind):
+    form = filled(press(operator, kind), "{}")
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(lambda _: operator.post("/do", form), range(2))
+    task = task_of(first, inspector)
+    assert (second.leads_to, task.message.kind, count(inspector)) == (first.leads_to, kind, 1)
+    inspector.delete_task(task.id, task.queue)
+    assert operator.post("/do", form).leads_to == first.leads_to
+    assert "had already been sent" in operator.get("/actions").text
+    assert count(inspector) == 0
+    assert [action.action for action in inspector.actions()].count("enqueue") == 1
+
+
+def test_a_debounced_call_leads_to_the_task_that_it_was_merged_into(operator, inspector):
+    earlier, later = (filled(press(operator, "debounced"), "{}") for _ in range(2))
+    tasks = [task_of(operator.post("/do", form), inspector) for form in (earlier, later, later)]
+    assert {(task.id, task.state) for task in tasks} == {(dict(earlier)["id"], State.SCHEDULED)}
+
+
+def test_a_duplicate_names_the_holder_and_can_be_sent_again_later(operator, inspector):
+    holder = task_of(operator.post("/do", filled(press(operator, "unique"), "{}")), inspector)
+    question = operator.post("/do", filled(press(operator, "unique"), "{}"))
+    assert holder.id in problem(question)
+    inspector.delete_task(holder.id, holder.queue)
+    assert task_of(operator.post("/do", filled(question, "{}")), inspector).id != holder.id
+
+
+def test_the_id_of_a_form_overwrites_no_task(operator, inspector, client):
+    other = client.enqueue("other")
+    for task_id, reason in ((other.id, "is in use"), ('x","kind":"unlisted', "no valid id")):
+        assert reason in problem(press(operator, "kept", ("sure", "yes"), ("id", task_id), ("value", "{}")))
+    assert (inspector.find_task(other.id).message.kind, count(inspector)) == ("other", 1)
+
+
+def test_an_outage_keeps_the_input_and_the_id(log_in, proxy, bench_url):
+    browser = log_in(url=f"{proxy.url}?{urlsplit(bench_url).query}", enqueue=LISTED)
+    form = filled(press(browser, "keyed"), '{"a": 1}', ("option-key", "acme"))
+    proxy.mode = "refuse"
+    question = browser.post("/do", form)
+    assert "not done" in problem(question)
+    assert (text_area(question), dict(filled(question, ""))["id"]) == ('{"a": 1}', dict(form)["id"])
+    assert 'name="option-key" value="acme"' in question.text

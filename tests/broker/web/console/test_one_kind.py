@@ -1,0 +1,66 @@
+"""The page of a kind: its charts, errors, options and records."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import unquote
+
+import pytest
+
+from chronosd.broker import server
+from chronosd.broker.admin.kinds import Publication, PublishedKind
+from chronosd.web.console.render import encode
+from tests.support.interfaces.views import page
+from tests.support.queues.bench import Bench
+from tests.support.queues.ended import add, record
+
+
+def section(text: str, name: str) -> str:
+    return text.partition(f'<section id="{name}">')[2].partition("</section>")[0]
+
+
+@pytest.mark.parametrize("kind", ["resize", "<b>a/b</b>", ".."])
+def test_the_charts_show_the_counts_and_starts_that_an_earlier_release_has_stored(
+    bench: Bench, bench_url: str, kind: str
+) -> None:
+    hour = (int(bench.run(server.time())) // 3600 - 1) * 3600
+    fields = {
+        "3 reports": 12,
+        "3 ended mail": 36,
+        f"kind 3 {kind}": "30 0 1920 30",
+        "kind 3 other": "6 6 6 6",
+        "30 reports": 12,
+        f"30 began {hour + 1801}.5": 1,
+        "40 reports": 12,
+        "40 ended mail": 10,
+        f"kind 40 {kind}": "10 2 2080 10",
+    }
+    bench.redis.hset(bench.namespace.history(60, hour), mapping=fields)
+    text = page(bench_url, bench.namespace.prefix, f"/kinds/{unquote(encode(kind))}?hours=3")
+    assert re.findall(r'class="big now"><b>(.*?)</b> <span class="dim">(.*?)<', text)[2] == ("100ms", "mean")
+    for part in ("40 in total", "per minute, 5.0%", "highest 208ms"):
+        assert part in text
+    assert text.count('<line class="mark"') == 3
+    assert "<b>a/b" not in text
+
+
+def test_it_shows_the_declared_options_but_no_default_of_a_parameter(bench: Bench, bench_url: str) -> None:
+    secret = {"token": "hunter2"}
+    options = {"unique": 300.0, "queue": "<q>", "discard": True}
+    declared = PublishedKind(options, ["key"], ["token"], secret, {"defaults": secret})
+    bench.run(Publication(bench.namespace, ["mail"], {"k": declared}).store())
+    text = page(bench_url, bench.namespace.prefix, "/kinds/k")
+    assert re.findall(r"<dt>(.*?)<dd>([^<]*)", section(text, "options")) == [
+        ("discard", "true"),
+        ("key", "computed in Python"),
+        ("queue", "&lt;q&gt;"),
+        ("unique", "5m"),
+    ]
+    assert "hunter2" not in text
+    assert "No daemon has announced a handler" in page(bench_url, bench.namespace.prefix, "/kinds/unknown")
+
+
+def test_it_lists_only_the_records_of_its_kind(bench: Bench, bench_url: str) -> None:
+    add(bench, [record("ours", kind="k"), record("theirs", kind="k2")])
+    records = section(page(bench_url, bench.namespace.prefix, "/kinds/k"), "records")
+    assert re.findall(r"id=(\w+)\"", records) == ["ours"]

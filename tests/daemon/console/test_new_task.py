@@ -1,0 +1,111 @@
+"""Enqueueing from the console of a real daemon, and what a console without the key leaves out."""
+
+from __future__ import annotations
+
+import re
+
+import httpx
+import pytest
+
+from chronosd import State
+from chronosd.inspector.operations import declared_kinds
+from tests.support.apps.celery_project import CeleryProject
+from tests.support.interfaces.browser import expect, log_in
+from tests.support.interfaces.views import form_with
+from tests.support.servers.monitor import Monitor
+from tests.support.waiting import LONG_S, wait_until
+
+CONSOLE = {"listen": "127.0.0.1:0", "console": True}
+
+HANDLERS = """
+    from chronosd import handler
+
+    @handler("<i>a/b</i>", queue="search", key=lambda customer, **_: customer)
+    def reindex(customer: str, token: str = "hunter2") -> str:
+        return customer.upper()
+"""
+
+
+class Session(httpx.Client):
+    """A user who is logged in to a daemon's console."""
+
+    def __init__(self, daemon):
+        link = daemon.ask("console", user="anna")["link"]
+        headers = {"sec-fetch-site": "same-origin"}
+        super().__init__(
+            base_url=link.partition("login?")[0], headers=headers, timeout=LONG_S, trust_env=False
+        )
+        self._link = link
+
+    def __enter__(self):
+        super().__enter__().get(self._link)
+        return self
+
+    def press(self, kind):
+        fields = dict(form_with(self.get("actions"), 'name="token"'))
+        return self.post("do", data=fields | {"do": "enqueue", "kind": kind})
+
+
+@pytest.mark.slow
+@pytest.mark.browser
+@pytest.mark.parametrize(("width", "script"), [(1280, True), (390, False)])
+def test_an_operator_corrects_a_mistake_and_gets_the_result(daemon, tab, inspector, width, script):
+    keys = {"queues": ["default", "search"], "http": CONSOLE | {"enqueue": {"<i>a/b</i>": {}}}}
+    one = daemon(**keys)
+    one.write_handlers(HANDLERS)
+    one.write_config(keys | {"handlers": ["handlers"]})
+    page = tab(width=width, script=script)
+    log_in(page, one.start(), "kinds")
+    wait_until(lambda: declared_kinds(inspector))
+    page.get_by_role("button", name="<i>a/b</i>…").click()
+    arguments = page.get_by_label("Arguments, as JSON")
+    expect(arguments).to_have_value(re.compile(r'{\s*"customer": null\s*}'))
+    arguments.fill('{"costumer": "planted"}')
+    page.get_by_label("key, which").fill("planted-key")
+    page.get_by_role("button", name="Enqueue").click()
+    expect(page.get_by_role("alert")).to_contain_text("did you mean 'customer'?")
+    arguments.fill(arguments.input_value().replace("costumer", "customer"))
+    page.get_by_role("button", name="Enqueue").click()
+    expect(page.locator("h1")).to_have_text("<i>a/b</i>")
+    wait_until(lambda: inspector.queue_stats("search").completed)
+    page.reload()
+    expect(page.locator("main")).to_contain_text('"PLANTED"')
+    assert not re.search("planted|costumer|hunter2", one.log_text())
+
+
+def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
+    tmp_path, redis_url, namespace, inspector
+):
+    http = CONSOLE | {"enqueue": {"shop.record": {"queue": "feeds"}}}
+    options = {"redis_url": redis_url, "namespace": namespace, "workers": 1, "history": {}}
+    with CeleryProject(tmp_path, http=http, **options) as one, Session(one.start()) as session:
+        question = wait_until(lambda: (page := session.press("shop.record")).status_code == 200 and page)
+        form = dict(form_with(question, "<textarea"))
+        assert "Not done" in session.post("do", data=form | {"value": '{"planted": 1}'}).text
+        form["value"] = '{"kwargs": {"label": "planted"}}'
+        url = session.post("do", data=form).headers["location"]
+        wait_until(lambda: inspector.find_task(form["id"]).state is State.COMPLETED)
+        sent_id = re.search(r'find\?q=([\w-]+)">Show Celery', session.get(url.removeprefix("./")).text)[1]
+        wait_until(lambda: inspector.ended_tasks(task_id=sent_id, outcome="succeeded").tasks)
+
+        assert session.post("do", data=form).headers["location"] == url
+        assert one.stop() == 0
+        assert not any(queue.pending for queue in inspector.stats_of(["feeds", "celery"]))
+        assert [entry.note for entry in one.ledger.entries("start")] == ["planted"]
+        assert [(line["user"], line["count"]) for line in one.log_records("action")] == [
+            ("anna", 1),
+            ("anna", 0),
+        ]
+        assert "planted" not in one.log_text()
+
+
+@pytest.mark.fresh_interpreters
+def test_without_the_key_nothing_is_imported_or_read_for_the_form(daemon, redis_url, namespace):
+    one = daemon(http=CONSOLE, env={"PYTHONPROFILEIMPORTTIME": "1"}).start()
+    with Session(one) as session, Monitor(redis_url.removeprefix("unix://")) as seen:
+        assert session.get("kinds").status_code == 200
+        assert session.press("noop").status_code == 403
+    imported = re.findall(r"\| +(chronosd\.\S+)", one.log_text())
+    assert "chronosd.web.console.kinds" in imported
+    assert not [name for name in imported if re.search(r"new_task|inspector\.(enqueue|argument_check)", name)]
+    assert ["HGETALL", f"{namespace}:kinds"] not in seen.commands
