@@ -22,26 +22,27 @@ from tests.support.interfaces.views import form_with
 from tests.support.interfaces.visitor import Visitor
 
 HOSTILE = "<b>a/b</b>"
+# No other test declares these names: a declaration in this process would replace the published one.
 KINDS = {
-    "reindex": PublishedKind(
+    "form:reindex": PublishedKind(
         {"queue": "search", "max_retry": 3},
         shape={"defaults": {"token": "hunter2"}},
         defaults={"token": "hunter2"},
         required=["product"],
         accepted=["product", "token"],
     ),
-    "kept": PublishedKind({"retention": "2d"}),
-    "unique": PublishedKind({"unique": "1h"}),
-    "debounced": PublishedKind({"debounce": "1h"}),
-    "keyed": PublishedKind(computed=["key"]),
-    "shop.add": PublishedKind(is_adapted=True),
-    "elsewhere": PublishedKind({"queue": "unserved"}),
+    "form:kept": PublishedKind({"retention": "2d"}),
+    "form:unique": PublishedKind({"unique": "1h"}),
+    "form:debounced": PublishedKind({"debounce": "1h"}),
+    "form:keyed": PublishedKind(computed=["key"]),
+    "form.celery": PublishedKind(is_adapted=True),
+    "form:elsewhere": PublishedKind({"queue": "unserved"}),
     HOSTILE: PublishedKind(),
-    "unlisted": PublishedKind(),
+    "form:unlisted": PublishedKind(),
 }
-LISTED = {kind: {} for kind in (*KINDS, "unpublished") if kind != "unlisted"} | {
-    "shop.add": {"queue": "search"},
-    "kept": {"args": {"month": "2026-02"}},
+LISTED = {kind: {} for kind in (*KINDS, "form:unpublished") if kind != "form:unlisted"} | {
+    "form.celery": {"queue": "search"},
+    "form:kept": {"args": {"month": "2026-02"}},
 }
 
 password_hash = cache(hash_password)
@@ -106,9 +107,9 @@ def count(inspector):
 @pytest.mark.parametrize(
     ("role", "http", "kind"),
     [
-        ("operate", {}, "kept"),
-        ("operate", {"enqueue": LISTED}, "unlisted"),
-        ("read", {"enqueue": LISTED}, "kept"),
+        ("operate", {}, "form:kept"),
+        ("operate", {"enqueue": LISTED}, "form:unlisted"),
+        ("read", {"enqueue": LISTED}, "form:kept"),
     ],
     ids=["without the key", "unlisted", "read"],
 )
@@ -122,42 +123,46 @@ def test_it_needs_the_role_and_the_list(log_in, inspector, role, http, kind):
 
 
 def test_the_form_proposes_the_required_parameters_and_no_default(operator):
-    question = press(operator, "reindex")
+    question = press(operator, "form:reindex")
     assert json.loads(text_area(question)) == {"product": None}
     assert "Optional parameters: token." in question.text
     assert "hunter2" not in question.text
-    assert json.loads(text_area(press(operator, "kept"))) == {"month": "2026-02"}
-    assert json.loads(text_area(press(operator, "shop.add"))) == {"args": [], "kwargs": {}}
+    assert json.loads(text_area(press(operator, "form:kept"))) == {"month": "2026-02"}
+    assert json.loads(text_area(press(operator, "form.celery"))) == {"args": [], "kwargs": {}}
 
 
 def test_the_task_has_its_declared_options_and_the_log_has_the_user(operator, inspector):
     form = filled(
-        press(operator, "reindex"), '{"product": 7}', ("queue", "default"), ("option-priority", "9")
+        press(operator, "form:reindex"), '{"product": 7}', ("queue", "default"), ("option-priority", "9")
     )
     task = task_of(operator.post("/do", form), inspector)
     assert (task.queue, task.args, task.priority) == ("search", {"product": 7}, 0)
     assert (task.message.max_retry, task.message.retention) == (3, 3600)
     (action,) = inspector.actions()
     assert (action.action, action.user, action.source) == ("enqueue", "anna", "console")
-    assert (action.kind, action.task, action.detail) == ("reindex", task.id, "")
-    kept = task_of(operator.post("/do", filled(press(operator, "kept"), "{}")), inspector)
+    assert (action.kind, action.task, action.detail) == ("form:reindex", task.id, "")
+    kept = task_of(operator.post("/do", filled(press(operator, "form:kept"), "{}")), inspector)
     assert kept.message.retention == 2 * 86_400
 
 
 @pytest.mark.parametrize(
     ("kind", "value", "explanation"),
     [
-        ("reindex", '{"prodcut": "</textarea>"}', "has no parameter 'prodcut' (did you mean 'product'?)"),
-        ("reindex", "{}", "requires the argument 'product'"),
-        ("reindex", "{'product': 7}", "not valid JSON"),
-        ("kept", '["\\ud800", 1e999]', "Not done: "),
-        ("shop.add", '{"a": 1}', '{"args": [...], "kwargs": {...}}'),
         (
-            "shop.add",
+            "form:reindex",
+            '{"prodcut": "</textarea>"}',
+            "has no parameter 'prodcut' (did you mean 'product'?)",
+        ),
+        ("form:reindex", "{}", "requires the argument 'product'"),
+        ("form:reindex", "{'product': 7}", "not valid JSON"),
+        ("form:kept", '["\\ud800", 1e999]', "Not done: "),
+        ("form.celery", '{"a": 1}', '{"args": [...], "kwargs": {...}}'),
+        (
+            "form.celery",
             '{"args": "", "kwargs": "", "chronosd:opaque": "{}"}',
             '{"args": [...], "kwargs": {...}}',
         ),
-        ("keyed", "{}", "key is required"),
+        ("form:keyed", "{}", "key is required"),
     ],
 )
 def test_a_mistake_is_explained_and_the_input_stays(operator, inspector, kind, value, explanation):
@@ -168,7 +173,7 @@ def test_a_mistake_is_explained_and_the_input_stays(operator, inspector, kind, v
 
 
 def test_a_computed_key_is_entered_and_survives_a_mistake(operator, inspector):
-    question = press(operator, "keyed")
+    question = press(operator, "form:keyed")
     assert '<input name="option-key" value=""' in question.text
     question = operator.post("/do", filled(question, "{", ("option-key", "<acme>")))
     assert '<input name="option-key" value="&lt;acme&gt;"' in question.text
@@ -176,7 +181,7 @@ def test_a_computed_key_is_entered_and_survives_a_mistake(operator, inspector):
 
 
 @pytest.mark.parametrize(
-    ("kind", "reason"), [("elsewhere", "is not in chronos.yaml"), ("unpublished", "no worker")]
+    ("kind", "reason"), [("form:elsewhere", "is not in chronos.yaml"), ("form:unpublished", "no worker")]
 )
 def test_a_task_that_would_not_run_is_rejected(operator, inspector, kind, reason):
     some_id = ("id", "00000000-0000-4000-8000-000000000000")
@@ -185,7 +190,7 @@ def test_a_task_that_would_not_run_is_rejected(operator, inspector, kind, reason
     assert count(inspector) == 0
 
 
-@pytest.mark.parametrize("kind", ["kept", "unique", "debounced", "shop.add", HOSTILE])
+@pytest.mark.parametrize("kind", ["form:kept", "form:unique", "form:debounced", "form.celery", HOSTILE])
 def test_a_form_enqueues_one_task_even_after_that_is_gone(operator, inspector, kind):
     form = filled(press(operator, kind), "{}")
     with ThreadPoolExecutor(2) as threads:
@@ -200,14 +205,14 @@ def test_a_form_enqueues_one_task_even_after_that_is_gone(operator, inspector, k
 
 
 def test_a_debounced_call_leads_to_the_task_that_it_was_merged_into(operator, inspector):
-    earlier, later = (filled(press(operator, "debounced"), "{}") for _ in range(2))
+    earlier, later = (filled(press(operator, "form:debounced"), "{}") for _ in range(2))
     tasks = [task_of(operator.post("/do", form), inspector) for form in (earlier, later, later)]
     assert {(task.id, task.state) for task in tasks} == {(dict(earlier)["id"], State.SCHEDULED)}
 
 
 def test_a_duplicate_names_the_holder_and_can_be_sent_again_later(operator, inspector):
-    holder = task_of(operator.post("/do", filled(press(operator, "unique"), "{}")), inspector)
-    question = operator.post("/do", filled(press(operator, "unique"), "{}"))
+    holder = task_of(operator.post("/do", filled(press(operator, "form:unique"), "{}")), inspector)
+    question = operator.post("/do", filled(press(operator, "form:unique"), "{}"))
     assert holder.id in problem(question)
     inspector.delete_task(holder.id, holder.queue)
     assert task_of(operator.post("/do", filled(question, "{}")), inspector).id != holder.id
@@ -216,13 +221,15 @@ def test_a_duplicate_names_the_holder_and_can_be_sent_again_later(operator, insp
 def test_the_id_of_a_form_overwrites_no_task(operator, inspector, client):
     other = client.enqueue("other")
     for task_id, reason in ((other.id, "is in use"), ('x","kind":"unlisted', "no valid id")):
-        assert reason in problem(press(operator, "kept", ("sure", "yes"), ("id", task_id), ("value", "{}")))
+        assert reason in problem(
+            press(operator, "form:kept", ("sure", "yes"), ("id", task_id), ("value", "{}"))
+        )
     assert (inspector.find_task(other.id).message.kind, count(inspector)) == ("other", 1)
 
 
 def test_an_outage_keeps_the_input_and_the_id(log_in, proxy, bench_url):
     browser = log_in(url=f"{proxy.url}?{urlsplit(bench_url).query}", enqueue=LISTED)
-    form = filled(press(browser, "keyed"), '{"a": 1}', ("option-key", "acme"))
+    form = filled(press(browser, "form:keyed"), '{"a": 1}', ("option-key", "acme"))
     proxy.mode = "refuse"
     question = browser.post("/do", form)
     assert "not done" in problem(question)
