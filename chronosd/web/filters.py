@@ -34,13 +34,13 @@ def _is_time(at: float | None) -> TypeGuard[float]:
     return at is not None and _EARLIEST < at < _LATEST
 
 
-def clock(at: float | None, now: float) -> str:
+def clock(at: float | None, now: float, *, seconds: bool = True) -> str:
     """A time as people say it, by the clock of this host: ``06:58``, ``yesterday, 21:40``, ``3 Mar 2027``."""
     if not _is_time(at):
         return "" if at is None else "unknown"
     then, today = datetime.fromtimestamp(at), datetime.fromtimestamp(now)
     days = (then.date() - today.date()).days
-    time_of_day = f"{then:%H:%M:%S}" if abs(at - now) < 600 else f"{then:%H:%M}"
+    time_of_day = f"{then:%H:%M:%S}" if seconds and abs(at - now) < 600 else f"{then:%H:%M}"
     if days == 0:
         return time_of_day
     if abs(days) == 1:
