@@ -256,7 +256,9 @@ def test_a_phone_folds_the_filters_of_the_history_unless_they_are_in_use(tab: Ta
 def test_the_page_of_a_kind_has_only_its_own_errors_and_needs_no_script(tab: Tab, shop: Daemon) -> None:
     page = tab(script=False)
     log_in(page, shop, "kinds/mail:send")
-    wait_until(lambda: page.reload() and page.locator(".letter").count() and page.locator(".chart").count())
+    wait_until(
+        lambda: page.reload() and page.locator("main:has(.letter):has(#records tr + tr) .chart").count()
+    )
     expect(page.locator(".letter summary > b")).to_have_text(["41", "1"])
     expect(page.locator(".letter .error").first).to_contain_text("SMTPServerDisconnected")
     expect(page.locator("#records tbody .name")).to_have_text(["mail:send"] * 10)

@@ -50,8 +50,6 @@ password_hash = cache(hash_password)
 
 @pytest.fixture
 def log_in(bench, bench_url, tmp_path):
-    bench.run(Publication(bench.namespace, ["default"], KINDS).store())
-
     def log_in(role="operate", url=bench_url, **http):
         write_users(tmp_path / "users", {"anna": User("anna", role, password_hash("correct horse"))})
         keys = {
@@ -66,6 +64,9 @@ def log_in(bench, bench_url, tmp_path):
         spec = ConsoleSpec(config, url, b"s" * 32, b"")
         browser = Visitor(Guard(build(Page(), spec), spec))
         assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
+        bench.run(
+            Publication(bench.namespace, ["default"], KINDS).store()
+        )  # last, because its lease is short
         return browser
 
     return log_in
