@@ -28,7 +28,7 @@ HANDLERS = """
 
 @pytest.mark.slow
 def test_a_workflow_is_found_unblocked_and_cancelled(
-    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+    daemon: MakeDaemon, tab: Tab, client: Client, inspector: Inspector
 ) -> None:
     running = daemon(
         handlers=HANDLERS,
@@ -71,7 +71,7 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
 
 @pytest.mark.slow
 def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
-    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+    daemon: MakeDaemon, tab: Tab, client: Client, inspector: Inspector
 ) -> None:
     http = {"listen": "127.0.0.1:0", "console": True}
     running = daemon(config={"handlers": [jobs.__name__], "http": http}).start()
@@ -99,7 +99,7 @@ def test_a_parent_leads_to_what_it_waits_for_and_is_run_from_its_start(
 
 @pytest.mark.slow
 def test_a_sleeping_task_is_cancelled_and_resumed(
-    tab: Tab, daemon: MakeDaemon, client: Client, inspector: Inspector
+    daemon: MakeDaemon, tab: Tab, client: Client, inspector: Inspector
 ) -> None:
     http = {"listen": "127.0.0.1:0", "console": True}
     running = daemon(config={"handlers": [jobs.__name__], "http": http}).start()
