@@ -5,8 +5,7 @@ share those that the import has created, as Django's checks do, and read each ot
 The other values, such as the language and the script prefix, are only ever reassigned, and are inherited.
 
 A ``Local`` is a context variable. Its value is a dict, or from asgiref 3.12 an object with the dict ``data``.
-That object hides the dict from all threads but the one in its ``thread_id``, until ``sync_to_async`` or
-``async_to_sync`` is used.
+That object hides the dict from other threads, but only until ``sync_to_async`` or ``async_to_sync`` is used.
 
 Classes are compared by name, so that Django is never imported here.
 """
@@ -23,44 +22,32 @@ VARIABLE_NAME = "asgiref.local"
 owns_backends = ContextVar("chronosd_owns_backends", default=False)
 """Whether the attempt may close the backends that it has inherited, because nothing else uses them now."""
 
+imported_values: ContextVar[tuple[Any, ...]] = ContextVar("chronosd_imported_values", default=())
+"""What the imports have put into any ``Local``. Every other backend ends with the attempt that created it."""
+
 _BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")
 _THREAD_SAFE_PACKAGES = ("chronosd", "diskcache", "django", "django_redis")
 """Except for memcached, their backends have a pool of connections, one per thread, or none."""
 
 
+def values_of(storage: Any) -> list[Any]:
+    """The attributes in the value of a ``Local``'s variable."""
+    data = getattr(storage, "data", storage)
+    return list(data.values()) if isinstance(data, dict) else []
+
+
 def without_unsafe_backends(storage: Any) -> Any:
     """A copy of the value of a ``Local``'s variable. Django creates a missing backend when it is used."""
     if isinstance(storage, dict):
-        return {name: value for name, value in storage.items() if can_be_shared(value)}
+        return {name: value for name, value in storage.items() if _can_be_shared(value)}
     if hasattr(storage, "data"):
         storage = copy.copy(storage)
         storage.data = without_unsafe_backends(storage.data)
     return storage
 
 
-def for_all_threads(storage: Any) -> Any:
-    """The value of a ``Local``'s variable, visible in the handlers' threads if it has only safe backends.
-
-    Otherwise each sync handler would open a connection of its own.
-    """
-    if not hasattr(storage, "thread_id"):
-        return storage
-    if all(
-        _classes_of(value).intersection(_BACKENDS) and can_be_shared(value) for value in storage.data.values()
-    ):
-        storage = copy.copy(storage)
-        storage.thread_id = _AnyThread()
-    return storage
-
-
-class _AnyThread:
-    def __eq__(self, other: object) -> bool:
-        return True
-
-
-def can_be_shared(value: Any) -> bool:
-    """False for a backend that is not known to be thread-safe."""
-    classes = _classes_of(value)
+def _can_be_shared(value: Any) -> bool:
+    classes = {f"{base.__module__}.{base.__name__}" for base in type(value).__mro__}
     if classes.isdisjoint(_BACKENDS) or "django.core.cache.backends.redis.RedisCache" in classes:
         return True
     if "django.core.cache.backends.memcached.BaseMemcachedCache" in classes:
@@ -68,7 +55,3 @@ def can_be_shared(value: Any) -> bool:
         # After each task, Celery closes all connections of that pool, including those that are in use.
         return has_pool and "celery.fixups.django" not in sys.modules
     return type(value).__module__.partition(".")[0] in _THREAD_SAFE_PACKAGES
-
-
-def _classes_of(value: Any) -> set[str]:
-    return {f"{base.__module__}.{base.__name__}" for base in type(value).__mro__}

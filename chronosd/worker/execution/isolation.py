@@ -20,15 +20,19 @@ def context_factory(*, is_concurrent: bool = False) -> Callable[[], contextvars.
         is_concurrent: a copy may be in use at the same time as another copy, or as the original.
     """
     base = contextvars.copy_context()
-    mutable = []
+    mutable, imported = [], []
     for variable, value in list(base.items()):
         is_local = variable.name == django_locals.VARIABLE_NAME
         if is_local:
-            inherited = django_locals.without_unsafe_backends(value) if is_concurrent else value
-            base.run(variable.set, django_locals.for_all_threads(inherited))
-            base.run(django_locals.owns_backends.set, not is_concurrent)
+            imported += django_locals.values_of(value)
+        if is_local and is_concurrent:
+            base.run(variable.set, django_locals.without_unsafe_backends(value))
+        elif is_local:
+            base.run(django_locals.owns_backends.set, True)
         if type(value) is decimal.Context or (is_local and type(value) is dict):
             mutable.append(variable)
+    if imported:
+        base.run(django_locals.imported_values.set, tuple(imported))
     if not mutable:
         return base.copy
 

@@ -2,12 +2,17 @@
 
 import asyncio
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from contextvars import Context
+from unittest.mock import Mock
 
+import asgiref
 import pytest
 from asgiref.local import Local
+from asgiref.sync import sync_to_async
+from diskcache import DjangoCache
 from django.core.cache import CacheHandler
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.redis import RedisCache
@@ -34,7 +39,11 @@ def is_shared(backends, *, is_concurrent=True):
     created = imports.run(backends.all)
     new_context = imports.run(context_factory, is_concurrent=is_concurrent)
     assert imports.run(backends.all) == created
-    return new_context().run(backends.all) == new_context().run(backends.all)
+    is_same = new_context().run(backends.all) == new_context().run(backends.all)
+    for backend in created:
+        if isinstance(backend, DjangoCache):
+            backend.close()
+    return is_same
 
 
 @pytest.mark.parametrize(
@@ -44,40 +53,89 @@ def is_shared(backends, *, is_concurrent=True):
         ("django.core.cache.backends.memcached.PyMemcacheCache", {}, False),
         ("django.core.cache.backends.memcached.PyMemcacheCache", {"use_pooling": True}, True),
         ("django.core.cache.backends.redis.RedisCache", {}, True),
+        ("diskcache.DjangoCache", {}, True),
         (f"{__name__}.MeasuredCache", {}, True),
         (f"{__name__}.UnknownCache", {}, False),
     ],
 )
-def test_concurrent_attempts_share_only_thread_safe_caches(monkeypatch, backend, options, is_safe):
+def test_concurrent_attempts_share_only_thread_safe_caches(monkeypatch, tmp_path, backend, options, is_safe):
     monkeypatch.delitem(sys.modules, "celery.fixups.django", raising=False)  # another test may import it
-    caches = CacheHandler({"default": {"BACKEND": backend, "OPTIONS": options}})
+    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": str(tmp_path), "OPTIONS": options}})
     assert is_shared(caches) is is_safe
     assert is_shared(caches, is_concurrent=False)
 
 
+@pytest.fixture
+def project_caches(monkeypatch):
+    """Makes the caches of a project without databases, from each alias's backend."""
+
+    def make(location="", **backends):
+        settings = {alias: {"BACKEND": name, "LOCATION": location} for alias, name in backends.items()}
+        monkeypatch.setattr(connections, "caches", CacheHandler(settings))
+        return connections.caches
+
+    monkeypatch.setitem(vars(connections.connections), "settings", {})
+    return make
+
+
+def run_task(context, handler):
+    return context.run(connections.close_connections, make_task(None), lambda _: handler())
+
+
 @pytest.mark.parametrize("is_concurrent", [False, True])
-@pytest.mark.parametrize("backend", ["django.core.cache.backends.redis.RedisCache", "diskcache.DjangoCache"])
-def test_attempts_in_other_threads_get_the_thread_safe_cache_of_the_imports(tmp_path, backend, is_concurrent):
-    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": str(tmp_path)}})
+def test_a_task_closes_the_caches_that_it_has_created(project_caches, monkeypatch, is_concurrent):
+    safe, closed = f"{__name__}.MeasuredCache", []
+    caches = project_caches(unsafe=f"{__name__}.UnknownCache", safe=safe, not_imported=safe)
+    monkeypatch.setattr(BaseCache, "close", lambda cache: closed.append(cache))
     imports = Context()
-    (created,) = imports.run(caches.all)
+    imports.run(lambda: (caches["unsafe"], caches["safe"]))
+    unsafe, _, not_imported = run_task(
+        imports.run(context_factory, is_concurrent=is_concurrent)(), caches.all
+    )
+    assert closed == [unsafe] * is_concurrent + [not_imported]
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_a_task_in_another_thread_closes_its_cache_unless_it_is_that_of_the_imports(
+    project_caches, monkeypatch, is_concurrent
+):
+    caches, closed = project_caches(default=f"{__name__}.MeasuredCache"), []
+    monkeypatch.setattr(BaseCache, "close", lambda cache: closed.append(cache))
+    imports = Context()
+    imported = imports.run(caches.all)
     new_context = imports.run(context_factory, is_concurrent=is_concurrent)
-    with closing(created), ThreadPoolExecutor(1) as thread:
-        assert thread.submit(new_context().run, caches.all).result() == [created]
+    with ThreadPoolExecutor(1) as thread:
+        used = thread.submit(run_task, new_context(), caches.all).result()
+    is_hidden = tuple(map(int, asgiref.__version__.split(".")[:2])) >= (3, 12)
+    assert (used != imported, closed) == (is_hidden, used * is_hidden)
 
 
-@pytest.mark.parametrize("is_concurrent", [False, True])
-def test_a_task_closes_the_caches_that_no_other_task_gets(monkeypatch, is_concurrent):
-    backends = {"own": f"{__name__}.UnknownCache", "shared": f"{__name__}.MeasuredCache"}
-    caches, closed = CacheHandler({alias: {"BACKEND": name} for alias, name in backends.items()}), []
-    monkeypatch.setattr(BaseCache, "close", lambda cache: closed.append(type(cache)))
-    monkeypatch.setattr(connections, "caches", caches)
-    monkeypatch.setitem(vars(connections.connections), "settings", {})  # a project without databases
-    imports = Context()
-    imports.run(caches.all)
-    attempt = imports.run(context_factory, is_concurrent=is_concurrent)()
-    attempt.run(connections.close_connections, make_task(None), lambda _: caches.all())
-    assert closed == [UnknownCache] * is_concurrent
+def test_an_async_task_also_closes_its_cache_in_the_thread_of_the_loop(project_caches, monkeypatch):
+    """diskcache has a connection for each thread that has created or used the backend."""
+    caches, threads = project_caches(default=f"{__name__}.UnknownCache"), set()
+    monkeypatch.setattr(BaseCache, "close", lambda _: threads.add(threading.get_ident()))
+
+    async def handler(_task):
+        caches.all()
+        return {threading.get_ident(), await sync_to_async(threading.get_ident)()}
+
+    try:
+        assert asyncio.run(connections.close_connections_async(make_task(None), handler)) == threads
+    finally:
+        connections.end_idle_threads()
+
+
+def test_a_task_disconnects_the_redis_cache_that_it_has_created(project_caches):
+    caches = project_caches("redis://cache.invalid", default=f"{__name__}.MeasuredCache")
+    pool = Mock()
+    run_task(Context(), lambda: caches["default"]._cache._pools.update({0: pool}))
+    pool.disconnect.assert_called_once_with(inuse_connections=False)
+
+
+def test_a_cache_that_cannot_be_closed_does_not_fail_its_task(project_caches, monkeypatch):
+    caches = project_caches(first=f"{__name__}.UnknownCache", second=f"{__name__}.UnknownCache")
+    monkeypatch.setattr(BaseCache, "close", close := Mock(side_effect=OSError))
+    assert len(run_task(Context(), caches.all)) == close.call_count == 2
 
 
 def test_concurrent_attempts_do_not_share_a_pool_that_celery_closes_after_each_task():
