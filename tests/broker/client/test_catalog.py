@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import sqlite3
 import uuid
 from contextlib import closing, contextmanager
 from datetime import date, timedelta
+from time import monotonic
 
 import pytest
 
@@ -234,6 +236,15 @@ def test_a_client_that_has_found_no_publication_soon_looks_again(applying, reque
     assert applying.enqueue("pay", PAYMENT).queue == "default"
     request.getfixturevalue("published")
     wait_until(lambda: applying.enqueue("pay", PAYMENT).queue == "ledger", timeout_s=PROMPT_S)
+
+
+def test_a_client_that_keeps_finding_no_publication_reads_at_the_usual_interval(applying, monkeypatch):
+    began_at, now, reads = math.ceil(monotonic()), 0, []
+    monkeypatch.setattr(catalog, "monotonic", lambda: began_at + now)
+    monkeypatch.setattr(catalog, "published_kinds", lambda ns: reads.append(now) or published_kinds(ns))
+    for now in range(20):  # noqa: B007 - the clock reads it
+        applying.enqueue("pay", PAYMENT)
+    assert reads == [0, 1, 2, 3, 4, 5, 16]
 
 
 def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, applying, redis, ns):
