@@ -275,7 +275,7 @@ class Confirm:
 
     def repeated(self) -> Confirm:
         """The settings for a resent write: a lagging replica needs one long wait, not several short ones."""
-        return replace(self, share=0.8)
+        return replace(self, share=0.8 * min(3 * self.share, 1))  # a reduced share stays reduced
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
         """The commands for one server, followed by WAIT or WAITAOF if any of them is a script."""

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from chronosd import Client
+from chronosd.contrib.celery import outages
 from tests.support.apps.celery_deployment import GREEN, OnChronosd
 from tests.support.interfaces.scrape import address, get, scrape
 from tests.support.processes import paused
@@ -115,6 +116,24 @@ def test_a_task_that_gives_up_an_unconfirmed_start_runs_later(tmp_path, namespac
                 shop.start()
             else:
                 wait_until(lambda: shop.log_records("task failed, will retry"))
+        assert shop.script(f"found = outcome(app.AsyncResult({ids[0]!r}))") == ["SUCCESS", None]
+        assert shop.ledger.ends() == dict.fromkeys(ids, 1)
+
+
+@pytest.mark.slow
+def test_a_stop_ends_the_wait_of_a_greenlet_for_its_confirmation(tmp_path, namespace):
+    with (
+        replicated(tmp_path) as (primary, replica),
+        OnChronosd(tmp_path / "shop", PROGRAM, redis_url=primary.url, namespace=namespace) as shop,
+    ):
+        ids = shop.script("found = [count.delay().id]")
+        config = {"workers": 1, "shutdown_timeout": "10m"} | POOLS["greenlets"]
+        shop.write_config(config | confirming(primary))
+        with hanging_replica(primary, replica):
+            shop.start()
+            wait_until(lambda: "tasks cannot start" in shop.ask("status")["status"])
+            assert shop.stop(timeout_s=outages.PATIENCE_S / 2) == 0
+        shop.start()
         assert shop.script(f"found = outcome(app.AsyncResult({ids[0]!r}))") == ["SUCCESS", None]
         assert shop.ledger.ends() == dict.fromkeys(ids, 1)
 
