@@ -15,7 +15,9 @@ from contextlib import contextmanager, suppress
 
 from chronosd import log
 
-_REMOVAL = re.compile(r"\.handlers\.clear\(\)$|\.handlers(\[:\])? = \[\]$|\.removeHandler\(.*\)$")
+_REMOVAL = re.compile(
+    r"\.handlers\.clear\(\)$|\.handlers(\[:\])? = \[\]$|\.removeHandler\(.*\)$|\.close\(\)$"
+)
 
 
 class HandlerTests:
@@ -74,8 +76,14 @@ def _only_removes(file: str, line: int) -> bool:
     with suppress(SyntaxError, ValueError):  # the file has changed since its import
         for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
             if isinstance(node, ast.If) and isinstance(node.test, ast.Call) and node.test.lineno == line:
-                return not node.orelse and all(_REMOVAL.search(ast.unparse(part)) for part in node.body)
+                return not node.orelse and all(map(_is_removal, node.body))
     return False
+
+
+def _is_removal(statement: ast.stmt) -> bool:
+    if isinstance(statement, ast.For | ast.While | ast.If):
+        return all(map(_is_removal, [*statement.body, *statement.orelse]))
+    return isinstance(statement, ast.Expr | ast.Assign) and bool(_REMOVAL.search(ast.unparse(statement)))
 
 
 def _remedy(logger: logging.Logger) -> str:
