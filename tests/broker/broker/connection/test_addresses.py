@@ -20,7 +20,7 @@ from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.errors import BrokerUnavailable
 from tests.support.servers.proxy import Proxy
-from tests.support.waiting import LONG_S, TOLERANCE
+from tests.support.waiting import LONG_S, PROMPT_S, TOLERANCE
 
 
 class NameService:
@@ -90,6 +90,22 @@ def test_an_address_that_is_silent_leaves_time_for_the_next_one(
     runner = SyncRunner(url, timeout_s=4.0)
     assert runner.run(PING) == b"PONG"
     runner.close()
+
+
+def test_a_silent_address_gets_only_its_share_of_the_callers_patience(
+    names: NameService, proxy: Proxy, silent: str
+) -> None:
+    """A cluster's runner gives up on a node long before the deadline of its call."""
+    names.leads_to = f"{silent} 127.0.0.1"
+
+    async def main() -> None:
+        runner = AsyncRunner(proxy.url.replace("127.0.0.1", names.name))
+        async with asyncio.timeout(PROMPT_S):
+            await runner.connected(asyncio.get_running_loop().time() + 3600, patience_s=0.1)
+        assert runner.is_connected
+        await runner.aclose()
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize("mode", ["fail", "hang"])

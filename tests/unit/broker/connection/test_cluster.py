@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chronosd.broker.commands import redis_command
-from chronosd.broker.connection.cluster import MOVING, Answers, Nodes
+from chronosd.broker.connection.cluster import FIRST_S, MOVING, SILENT_S, Answers, Nodes
 from chronosd.errors import BrokerUnavailable
 
 URL = "redis+cluster://u:p@a:1,b:2?ssl_cert_reqs=none"
@@ -44,6 +44,19 @@ def run(nodes: Nodes, key: str, answers: dict[str, Any]) -> tuple[Any, list[str]
 def test_the_nodes_of_the_url_are_asked_for_the_others_one_after_another() -> None:
     slots = [[0, 16383, [b"c", 3, b"id"]]]
     assert run(Nodes(URL, 1), "k", {B: b"", C: b"value", "slots": slots}) == (b"value", [A, B, C])
+
+
+@pytest.mark.parametrize(("took_s", "added_s"), [(0.5, 0.5), (600, FIRST_S)])
+def test_a_slow_first_reply_extends_the_patience_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch, took_s: float, added_s: float
+) -> None:
+    nodes = Nodes(URL, 1)
+    steps = nodes.read_slots()
+    next(steps)
+    monkeypatch.setattr("chronosd.broker.connection.cluster.monotonic", lambda: 1000.0 + took_s)
+    with pytest.raises(StopIteration):
+        steps.send({A: [[[0, 16383, [b"c", 3, b"id"]]]]})
+    assert nodes.patience_s == SILENT_S + added_s
 
 
 def test_a_node_that_does_not_know_its_host_is_the_one_that_was_asked() -> None:
