@@ -17,6 +17,7 @@ from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.kinds import PublishedKind
 from chronosd.broker.commands import Confirm
 from chronosd.broker.message import DEFAULT_MAX_RETRY
+from chronosd.broker.tasks.options import retention_s
 from chronosd.client.core import Core
 from chronosd.client.delivery import Batch, accepted
 from chronosd.client.draft import DEFAULT_QUEUE, Draft, Drafter
@@ -25,14 +26,15 @@ from chronosd.inspector.argument_check import ArgumentCheck
 from chronosd.inspector.describe import declared_options
 from chronosd.inspector.inspector import Inspector
 from chronosd.inspector.operations import declared_kinds
-from chronosd.values.opaque import CALL_FORM, OPAQUE, is_call
+from chronosd.values.opaque import OPAQUE, is_call
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config, EnqueueConfig
 
 _RETENTION = "1h"
-"""For a kind that declares none, so that the task's page can show the result."""
+"""For a kind that declares none or 0, so that the task's page can show the result."""
+_CALL_FORM = 'the arguments must have the form {"args": [...], "kwargs": {...}}'
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,21 +50,22 @@ class ListedKind:
         return self.entry.queue or str(self.published.options.get("queue", DEFAULT_QUEUE))
 
     @property
+    def takes_call(self) -> bool:
+        """Whether it is a task of Celery or Django, whose arguments are ``args`` and ``kwargs``."""
+        return self.published.is_adapted or self.published.django_options is not None
+
+    @property
     def proposed_args(self) -> Any:
         """The entry's arguments, or else the required names. Never a default, which may be a secret."""
         if self.entry.args is not None:
             return self.entry.args
-        return (
-            {"args": [], "kwargs": {}}
-            if self.published.is_adapted
-            else dict.fromkeys(self.published.required)
-        )
+        return {"args": [], "kwargs": {}} if self.takes_call else dict.fromkeys(self.published.required)
 
     @property
     def options(self) -> list[tuple[str, str]]:
         """The name and value of the queue, the retries and the other options that need no input."""
-        usual = {} if self.published.is_adapted else {"max_retry": DEFAULT_MAX_RETRY}
-        options = {**usual, **self.published.options, "queue": self.queue}
+        usual = {} if self.takes_call else {"max_retry": DEFAULT_MAX_RETRY}
+        options = {**usual, **self.published.all_options, "queue": self.queue}
         return declared_options(PublishedKind(options))
 
     @property
@@ -122,10 +125,12 @@ def enqueue_listed(
         core.drive(drafter.catalog.read(settings.timeout_s))
         listed = _listed(config, kind, drafter.catalog.find(kind))
         # A message of Celery's own could name further tasks, which the file does not list.
-        if (listed.published.is_adapted or (isinstance(args, dict) and OPAQUE in args)) and not is_call(args):
-            raise InvalidTask(CALL_FORM)
+        if (listed.takes_call or (isinstance(args, dict) and OPAQUE in args)) and not is_call(args):
+            raise InvalidTask(_CALL_FORM)
         if problem := ArgumentCheck(core, kind).problem(args):
             raise InvalidTask(problem)
+        if priority := (listed.published.django_options or {}).get("priority"):
+            args = {**args, "priority": priority}  # Django's results read it there
         draft = _draft(drafter, kind, args, _options(listed, computed), _checked_id(request_id))
         core.sender.deliver([Batch([draft])])
     is_repeat = draft.reply == "sent"
@@ -139,7 +144,8 @@ def _options(listed: ListedKind, computed: Mapping[str, str]) -> dict[str, Any]:
     options = {name: computed.get(name) for name in listed.published.computed}
     if missing := [name for name, value in options.items() if not value]:
         raise InvalidTask(f"{missing[0]} is required, because only the handler's code can compute it")
-    retention = None if "retention" in listed.published.options else _RETENTION
+    options |= listed.published.django_options or {}
+    retention = retention_s(listed.published.all_options.get("retention") or 0) or _RETENTION
     return {**options, "queue": listed.queue, "retention": retention}
 
 

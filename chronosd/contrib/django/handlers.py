@@ -17,7 +17,7 @@ from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask, InvalidTaskBackend
 from django.tasks.signals import task_finished, task_started
 
-from chronosd.contrib.django.backend import TaskBackend, tasks_in
+from chronosd.contrib.django.backend import TaskBackend, task_options, tasks_in
 from chronosd.contrib.django.results import Call, django_time, make_result
 from chronosd.contrib.django.values import as_received, storable
 from chronosd.errors import Interrupted, TaskLost
@@ -36,7 +36,10 @@ def declare_tasks(modules: Sequence[str]) -> None:
             known = declared(task.module_path)
             if known is None or not known.is_django:
                 kind = Kind(task.module_path, max_retry=_max_retry_of(task))
-                declarations.append(Declaration(kind, _handler_of(task), module, is_django=True))
+                options = task_options(task, task_backends[task.backend])
+                declarations.append(
+                    Declaration(kind, _handler_of(task), module, is_django=True, django_options=options)
+                )
 
 
 def _max_retry_of(task: DjangoTask) -> int | None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
-from chronosd.broker.admin.kinds import RENEWED_S, Publication, redact_kinds
+from chronosd.broker.admin.kinds import RENEWED_S, Publication, PublishedKind, redact_kinds
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
+from chronosd.handlers.kind import Declaration
 from chronosd.log import get_logger
 from chronosd.worker.state.worker import WorkerState
 
@@ -15,7 +17,7 @@ _log = get_logger("chronosd.worker")
 
 async def keep_published(worker: WorkerState) -> None:
     """Runs until it is cancelled. All workers of a daemon have the same handlers, so only one does this."""
-    kinds = {kind: describe(handler.declaration) for kind, handler in worker.handlers.items()}
+    kinds = {kind: _published(handler.declaration) for kind, handler in worker.handlers.items()}
     namespace = worker.queues[0].namespace
     publication = Publication(namespace, [queue.name for queue in worker.queues], kinds)
     rank, is_stored, has_warned = "", False, False
@@ -32,3 +34,7 @@ async def keep_published(worker: WorkerState) -> None:
                 has_warned = True
                 _log.warning("could not publish the declarations", error=str(error))
         await asyncio.sleep(RENEWED_S)
+
+
+def _published(declaration: Declaration | None) -> PublishedKind:
+    return replace(describe(declaration), django_options=declaration.django_options if declaration else None)

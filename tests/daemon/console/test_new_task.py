@@ -7,9 +7,10 @@ import re
 import httpx
 import pytest
 
-from chronosd import State
+from chronosd import Client, State
 from chronosd.inspector.operations import declared_kinds
 from tests.support.apps.celery_project import CeleryProject
+from tests.support.apps.django_project import run_in_project, write_project
 from tests.support.interfaces.browser import expect, log_in
 from tests.support.interfaces.views import form_with
 from tests.support.servers.monitor import Monitor
@@ -23,6 +24,14 @@ HANDLERS = """
     @handler("<i>a/b</i>", queue="search", key=lambda customer, **_: customer)
     def reindex(customer: str, token: str = "hunter2") -> str:
         return customer.upper()
+"""
+
+DJANGO_TASKS = """
+from django.tasks import task
+
+@task(max_retry=1, priority=7)
+def purge(days=30):
+    return days
 """
 
 
@@ -97,6 +106,31 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
             ("anna", 0),
         ]
         assert "planted" not in one.log_text()
+
+
+@pytest.mark.django6
+def test_a_task_of_django_gets_the_options_of_its_enqueue_but_a_call_by_name_does_not(
+    daemon, inspector, redis_url, namespace
+):
+    kind = "shop.tasks.purge"
+    http = CONSOLE | {"enqueue": {kind: {"queue": "default"}}}
+    one = daemon(
+        config={"django": "mysite.settings", "handlers": {}, "queues": ["default", "emails"]}, http=http
+    )
+    write_project(one.directory, {"tasks.py": DJANGO_TASKS}, "")
+    with Session(one.start()) as session:
+        question = wait_until(lambda: (page := session.press(kind)).status_code == 200 and page)
+        form = dict(form_with(question, "<textarea"))
+        session.post("do", data=form | {"value": '{"kwargs": {"days": 365}}'})
+        wait_until(lambda: "<dt>priority<dd>7" in session.get(f"kinds/{kind}").text)
+    own_id = run_in_project(one, "from shop.tasks import purge\nfound = purge.enqueue(days=365).id")
+    with Client(redis_url, namespace=namespace, declarations=True) as client:
+        assert [client.result(task_id, timeout=LONG_S) for task_id in (form["id"], own_id)] == [365, 365]
+        by_name = inspector.find_task(client.enqueue(kind, {}, delay="1h").id)
+    for task in map(inspector.find_task, (form["id"], own_id)):
+        assert (task.priority, task.args["priority"]) == (7, 7)
+        assert (task.message.max_retry, task.message.retention) == (1, 86_400)
+    assert (by_name.priority, by_name.message.max_retry, by_name.message.retention) == (0, 25, 0)
 
 
 @pytest.mark.fresh_interpreters

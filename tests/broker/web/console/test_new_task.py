@@ -36,6 +36,8 @@ KINDS = {
     "form:debounced": PublishedKind({"debounce": "1h"}),
     "form:keyed": PublishedKind(computed=["key"]),
     "form.celery": PublishedKind(is_adapted=True),
+    "form.django": PublishedKind(django_options={"priority": 0, "max_retry": None, "retention": "1d"}),
+    "form:unkept": PublishedKind({"retention": "0s", "discard": True}),
     "form:elsewhere": PublishedKind({"queue": "unserved"}),
     HOSTILE: PublishedKind(),
     "form:unlisted": PublishedKind(),
@@ -146,6 +148,19 @@ def test_the_task_has_its_declared_options_and_the_log_has_the_user(operator, in
     assert kept.message.retention == 2 * 86_400
 
 
+def test_a_retention_of_0_becomes_an_hour(operator, inspector):
+    form = filled(press(operator, "form:unkept"), "{}")
+    assert task_of(operator.post("/do", form), inspector).message.retention == 3600
+
+
+def test_a_task_of_django_takes_a_call_even_beside_an_earlier_release(operator, bench):
+    entry = {"form.django": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}
+    bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
+    question = press(operator, "form.django")
+    assert json.loads(text_area(question)) == {"args": [], "kwargs": {}}
+    assert re.findall(r"<dt>(.*?)<dd>([^<]*)", question.text) == [("queue", "default"), ("retention", "1d")]
+
+
 @pytest.mark.parametrize(
     ("kind", "value", "explanation"),
     [
@@ -163,6 +178,9 @@ def test_the_task_has_its_declared_options_and_the_log_has_the_user(operator, in
             '{"args": "", "kwargs": "", "chronosd:opaque": "{}"}',
             '{"args": [...], "kwargs": {...}}',
         ),
+        ("form:kept", '{"a": 1, "chronosd:opaque": "{}"}', '{"args": [...], "kwargs": {...}}'),
+        ("form.django", '{"dry_run": true}', '{"args": [...], "kwargs": {...}}'),
+        ("form.django", '{"kwarg": {"dry_run": true}}', '{"args": [...], "kwargs": {...}}'),
         ("form:keyed", "{}", "key is required"),
     ],
 )
