@@ -1,8 +1,8 @@
 """Compares each kind's attempts before and after a deployment, from the counts of the history.
 
-A deployment is a start or a successful reload of any daemon. Its sides reach back to the previous
-deployment and on to the next, so that each side has one version of the code. The points in which it took
-place have both versions, and belong to neither side.
+A deployment is a start, or a successful reload or rolling restart, of any daemon. Its sides reach back to the
+previous deployment and on to the next, so that each side has one version of the code. The points in which it
+took place have both versions, and belong to neither side.
 """
 
 from __future__ import annotations

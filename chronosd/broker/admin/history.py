@@ -8,7 +8,7 @@ an hour, another the quarters of an hour of a day. ``17`` is the number of the m
     17 wait 0.025     tasks that started after at most so many seconds, and not within the next lower bound
     17 reports        how often a daemon has added to it: without any it is not known what has ended
     17 began 1020.5   a daemon began to count at this unix time
-    17 reloads        reloads that have succeeded; 1.1.0 and earlier neither write nor read it
+    17 reloads        successful reloads and rolling restarts; 1.1.0 and earlier neither write nor read it
     kind 17 resize    the `KindCounts` of the kind ``resize``, separated by spaces; earlier releases ignore it
     by <daemon>       the time of this daemon's newest report (unix time / 60), so that none is added twice
 

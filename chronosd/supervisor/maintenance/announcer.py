@@ -146,6 +146,7 @@ class ConsoleData:
         self._ahead_s = time.time() - time.monotonic()
         """The server's clock minus the monotonic clock."""
         self._names: set[str] = set()
+        self._restarts = 0
         self._written: Counts | None = Counts()
         """The counters at the last report; None if they have to be read again."""
         self._began_at: float | None = None
@@ -159,6 +160,10 @@ class ConsoleData:
         """Reports that Redis has not confirmed yet. Sending a report again is idempotent."""
         self._ended: deque[tuple[float, int]] = deque()
         """How many tasks had ended, at each announcement of the last minute."""
+
+    def count_restart(self) -> None:
+        """Counts a rolling restart among the history's reloads, because it also deploys new code."""
+        self._restarts += 1
 
     def now(self) -> float:
         """The server's clock, estimated from the last announcement."""
@@ -264,7 +269,8 @@ class ConsoleData:
 
     def _counts(self, values: Values) -> Counts:
         """Everything that was counted since the daemon started."""
-        counts = Counts(kinds=values.by_kind(), reloads=values.counters.get((RELOADS, ("success",)), 0))
+        reloads = values.counters.get((RELOADS, ("success",)), 0) + self._restarts
+        counts = Counts(kinds=values.by_kind(), reloads=reloads)
         for (name, labels), count in values.counters.items():
             if name == PROCESSED and count and labels[2] in ENDED:
                 queue = self._named(labels[0])
