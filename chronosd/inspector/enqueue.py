@@ -81,7 +81,7 @@ class Enqueued:
     queue: str
     task_id: str
     is_repeat: bool
-    """Whether an earlier request with the same id has enqueued it."""
+    """Whether it was already enqueued: by an earlier request, or by this one before a reply was lost."""
 
 
 def listed_kind(inspector: Inspector, config: Config, kind: str) -> ListedKind:
@@ -135,8 +135,10 @@ def enqueue_listed(
         core.sender.deliver([Batch([draft])])
     is_repeat = draft.reply == "sent"
     task = draft.info if is_repeat else accepted(draft)
-    if not is_repeat:
-        inspector._log(Action("enqueue", task.queue, kind, task.id))
+    # A repeat is logged too: the reply to the first request may have been lost.
+    inspector._log(
+        Action("enqueue", task.queue, kind, task.id, detail="repeated request" if is_repeat else "")
+    )
     return Enqueued(task.queue, task.id, is_repeat)
 
 

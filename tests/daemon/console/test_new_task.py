@@ -101,9 +101,9 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
         assert one.stop() == 0
         assert not any(queue.pending for queue in inspector.stats_of(["feeds", "celery"]))
         assert [entry.note for entry in one.ledger.entries("start")] == ["planted"]
-        assert [(line["user"], line["count"]) for line in one.log_records("action")] == [
-            ("anna", 1),
-            ("anna", 0),
+        assert [(line["user"], line["repeated"]) for line in one.log_records("action")] == [
+            ("anna", False),
+            ("anna", True),
         ]
         assert "planted" not in one.log_text()
 

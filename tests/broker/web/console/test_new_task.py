@@ -7,14 +7,18 @@ import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
+from pathlib import Path
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import pytest
 
-from chronosd import State
+from chronosd import Inspector, State
 from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
+from chronosd.errors import BrokerError
+from chronosd.inspector.enqueue import enqueue_listed
 from chronosd.ipc.page import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
@@ -218,9 +222,27 @@ def test_a_form_enqueues_one_task_even_after_that_is_gone(operator, inspector, k
     assert (second.leads_to, task.message.kind, count(inspector)) == (first.leads_to, kind, 1)
     inspector.delete_task(task.id, task.queue)
     assert operator.post("/do", form).leads_to == first.leads_to
-    assert "had already been sent" in operator.get("/actions").text
+    assert "task is already enqueued" in operator.get("/actions").text
     assert count(inspector) == 0
-    assert [action.action for action in inspector.actions()].count("enqueue") == 1
+    details = sorted(action.detail for action in inspector.actions() if action.action == "enqueue")
+    assert details == ["", "repeated request", "repeated request"]
+
+
+def test_a_lost_reply_leaves_one_task_and_an_entry_in_the_log(log_in, proxy, bench, bench_url, inspector):
+    browser = log_in(url=f"{proxy.url}?{urlsplit(bench_url).query}", enqueue=LISTED)
+    form = filled(press(browser, HOSTILE), "{}")
+    proxy.lose_reply(lambda: bench.redis.xlen(bench.namespace.queue("default").stream))
+    task = task_of(browser.post("/do", form), inspector)
+    assert (count(inspector), [action.task for action in inspector.actions()]) == (1, [task.id])
+    assert f"{task.id}</a> {html.escape(HOSTILE)}, repeated request" in browser.get("/actions").text
+
+
+def test_a_task_that_is_gone_before_its_page_is_read_is_said_to_be_enqueued(operator, inspector):
+    task = task_of(operator.post("/do", filled(press(operator, "form:unkept"), "{}")), inspector)
+    inspector.delete_task(task.id, task.queue)
+    page = operator.get(f"/tasks/{task.queue}/{task.id}")
+    assert "The task is enqueued." in page.text
+    assert "<code>discard</code>" in page.text
 
 
 def test_a_debounced_call_leads_to_the_task_that_it_was_merged_into(operator, inspector):
@@ -233,6 +255,7 @@ def test_a_duplicate_names_the_holder_and_can_be_sent_again_later(operator, insp
     holder = task_of(operator.post("/do", filled(press(operator, "form:unique"), "{}")), inspector)
     question = operator.post("/do", filled(press(operator, "form:unique"), "{}"))
     assert holder.id in problem(question)
+    assert [name for name, _ in filled(question, "{}")].count("id") == 1
     inspector.delete_task(holder.id, holder.queue)
     assert task_of(operator.post("/do", filled(question, "{}")), inspector).id != holder.id
 
@@ -254,3 +277,27 @@ def test_an_outage_keeps_the_input_and_the_id(log_in, proxy, bench_url):
     assert "not done" in problem(question)
     assert (text_area(question), dict(filled(question, ""))["id"]) == ('{"a": 1}', dict(form)["id"])
     assert 'name="option-key" value="acme"' in question.text
+
+
+def enqueue_directly(namespace, **redis):
+    keys = {
+        "redis": redis,
+        "namespace": namespace,
+        "queues": ["default"],
+        "handlers": {"k": "m:f"},
+        "http": {"listen": "127.0.0.1:9980", "enqueue": {"form:kept": {}}},
+    }
+    config = parse(json.dumps(keys), source="chronos.yaml", base=Path("/"), env={})
+    with Inspector(redis["url"], namespace=namespace, timeout=1 if "confirm" in redis else 30) as inspector:
+        inspector.core.sender.runner.run(Publication(inspector.core.namespace, ["default"], KINDS).store())
+        return enqueue_listed(inspector, config, "form:kept", {}, request_id=str(uuid4()), computed={})
+
+
+def test_the_task_waits_for_the_confirmation_that_the_file_demands(redis_url, namespace):
+    with pytest.raises(BrokerError, match="0 of 1 replicas"):
+        enqueue_directly(namespace, url=redis_url, confirm={"replicas": 1})
+
+
+@pytest.mark.slow
+def test_a_cluster_accepts_the_task_and_its_receipt(cluster, namespace):
+    assert not enqueue_directly(namespace, url=cluster.url).is_repeat
