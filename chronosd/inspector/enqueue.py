@@ -26,7 +26,7 @@ from chronosd.inspector.argument_check import ArgumentCheck
 from chronosd.inspector.describe import declared_options
 from chronosd.inspector.inspector import Inspector
 from chronosd.inspector.operations import declared_kinds
-from chronosd.values.opaque import OPAQUE, is_call
+from chronosd.values.opaque import FROM_FORM, OPAQUE, is_call
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
@@ -143,9 +143,11 @@ def enqueue_listed(
 
 
 def _options(listed: ListedKind, computed: Mapping[str, str]) -> dict[str, Any]:
-    options = {name: computed.get(name) for name in listed.published.computed}
+    options: dict[str, Any] = {name: computed.get(name) for name in listed.published.computed}
     if missing := [name for name, value in options.items() if not value]:
         raise InvalidTask(f"{missing[0]} is required, because only the handler's code can compute it")
+    if listed.published.is_adapted:
+        options["headers"] = {FROM_FORM: "1"}
     options |= listed.published.django_options or {}
     retention = retention_s(listed.published.all_options.get("retention") or 0) or _RETENTION
     return {**options, "queue": listed.queue, "retention": retention}

@@ -108,6 +108,14 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
         assert "planted" not in one.log_text()
 
 
+def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path, redis_url, namespace):
+    options = {"redis_url": redis_url, "namespace": namespace, "workers": 1}
+    with CeleryProject(tmp_path, **options) as one, Client(redis_url, namespace=namespace) as client:
+        one.start()
+        task = client.enqueue("shop.record", {"kwargs": {"label": "a"}}, queue="feeds", retention="1h")
+        assert client.result(task, timeout=LONG_S) is None
+
+
 @pytest.mark.django6
 def test_a_task_of_django_gets_the_options_of_its_enqueue_but_a_call_by_name_does_not(
     daemon, inspector, redis_url, namespace
