@@ -16,6 +16,7 @@ from chronosd.web.console.sorting import table
 from chronosd.web.console.sources import Sources, hours_in
 
 _GROUPS = 20
+_QUEUES = 100
 _RECORDS = 10
 _SEARCH_S = 0.05
 """Short, because each refresh searches again. The page History searches to the end."""
@@ -24,15 +25,25 @@ _SEARCH_S = 0.05
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """Everything that is known of the kind in the URL."""
     kind, hours = decode(request.path_params["kind"]), hours_in(request.query_params)
-    live, letters, published, records = await asyncio.gather(
+    live, letters, published, examined, queues, records = await asyncio.gather(
         sources.history[hours].get(),
         sources.dead_letters.get(),
         sources.kinds.get(),
+        sources.examination.get(),
+        sources.queues.get(),
         ended.search(sources, {"kind": kind}, "", _RECORDS, within_s=_SEARCH_S),
     )
     if live is None and (error := sources.history[hours].error):
         raise error
     groups = [group for group in letters.groups if group.kinds == (kind,)] if letters else []
+    retry_queues = [queue.queue for queue in queues or () if queue.retry]
+    retries = [
+        finding
+        for finding in (examined.findings if examined else ())
+        if finding.code in ("failing", "retrying")
+        and finding.kinds == (kind,)
+        and finding.queue in retry_queues
+    ]
     return {
         **records,
         "kind": kind,
@@ -41,6 +52,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "links": table((), str, {}, {}),
         "is_read": live is not None,
         "charts": history.of_kind(live or LiveHistory(), kind, time.time()),
+        "retries": retries[:_GROUPS],
+        "retry_queues": retry_queues[:_QUEUES],
         "found": letters,
         "groups": dead.with_last_day(groups[:_GROUPS]),
         "reasons": len(groups),

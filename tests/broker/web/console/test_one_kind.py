@@ -7,8 +7,10 @@ from urllib.parse import unquote
 
 import pytest
 
+from chronosd import State
 from chronosd.broker import server
 from chronosd.broker.admin.kinds import Publication, PublishedKind
+from chronosd.broker.message import encode as encode_message
 from chronosd.web.console.render import encode
 from tests.support.interfaces.views import page
 from tests.support.queues.bench import Bench
@@ -64,3 +66,24 @@ def test_it_lists_only_the_records_of_its_kind(bench: Bench, bench_url: str) -> 
     add(bench, [record("ours", kind="k"), record("theirs", kind="k2")])
     records = section(page(bench_url, bench.namespace.prefix, "/kinds/k"), "records")
     assert re.findall(r"id=(\w+)\"", records) == ["ours"]
+
+
+@pytest.mark.parametrize(("state", "name"), [(State.RETRY, "retries"), (State.ARCHIVED, "dead")])
+def test_it_lists_only_the_errors_of_its_kind(bench: Bench, bench_url: str, state: State, name: str) -> None:
+    now = bench.run(server.time())
+    bench.redis.sadd(bench.namespace.queues, bench.queue.name)
+    for kind, error in (("k", "KeyError: <ours>"), ("k2", "OSError: theirs")):
+        message = bench.message(kind, kind=kind, retried=3, max_retry=25, last_err=error)
+        bench.redis.hset(
+            bench.queue.task(kind), mapping={"msg": encode_message(message, state), "state": int(state)}
+        )
+        bench.redis.zadd(getattr(bench.queue, state.label), {kind: now})
+    errors = section(page(bench_url, bench.namespace.prefix, "/kinds/k"), name)
+    assert "KeyError: &lt;ours&gt;" in errors
+    assert "theirs" not in errors
+    assert f"queues/q?state={state.label}&amp;kind=k" in errors
+
+
+def test_the_navigation_highlights_the_kinds(bench: Bench, bench_url: str) -> None:
+    text = page(bench_url, bench.namespace.prefix, "/kinds/k")
+    assert re.findall(r'<a href="[./]*(\w*)" aria-current', text.partition("</nav>")[0]) == ["kinds"]
