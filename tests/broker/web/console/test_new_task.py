@@ -162,7 +162,7 @@ def test_a_task_of_django_takes_a_call_even_beside_an_earlier_release(operator, 
     bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
     question = press(operator, "form.django")
     assert json.loads(text_area(question)) == {"args": [], "kwargs": {}}
-    assert re.findall(r"<dt>(.*?)<dd>([^<]*)", question.text) == [("queue", "default"), ("retention", "1d")]
+    assert re.findall(r"<dt>(\w+)<dd>([^<]*)", question.text) == [("queue", "default"), ("retention", "1d")]
 
 
 @pytest.mark.parametrize(

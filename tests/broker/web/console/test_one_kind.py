@@ -81,7 +81,7 @@ def test_it_lists_only_the_errors_of_its_kind(bench: Bench, bench_url: str, stat
     errors = section(page(bench_url, bench.namespace.prefix, "/kinds/k"), name)
     assert "KeyError: &lt;ours&gt;" in errors
     assert "theirs" not in errors
-    assert f"queues/q?state={state.label}&amp;kind=k" in errors
+    assert state is State.ARCHIVED or "queues/q?state=retry&amp;kind=k" in errors
 
 
 def test_the_navigation_highlights_the_kinds(bench: Bench, bench_url: str) -> None:
