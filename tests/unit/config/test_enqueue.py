@@ -8,6 +8,7 @@ import pytest
 
 from chronosd.config.diff import difference
 from chronosd.config.load import load_for_client, parse
+from chronosd.config.pitfalls import pitfalls
 from chronosd.config.schema import Config
 from chronosd.errors import ConfigError
 
@@ -44,3 +45,9 @@ def test_proposed_arguments_get_no_secret_from_the_environment() -> None:
 def test_a_reload_names_the_kinds_that_are_added_and_removed() -> None:
     lines = difference(read("{a: {}}"), read("{b: {args: {to: ada}}}")).lines
     assert lines == ("http.enqueue.a: removed", "http.enqueue.b: added (set)")
+
+
+def test_a_list_without_the_console_gets_a_warning() -> None:
+    (warning,) = pitfalls(read("{k: {}}"), {})
+    assert "http.enqueue: has no effect without the console" in warning
+    assert pitfalls(read("{k: {}}, console: true"), {}) == []
