@@ -120,14 +120,16 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
     """Tasks ended, failed attempts, and the wait before the start; empty if nothing is known yet."""
     if not any(one.is_known for one in live.points):
         return []
-    parts, newest = _together(live, _MAX_BARS), _newest(live)
-    # In the first minute, a rate would exceed the highest bar.
-    minutes = min(newest.minutes, 1.0)
-    period = f"in {span(round(60 * minutes))}" if minutes < 1 else "per minute"
+    parts = _together(live, _MAX_BARS)
+    if bar := _newest_bar(live, parts):
+        newest, minutes, period = bar, 1.0, "per minute"
+    else:  # a rate could exceed every bar, because they are not extrapolated
+        newest = _part(live, live.points, least_s=1.0)
+        minutes, period = newest.minutes, _in_period(newest)
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
     axis = _Axis(parts, now)
     half, most = [one.wait(0.5) for one in parts], [one.wait(0.99) for one in parts]
-    top = max(*most, newest.wait(0.99))
+    top = max(most)
     return [
         axis.chart("Attempts", newest.ended * minutes, period, [one.ended for one in parts]),
         axis.chart(
@@ -148,24 +150,24 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
 
 def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
     """A kind's attempts, failures and run time, each below its mean; empty if it has no attempts."""
-    whole = _part(live, live.points)
+    whole = _part(live, live.points, least_s=1.0)
     total = whole.of_kind(kind)
     if not total.ended:
         return []
     axis = _Axis(_together(live, _MAX_BARS), now)
     bars = [(part.of_kind(kind), part.minutes) for part in axis.parts]
+    ended = [counts.ended / minutes for counts, minutes in bars]
+    failed = [counts.failed / minutes for counts, minutes in bars]
+    minutes, period, in_total = whole.minutes, "per minute", f", {number(total.ended)} in total"
+    if total.ended / minutes > max(ended) or total.failed / minutes > max(failed):  # as in the first minutes
+        minutes, period, in_total = 1.0, _in_period(whole), ""
     return [
-        axis.chart(
-            "Attempts",
-            total.ended / whole.minutes,
-            f"per minute, {number(total.ended)} in total",
-            [counts.ended / minutes for counts, minutes in bars],
-        ),
+        axis.chart("Attempts", total.ended / minutes, period + in_total, ended),
         axis.chart(
             "Failed attempts",
-            total.failed / whole.minutes,
-            f"per minute, {100 * total.failed_share:.1f}%",
-            [counts.failed / minutes for counts, minutes in bars],
+            total.failed / minutes,
+            f"{period}, {100 * total.failed_share:.1f}%",
+            failed,
             tone="red",
         ),
         axis.chart("Run time", total.mean_s or 0, "mean", [one.mean_s or 0 for one, _ in bars], say=span),
@@ -189,8 +191,7 @@ class _Axis:
         say: Callable[[float], str] = number,
         tone: str = "",
     ) -> Chart:
-        """The scale includes ``value``, which may exceed every bar if it covers another time than they do."""
-        top = max(*values, value)
+        top = max(values)
         return Chart(
             title,
             say(value),
@@ -219,6 +220,19 @@ def of_queues(live: LiveHistory) -> dict[str, tuple[float, Bars]]:
         )
         for name in names
     }
+
+
+def _in_period(part: Part) -> str:
+    return f"in {span(round(60 * part.minutes))}"
+
+
+def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
+    """The last whole bar, unless a later bar exceeds it; None if no bar is whole."""
+    ended = {point.at for point in live.complete if point.is_known}
+    whole = [
+        place for place, bar in enumerate(bars) if bar.at >= live.began_at and bar.points[-1].at in ended
+    ]
+    return max(bars[whole[-1] :], key=lambda bar: bar.ended) if whole else None
 
 
 def _newest(live: LiveHistory) -> Part:

@@ -12,6 +12,7 @@ import pytest
 from chronosd.broker import server
 from chronosd.broker.admin.history import Counts, LiveHistory, add_history, read_live_history
 from chronosd.broker.commands import Operation
+from chronosd.config.durations import span
 from chronosd.config.load import parse
 from chronosd.ipc.metrics import PROCESSED, RELOADS, CountedOutcome
 from chronosd.ipc.page import ConsoleSpec, Page
@@ -70,9 +71,9 @@ def test_a_steady_load_has_its_count_and_its_rate_from_the_first_report_on(
         assert (kind.attempts, kind.per_minute) == (10 * reports, pytest.approx(120, rel=0.001))
         assert history.of_queues(live)["mail"][0] == pytest.approx(120, rel=0.001)
         chart = history.charts(live, start)[0]
-        expected = f"{10 * reports} in {5 * reports}s" if reports < 12 else "120 per minute"
+        has_whole_bar = any(point.is_known and point.at >= start for point in live.complete)
+        expected = "120 per minute" if has_whole_bar else f"{10 * reports} in {span(5 * reports)}"
         assert f"{chart.now} {chart.unit}" == expected
-        assert int(chart.most) >= int(chart.now)
 
 
 def test_every_chart_of_the_overview_marks_the_start_and_a_reload(bench: Bench) -> None:

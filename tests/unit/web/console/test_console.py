@@ -6,6 +6,7 @@ import asyncio
 import re
 import time
 from collections import Counter
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ from chronosd.inspector.inspector import (
     Expected,
     Finding,
     HistoryPoint,
+    KindCounts,
     ListedTask,
     QueueStats,
     RunningTask,
@@ -292,6 +294,23 @@ def test_charts_show_the_newest_minute_that_is_known() -> None:
     assert (wait.now, wait.most) == ("100ms", "2.5s")
     assert len(ended.labels) == ended.bars.count == 60
     assert history.of_queues(live)["mail"][0] == 590
+
+
+@pytest.mark.parametrize(
+    ("counts", "began_at", "shown"),
+    [([239, 312], 85.0, "551 in 1m 15s"), ([10] * 178 + [400, 10, 10], 0.0, "205 per minute")],
+    ids=["no whole bar", "two minutes per bar"],
+)
+def test_no_rate_exceeds_the_highest_bar(counts: list[int], began_at: float, shown: str) -> None:
+    *complete, current = (
+        replace(point(60 * n, count), kinds={"k": KindCounts(count)}) for n, count in enumerate(counts, 1)
+    )
+    live = LiveHistory(tuple(complete), (current,), began_at, current.at + 40.0)
+    overview, of_kind = history.charts(live, 0.0)[0], history.of_kind(live, "k", 0.0)[0]
+    assert f"{overview.now} {overview.unit}" == shown
+    for chart in (overview, of_kind):
+        assert int(chart.most) == max(int(label.split()[0]) for label in chart.labels)
+        assert chart.unit.startswith("in ") or float(chart.now) <= int(chart.most)
 
 
 def test_without_history_there_are_no_charts() -> None:
