@@ -118,8 +118,7 @@ def enqueue_listed(
     Raises InvalidTask, PayloadTooLarge, TaskIdConflict, BrokerError, and DuplicateTask, which is final for
     this request id.
     """
-    is_cluster = inspector.core.namespace.is_cluster
-    drafter = Drafter(config.namespace, config.max_payload, is_cluster=is_cluster, declarations=True)
+    drafter = Drafter(config.namespace, config.max_payload, declarations=True)
     settings = replace(inspector.core.settings, drafter=drafter, confirm=Confirm.of(config.redis.confirm))
     with closing(Core(settings, "chronosd-inspector")) as core:
         core.drive(drafter.catalog.read(settings.timeout_s))
