@@ -63,5 +63,8 @@ def _service(url: str) -> Any:
     service = apprise.Apprise(asset=asset)
     with suppress(Exception):  # the error of a plug-in may quote the URL
         if service.add(url):
+            for plugin in service:  # a service may refuse a long message, however often it is sent
+                if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
+                    plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
             return service
     return None

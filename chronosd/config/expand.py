@@ -45,11 +45,12 @@ def expand(text: str, env: Mapping[str, str]) -> str:
         nonlocal used
         if match[0] == "$$":
             return "$"
+        shown = "${..." if "://" in text else _brief(match[0])  # it may be part of a password
         if not match[2]:
-            raise ExpansionError(f"{_brief(match[0])} is not closed; write $$ for a dollar sign")
+            raise ExpansionError(f"{shown} is not closed; write $$ for a dollar sign")
         inside = _INSIDE.fullmatch(match[1])
         if inside is None:
-            raise ExpansionError(f"must be ${{NAME}} or ${{NAME:-default}} (got {_brief(match[0])})")
+            raise ExpansionError(f"must be ${{NAME}} or ${{NAME:-default}} (got {shown})")
         used = True
         name, default = inside.groups()
         value = env.get(name)

@@ -12,6 +12,8 @@ from typing import Literal
 ENDED_AFTER = 3
 """A problem has ended if so many passes in a row have not found it."""
 _REPEAT_S = 86_400.0
+_SAME_AS = {"no-group": "behind", "unserved": "behind"}
+"""A backlog does not end when its queue loses its workers."""
 _GROWTH = 10
 """A reported problem hides further failures of its kind, so it is repeated after this growth."""
 
@@ -20,7 +22,7 @@ News = Literal["New", "Still", "Ended"]
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A problem as a message may show it: without an error's text, an argument, a key or a task's id."""
+    """A problem, without an error's text, an argument or a key."""
 
     code: str
     """That of the finding."""
@@ -33,11 +35,13 @@ class Alert:
     is_estimate: bool = False
     exception: str = ""
     """The most frequent type of the tasks' exceptions, if that is known."""
+    sample: str = ""
+    """The id of one of the tasks. No message shows it: a producer may have chosen it."""
 
     @property
     def name(self) -> tuple[str, ...]:
         """Identifies the problem from one pass to the next."""
-        return self.code, self.queue, self.kind, self.host
+        return _SAME_AS.get(self.code, self.code), self.queue, self.kind, self.host
 
 
 Sighting = tuple[Alert, float]

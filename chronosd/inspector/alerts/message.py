@@ -18,6 +18,7 @@ from chronosd.ipc.alerts import PASS_S
 from chronosd.wording import counted, shortened
 
 OUTAGE = "daemon-without-redis"
+REFUSAL = "daemon-refused"
 
 SENTENCES = {
     "beat-failed": "Celery's beat has failed",
@@ -27,10 +28,10 @@ SENTENCES = {
     "cannot-confirm": "Redis cannot confirm writes",
     "cannot-persist": "Redis cannot write to its disk",
     "daemon-failing": "One daemon fails tasks far more often than the others",
-    "daemon-refused": "Redis refuses a daemon's writes",
+    REFUSAL: "Redis refuses a daemon's commands, as when it is full",
     "daemon-stuck": "A daemon's maintenance makes no progress",
     "daemon-vanished": "A daemon has vanished without stopping",
-    OUTAGE: "Redis is unreachable, or refuses commands",
+    OUTAGE: "Redis is unreachable",
     "deadlock": "Tasks wait for each other's ordered keys",
     "diverged-replays": "Tasks were archived because a replay took another path",
     "eviction": "Redis may evict tasks",
@@ -52,17 +53,14 @@ SENTENCES = {
     "outbox-refused": "Tasks in the outbox cannot be enqueued",
     "poison": "Tasks crash their workers",
     "pool-not-running": "No daemon runs one of the pools",
-    "recycling-waits": "The replacement of a worker waits for a running task",
     "redis-unavailable": "A node of the cluster is unavailable",
     "reload-failed": "A reload has failed, so the previous code still runs",
-    "reload-waits": "No task starts, because a reload waits for a running task",
     "replica": "Redis is a read-only replica",
     "schedule-mark": "A schedule does not fire, because its stored time is wrong",
     "schedule-overdue": "A stored schedule is overdue",
     "schedule-twice": "A schedule is stored in two queues, and fires in both",
     "schedule-unreadable": "No daemon can read a stored schedule",
     "schedule-unserved": "No daemon serves the queue of stored schedules",
-    "slow-task": "A task runs far longer than is usual for its kind",
     "stream-exhausted": "A queue cannot accept further tasks",
     "stuck": "The tasks of a silent worker are not recovered",
     "tasks-in-database-0": "Tasks remain in database 0",
@@ -75,7 +73,7 @@ SENTENCES = {
 }
 """By the code of a finding."""
 
-_MAX_LINES = 20
+MAX_LINES = 20
 _MAX_NAME = 100
 _SEND_S = PASS_S / 3
 """A pass may send two messages, one of them about an outage."""
@@ -93,13 +91,20 @@ class Message(NamedTuple):
     tone: str
     """One of Apprise's types: ``failure``, ``success`` or ``info``."""
 
+    def text(self, footer: str, max_bytes: int) -> str:
+        """The lines that fit, but at least one; then the number of the others, and the footer."""
+        for shown in range(min(len(self.lines), MAX_LINES), 0, -1):
+            more = [f"And {counted(len(self.lines) - shown, 'more problem')}."] if self.lines[shown:] else []
+            text = "\n".join([*self.lines[:shown], *more, footer])
+            if len(f"{self.title}\r\n{text}".encode()) <= max_bytes:
+                break
+        return text
+
 
 def compose(config: Config, entries: Sequence[Entry]) -> Message:
     """The message with the news of these entries."""
     entries = sorted(entries, key=lambda entry: (entry.news == "Ended", bool(entry.alert.queue)))
-    lines = [_line(entry) for entry in entries[:_MAX_LINES]]
-    if more := entries[_MAX_LINES:]:
-        lines.append(f"And {counted(len(more), 'more problem')}.")
+    lines = [_line(entry) for entry in entries]
     ended = Counter(entry.news for entry in entries)["Ended"]
     if current := len(entries) - ended:
         return Message(_title(config, counted(current, "problem")), lines, "failure")
@@ -124,9 +129,10 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> set[int]:
     accepted: list[int] = []
 
     def send(position: int, service: Any) -> None:
-        title, lines, tone = messages[position]
+        message = messages[position]
         with suppress(Exception):  # the error of a plug-in may quote the URL
-            if service.notify("\n".join([*lines, footer]), title, notify_type=tone, body_format="text"):
+            text = message.text(footer, min(plugin.body_maxlen for plugin in service))
+            if service.notify(text, message.title, notify_type=message.tone, body_format="text"):
                 accepted.append(position)
 
     # daemon threads, because a chat that answers byte by byte never times out

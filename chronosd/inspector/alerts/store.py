@@ -39,6 +39,13 @@ class Shared:
     daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
     """For each daemon with alerts, the time of its last pass and its own problems."""
 
+    @property
+    def deputy(self) -> str:
+        """The daemon that repeats the report of an outage. The sender's host may fail together with Redis."""
+        host = self.sender.rpartition("-")[0]
+        others = self.daemons.keys() - {self.sender}
+        return min(others, key=lambda name: (name.rpartition("-")[0] == host, name), default="")
+
 
 def take_alerts(
     namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]

@@ -14,13 +14,13 @@ from chronosd.broker.admin.daemons import Daemon
 from chronosd.broker.admin.partial import if_reachable
 from chronosd.config.alerts import check_urls, key_of
 from chronosd.config.schema import AlertsConfig
-from chronosd.errors import BrokerError, ConfigError
+from chronosd.errors import BrokerError, BrokerRefused, ConfigError
 from chronosd.handlers.loading.credentials import password_of
 from chronosd.inspector.alerts.ledger import Alert, Ledger
-from chronosd.inspector.alerts.message import OUTAGE, compose, deliver
-from chronosd.inspector.alerts.selection import own_alerts, shared_alerts
+from chronosd.inspector.alerts.message import MAX_LINES, OUTAGE, REFUSAL, compose, deliver
+from chronosd.inspector.alerts.selection import own_alerts, shared_alerts, unread_alerts
 from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
-from chronosd.inspector.doctor.daemon import Entry
+from chronosd.inspector.doctor.daemon import Entry as StreamEntry
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.hosts import with_vanished
 from chronosd.inspector.inspector import Inspector
@@ -64,14 +64,15 @@ class _Pass:
         self._sent: list[str] = []
 
     def run(self) -> PassReport:
-        memory = self._memory
+        memory, code = self._memory, OUTAGE
         try:
             with self._connect() as inspector:
                 self._use_redis(inspector)
             memory.outage_since = None
-        except BrokerError:
+        except BrokerError as failure:
             memory.outage_since = memory.outage_since or time.time()
-        self._report_outage(time.time())
+            code = REFUSAL if isinstance(failure, BrokerRefused) else OUTAGE
+        self._report_outage(code, time.time())
         error = self._url_problem() or self._delivery_problem()
         return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error)
 
@@ -99,7 +100,7 @@ class _Pass:
                 runner.run(forget_daemons(namespace, gone))
             self._report(inspector, shared, daemons)
         else:
-            self._memory.role = "deputy" if name == min(shared.daemons.keys() - {shared.sender}) else "other"
+            self._memory.role = "deputy" if name == shared.deputy else "other"
         self._memory.untold = sorted(shared.ledger.untold)
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
@@ -117,6 +118,7 @@ class _Pass:
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
         alerts = runner.drive(shared_alerts(namespace, findings, daemons, expected, shared.now))
+        alerts += runner.drive(unread_alerts(namespace, shared.ledger, alerts))
         sightings = [(alert, at) for at, own in shared.daemons.values() for alert in own]
         sightings += [(alert, shared.now) for alert in alerts]
         is_partial = any(finding.code == "redis-unavailable" for finding in findings)
@@ -124,10 +126,10 @@ class _Pass:
         self._tell(shared.ledger)
         runner.run(store_ledger(namespace, shared.ledger))
 
-    def _report_outage(self, now: float) -> None:
+    def _report_outage(self, code: str, now: float) -> None:
         memory, since = self._memory, self._memory.outage_since
         is_ours = memory.role == "sender" or (memory.role == "deputy" and now - (since or now) >= DEPUTY_S)
-        sightings = [(Alert(OUTAGE), now)] if since and is_ours else []
+        sightings = [(Alert(code), now)] if since and is_ours else []
         memory.outage.advance(sightings, now, len(self._alerts.to), is_partial=bool(since))
         self._tell(memory.outage)
 
@@ -135,7 +137,7 @@ class _Pass:
         if messages := {url: compose(self._config, ledger.news_for(url)) for url in ledger.untold}:
             accepted = deliver(self._config, messages)
             ledger.note_told(accepted)
-            self._sent += next((messages[url].lines for url in accepted), [])
+            self._sent += next((messages[url].lines[:MAX_LINES] for url in accepted), [])
 
     def _url_problem(self) -> str:
         """A daemon may start without ``check``. A reload checks the URLs itself."""
@@ -152,7 +154,9 @@ class _Pass:
         return f"{' and '.join(keys)} did not accept a message, which will be sent again" if keys else ""
 
 
-def _names_if_reachable(inspector: Inspector, entries: Iterable[Entry]) -> Mapping[Entry, tuple[str, str]]:
+def _names_if_reachable(
+    inspector: Inspector, entries: Iterable[StreamEntry]
+) -> Mapping[StreamEntry, tuple[str, str]]:
     try:
         return inspector.name_entries(entries)
     except BrokerError:  # on a cluster, only that queue's node may be down

@@ -2,6 +2,7 @@
 
 import json
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from chronosd.inspector.alerts.watch import DEPUTY_S, run_pass
 from chronosd.ipc.alerts import PassSpec
 from tests.support.apps.troubles import HANDLERS, SECRET, codes
 from tests.support.servers.chat import TOKEN, Chat, serving
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import wait_until
 
 
@@ -172,6 +174,47 @@ def test_the_sender_reports_an_outage_and_one_deputy_repeats_it_much_later(watch
     run_all(2, f"unix://{tmp_path}/none")
     run_all(4, None)
     assert codes(chat) == [["New daemon-without-redis"]] * 2 + [["Ended daemon-without-redis"]] * 2
+
+
+def test_a_full_server_is_not_reported_as_unreachable(watched, chat, fresh_server):
+    one = watched()
+    one.redis_url = fresh_server.url
+    with closing(connect(fresh_server.url)) as redis:
+        redis.config_set("maxmemory", 1)
+        one.run(3)
+        redis.config_set("maxmemory", 0)
+    one.run(3)
+    assert codes(chat) == [["New daemon-refused"], ["Ended daemon-refused"]]
+
+
+def test_a_daemon_that_has_stopped_is_forgotten(watched, inspector, redis, namespace):
+    sender, other = watched(), watched()
+    sender.run()
+    other.run()
+    assert other.daemon.stop() == 0
+    sender.run()
+    assert sorted(redis.hkeys(f"{namespace}:alerts"))[:2] == [
+        f"daemon {sender.daemon.name}".encode(),
+        b"ledger",
+    ]
+
+
+def test_dead_letters_do_not_end_when_newer_ones_displace_them_from_the_sample(
+    watched, chat, client, inspector
+):
+    one = watched()
+    client.enqueue("send", {"token": SECRET})
+    client.enqueue("pay", {"token": "anna.Schmidt"})
+    wait_for(inspector, "archived", 2)
+    one.run(2)
+    client.enqueue_many([("pay", {"token": SECRET})] * 1001)
+    wait_for(inspector, "archived", 1003)
+    one.run(4)
+    assert codes(chat) == [["New new-dead-letters"] * 2, ["Still new-dead-letters"]]
+    assert ("anna" in str(chat.posts), "at least 1000 tasks" in chat.messages[1][0]) == (False, True)
+    inspector.purge("default", ["archived"], kind="send")
+    one.run(3)
+    assert codes(chat)[2:] == [["Ended new-dead-letters"]]
 
 
 def test_a_daemon_that_has_started_with_a_bad_url_says_so(watched):

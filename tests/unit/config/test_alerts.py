@@ -9,6 +9,7 @@ from chronosd.config.alerts import check_urls
 from chronosd.config.diff import difference
 from chronosd.config.load import load, load_for_client
 from chronosd.config.pitfalls import pitfalls
+from chronosd.in_process.settings import of_file
 from chronosd.inspector.doctor.finding import Expected
 
 URL = "slack://T1/B2/s3cret"
@@ -31,6 +32,7 @@ def file(tmp_path):
         *(URL, f"[{URL}]", f"{{{URL}}}", f"{{to: [{URL}}}", f"{{to: {{{URL}: 1}}}}", f"{{to: [[{URL}]]}}"),
         *(f'{{to: ["{URL}]}}', f"{{too: [{URL}]}}", f"{{to: [{URL}], {URL}}}", f"\n  to:\n  {URL}: x: y"),
         *("{to: s3cret}", "{to: [s3cret]}", "{to: []}", "{to: ['${EMPTY:-}']}", "{}"),
+        *("{to: 'json://u:${x@chat/s3cret'}", "{to: 'json://u:${s3cret!}@chat'}", "{to: '${EMPTY:-s3cret}'}"),
         *("{to: [slak://s3cret]}", "{to: ['slack://s3cret/%']}", f"{{to: [{URL}, 'mailto://s3cret@']}}"),
     ],
 )
@@ -57,8 +59,10 @@ def test_a_reload_logs_changes_without_the_urls(file):
 
 
 def test_a_client_needs_neither_the_variable_nor_a_warning_of_it(file):
-    path = file("{to: ['${NO_SUCH_VARIABLE}']}")
-    assert load_for_client(path)[1] == []
+    path = file("{to: ['${NO_SUCH_VARIABLE}'], wait: 2s}")
+    config, warnings = load_for_client(path)
+    assert (Expected.of(config).wait_s("mail"), warnings) == (2, [])
+    assert of_file(path, {}).alerts.wait == 2
     with pytest.raises(ConfigError, match="NO_SUCH_VARIABLE is not set") as caught:
         load_for_client(path, needs=["alerts"])
     assert len(caught.value.problems) == 1

@@ -238,7 +238,7 @@ def test_every_key_that_expands_to_nonsense_is_told_without_the_value(style: str
     expected = {
         path: r"\(got the value of \"\$\{SET\}<&>\$\{SET\}\"\)$" for path, _ in values if path not in free
     }
-    expect(written, expected)
+    expect(written, expected | {"alerts.to": r"\(got a string\)$"})
 
 
 @pytest.mark.parametrize("style", STYLES)

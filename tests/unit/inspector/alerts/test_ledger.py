@@ -90,3 +90,9 @@ def test_a_stored_ledger_of_format_11_can_be_read():
         '"is_estimate":false,"exception":""},"at":120.5,"news":"New","count":4,"missed":1,"untold":[1]}]}'
     )
     assert TypeAdapter(Ledger).validate_json(stored) == Ledger([Entry(DEAD, 120.5, "New", 4, 1, [1])])
+
+
+def test_a_backlog_does_not_end_when_its_queue_loses_its_workers():
+    run = Passes()
+    news = [run(Alert(code, "mail")) for code in ["behind"] * 2 + ["unserved"] * 4]
+    assert news == [[], ["New"], [], [], [], []]

@@ -3,11 +3,13 @@
 import ast
 import decimal
 import json
+import socket
 import string
 from pathlib import Path
 
 import httpx
 import pytest
+from django.http import Http404
 
 import chronosd.inspector.doctor
 from chronosd import SkipRetry
@@ -45,9 +47,23 @@ def test_a_message_names_the_problem_its_place_and_its_size():
 
 def test_a_long_message_counts_its_further_problems():
     entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
-    title, lines, tone = compose(config_with("json://chat"), entries)
-    assert (title, len(lines), tone) == ("chronosd chronos: 25 problems ended", 21, "success")
-    assert lines[-1] == "And 5 more problems."
+    message = compose(config_with("json://chat"), entries)
+    assert (message.title, message.tone) == ("chronosd chronos: 25 problems ended", "success")
+    assert message.text("link", 32768).splitlines() == [*message.lines[:20], "And 5 more problems.", "link"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("limit", "end"), [(2000, "more problems.\nFor details: chronosd doctor"), (60, "")])
+def test_a_message_fits_the_limit_of_its_service(monkeypatch, limit, end):
+    import apprise
+
+    monkeypatch.setattr(type(apprise.Apprise.instantiate("json://chat")), "body_maxlen", limit)
+    entries = [Entry(Alert("new-dead-letters", "mail", f"shop.tasks.sync_{n}"), 0, "New") for n in range(19)]
+    with serving(Chat()) as chat:
+        config = config_with(chat.url)
+        assert deliver(config, {0: compose(config, entries)}) == {0}
+    ((text,),) = [[post["message"] for post in chat.posts]]
+    assert (limit / 2 < len(text) <= limit, text.endswith(end)) == (True, True)
 
 
 @pytest.mark.parametrize("name", ["email:send", "shop.tasks.send_mail", "a/b-c", "größe 2"])
@@ -74,10 +90,17 @@ def test_no_name_keeps_a_character_of_markup():
         (SkipRetry("anna@example.com: unknown"), ""),
         (SkipRetry("eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.SflKxwRJSMeKKF2QT4fwpM"), ""),
         (SkipRetry("print"), ""),
+        (SkipRetry("anna.Schmidt: no such account"), ""),
+        (SkipRetry("test.user: no such account"), ""),
+        (socket.gaierror(), "socket.gaierror"),
+        (Http404(), "django.http.response.Http404"),
+        (type("S3Declined", (Exception,), {"__module__": "shop.errors"})(), "shop.errors.S3Declined"),
     ],
 )
-def test_only_the_type_of_an_exception_is_taken_from_an_error(error, named):
-    assert selection.exception_in(describe(error)) == named
+def test_only_the_type_of_an_exception_is_taken_from_an_error(tmp_path, error, named):
+    (tmp_path / "shop").mkdir()
+    found = selection.exception_in(describe(error))
+    assert (found if selection.is_in_a_module(found, [str(tmp_path)]) else "") == named
 
 
 def error_codes():
@@ -91,7 +114,7 @@ def error_codes():
 
 
 def test_each_code_that_can_be_reported_has_a_sentence():
-    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - {*selection._OVER, "retrying"}
+    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - {*selection._IGNORED, "retrying"}
     assert reported == SENTENCES.keys()
 
 
