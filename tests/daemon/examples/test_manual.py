@@ -162,6 +162,7 @@ def test_the_configurations_in_a_document_are_valid(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDIS_URL", "redis://db/0")
+    monkeypatch.setenv("ALERT_URL", "json://chat")
     for block in map(yaml.safe_load, blocks(page, "yaml")):
         if not block.keys() & FOR_KUBERNETES:
             file = tmp_path / "chronos.yaml"
