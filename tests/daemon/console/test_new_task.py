@@ -110,7 +110,10 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
 
 def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path, redis_url, namespace):
     options = {"redis_url": redis_url, "namespace": namespace, "workers": 1}
-    with CeleryProject(tmp_path, **options) as one, Client(redis_url, namespace=namespace) as client:
+    with (
+        CeleryProject(tmp_path, **options) as one,
+        Client(redis_url, namespace=namespace, timeout=LONG_S) as client,
+    ):
         one.start()
         task = client.enqueue("shop.record", {"kwargs": {"label": "a"}}, queue="feeds", retention="1h")
         assert client.result(task, timeout=LONG_S) is None
@@ -132,7 +135,7 @@ def test_a_task_of_django_gets_the_options_of_its_enqueue_but_a_call_by_name_doe
         session.post("do", data=form | {"value": '{"kwargs": {"days": 365}}'})
         wait_until(lambda: "<dt>priority<dd>7" in session.get(f"kinds/{kind}").text)
     own_id = run_in_project(one, "from shop.tasks import purge\nfound = purge.enqueue(days=365).id")
-    with Client(redis_url, namespace=namespace, declarations=True) as client:
+    with Client(redis_url, namespace=namespace, declarations=True, timeout=LONG_S) as client:
         assert [client.result(task_id, timeout=LONG_S) for task_id in (form["id"], own_id)] == [365, 365]
         by_name = inspector.find_task(client.enqueue(kind, {}, delay="1h").id)
     for task in map(inspector.find_task, (form["id"], own_id)):

@@ -38,6 +38,7 @@ def django_project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     setup()
     yield
     connections.close_all()
+    settings.DATABASES = {}  # Django stays set up, and `check` would warn later tests of SQLite
 
 
 def test_a_task_is_enqueued_when_the_transaction_has_committed() -> None:
