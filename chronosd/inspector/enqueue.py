@@ -26,7 +26,7 @@ from chronosd.inspector.argument_check import ArgumentCheck
 from chronosd.inspector.describe import declared_options
 from chronosd.inspector.inspector import Inspector
 from chronosd.inspector.operations import declared_kinds
-from chronosd.values.opaque import FROM_FORM, OPAQUE, is_call
+from chronosd.values.opaque import CALL_FORM, FROM_FORM, OPAQUE, is_call
 from chronosd.wording import shortened
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 _RETENTION = "1h"
 """For a kind that declares none or 0, so that the task's page can show the result."""
-_CALL_FORM = 'the arguments must have the form {"args": [...], "kwargs": {...}}'
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +124,7 @@ def enqueue_listed(
         listed = _listed(config, kind, drafter.catalog.find(kind))
         # A message of Celery's own could name further tasks, which the file does not list.
         if (listed.takes_call or (isinstance(args, dict) and OPAQUE in args)) and not is_call(args):
-            raise InvalidTask(_CALL_FORM)
+            raise InvalidTask(f"the arguments must have the form {CALL_FORM}")
         if problem := ArgumentCheck(core, kind).problem(args):
             raise InvalidTask(problem)
         if priority := (listed.published.django_options or {}).get("priority"):

@@ -18,7 +18,7 @@ SENT = "chronosd:sent"
 """In the result of a task that had no message, and has only sent one: the id of the library's task."""
 FROM_FORM = "chronosd:form"
 """The header with which the console asks for that result. 1.1.0 would reject a further argument."""
-CALL_FORM = 'the arguments of a Celery task must have the form {"args": [...], "kwargs": {...}}'
+CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
 _KEY = f',"{OPAQUE}":'
 """No JSON string contains it, because the quotes would be escaped."""
