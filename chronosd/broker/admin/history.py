@@ -113,7 +113,7 @@ class Counts:
     """By kind; the empty name has the kinds that are not counted by name. Daemons of earlier releases count
     no kinds."""
     reloads: int = field(default=0, kw_only=True)
-    """Reloads that have succeeded. Daemons of 1.1.0 and earlier count none."""
+    """Successful reloads and rolling restarts. Daemons of 1.1.0 and earlier count none."""
 
     def since(self, earlier: Counts) -> Counts:
         """The increase since an earlier reading of the same counters."""

@@ -307,7 +307,7 @@ def test_a_server_that_takes_no_more_clients_asks_for_patience(
 
 
 def test_nobody_at_the_address_is_no_answer_and_nothing_is_in_doubt(tmp_path: Path) -> None:
-    for url in (f"unix://{tmp_path}/nobody.sock", "redis://127.0.0.1:1/0"):
+    for url in (f"unix://{tmp_path}/missing.sock", "redis://127.0.0.1:1/0"):
         with pytest.raises(BrokerUnavailable) as caught:
             SyncRunner(url, timeout_s=LONG_S).run(redis_command("PING"))
         assert caught.value.trouble is ErrorClass.RECONNECT
@@ -322,7 +322,7 @@ def test_nobody_at_the_address_is_no_answer_and_nothing_is_in_doubt(tmp_path: Pa
 
 def test_a_failed_connection_to_a_unix_socket_closes_its_descriptor(tmp_path: Path) -> None:
     """The garbage collector would close it only when the error is dropped, and with a warning."""
-    runner = SyncRunner(f"unix://{tmp_path}/nobody.sock", timeout_s=LONG_S)
+    runner = SyncRunner(f"unix://{tmp_path}/missing.sock", timeout_s=LONG_S)
     with warnings.catch_warnings(record=True, action="always", category=ResourceWarning) as given:
         with pytest.raises(BrokerUnavailable):
             runner.run(redis_command("PING"))
