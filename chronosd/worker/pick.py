@@ -24,7 +24,7 @@ heaviest queue again. Such a worker chooses queues by weighted random selection 
 limited queues without waiting for a first offer.
 
 After the supervisor has put a queue to sleep, an idle worker probes it once more to learn its current limits,
-and then not until it wakes.
+and then not until it wakes or delivers a task.
 """
 
 from __future__ import annotations
@@ -312,6 +312,9 @@ class Picker:
         """Records that a queue has work. Ignored for a queue with limits, which needs an offer."""
         if queue not in self._offered:
             self._empty[queue] = False
+            # The supervisor wakes it only at its next check, and the worker may have to poll before that.
+            self._asleep.discard(queue)
+            self._skipped.discard(queue)
 
     def non_empty_queues(self) -> list[int]:
         """The queues that are assumed to have work."""

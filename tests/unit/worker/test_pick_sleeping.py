@@ -91,3 +91,12 @@ def test_strict_priority_asks_heavier_queues_even_just_after_a_read(picker):
     assert asked(picker, 1.0) == set()
     picker.note_non_empty(2)
     assert asked(picker, 1.0) == {0, 1, 2}
+
+
+def test_a_sleeping_queue_that_has_delivered_a_task_is_asked_until_the_next_order(picker):
+    """A worker that leaves a part of a burst to its siblings polls, and has no blocking read."""
+    picker.note_non_empty(0)
+    picker.report(0, 5, 1)
+    assert [asked(picker, 0.1), asked(picker, 0.2)] == [{0, 2}, {0, 2}]
+    picker.note_sleep({0, 1}, 2, 0.3)
+    assert [asked(picker, 0.4), asked(picker, 0.5)] == [{0, 2}, {2}]
