@@ -25,6 +25,16 @@ def counted(number: int, what: str, verb: str = "") -> str:
     return f"{number} {what if number == 1 else plural}{' ' + verb if verb else ''}"
 
 
+def worker_range(minimum: int | None, maximum: int | None) -> str:
+    """`` (min 1, max 8)``, to follow a number of workers; empty if that number is fixed."""
+    return f" (min {minimum}, max {maximum})" if minimum else ""
+
+
+def range_of(status: Mapping[str, Any]) -> str:
+    """`worker_range` for the status of a daemon, or of one of its pools."""
+    return worker_range(status.get("min_workers"), status.get("max_workers"))
+
+
 def first_names(names: Sequence[str], most: int) -> str:
     """``a, b, c and 2 more``, with at most so many names."""
     more = f" and {len(names) - most} more" if len(names) > most else ""

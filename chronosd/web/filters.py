@@ -15,7 +15,7 @@ from chronosd.config.command_line import command, replace_unquoted
 from chronosd.config.durations import span
 from chronosd.config.shell_text import parts_of
 from chronosd.web import TEMPLATES
-from chronosd.wording import counted, shortened
+from chronosd.wording import counted, shortened, worker_range
 
 _MAX_NAME = 200
 """Characters of a name or an error in a list."""
@@ -113,7 +113,7 @@ templates = jinja2.Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-_FORMATS = (clock, code_parts, command_parts, counted, cut, duration, number, since, size)
+_FORMATS = (clock, code_parts, command_parts, counted, cut, duration, number, since, size, worker_range)
 for _filter in (*_FORMATS, count_name, state_name):
     templates.filters[_filter.__name__] = _filter
 templates.globals["command"] = command

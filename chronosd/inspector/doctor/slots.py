@@ -147,7 +147,7 @@ def _capacity(queue: QueueKeys) -> Operation[int]:
     if not all(daemon.state for daemon in daemons):
         return 0
     pools = [pool for daemon in daemons for pool in daemon.pools or (daemon,)]
-    return sum(pool.concurrency * pool.target for pool in pools if queue.name in pool.queues)
+    return sum(pool.capacity for pool in pools if queue.name in pool.queues)
 
 
 def _main_kind(queues: Sequence[QueueKeys]) -> Operation[tuple[Holder, int] | None]:

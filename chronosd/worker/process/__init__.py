@@ -10,6 +10,7 @@
     lifecycle     the lifespan, the gate and the drain
     orders        the supervisor's orders to a worker
     shared_state  warns if a task changes the working directory, or draws with pyplot
+    utilization   measures how busy the worker is, for ``min_workers``
     relay         enqueues the tasks in the application's outbox
     publication   publishes the worker's kinds for producers
     exit_hooks    ends the process as the interpreter would

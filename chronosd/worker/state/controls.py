@@ -17,7 +17,8 @@ class QueueControls:
     """Queues are known by their position in ``names``. Instants are monotonic seconds."""
 
     def __init__(self, config: Config, names: Sequence[str], now: float) -> None:
-        self._workers = config.workers
+        self._workers = min(config.min_workers or config.workers, config.workers)
+        """How many workers certainly share a limit."""
         self._yield_at = [now + YIELD_S] * len(names)
         self.limits = [Limit.of(config.queues[name]) for name in names]
         """The limits of each whole queue."""

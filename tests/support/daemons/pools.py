@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from tests.support.waiting import wait_until
 
 HEAVY = {"queues": ["ocr"], "workers": 2, "concurrency": 1}
@@ -26,3 +28,14 @@ def pool_serving(daemon, client, queue):
     """The pool whose worker runs a new task of this queue."""
     ended = wait_for(daemon, "end", client.enqueue("sync", {}, queue=queue))
     return pools_by_pid(daemon)[ended.pid]
+
+
+def wait_for_autoscaler(daemon, passes=10):
+    """Waits for more passes of the autoscaler than a growth takes."""
+    ages = [0.0]
+
+    def has_passed():
+        ages.append(daemon.ask("status")["loops"]["autoscaler"])
+        return sum(later < earlier for earlier, later in pairwise(ages)) >= passes
+
+    wait_until(has_passed, what=f"{passes} passes of the autoscaler")

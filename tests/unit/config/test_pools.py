@@ -109,3 +109,53 @@ def test_a_worker_gets_auto_or_the_number_of_its_pool(top, own, expected):
 def test_a_reload_from_auto_to_its_upper_limit_is_a_change():
     (change,) = difference(read(TOP), read(TOP + "concurrency: 64")).changes
     assert (change.path, change.old, change.new) == ("concurrency", "auto", "64")
+
+
+def test_a_pool_inherits_min_workers_as_far_as_it_fits():
+    pools = "pools: {small: {queues: [ocr], workers: 2}, solo: {queues: [mail], worker_pool: solo}}"
+    layout = Layout(read(TOP + f"celery: app:app\nworkers: 8\nmin_workers: 3\n{pools}"))
+    assert [len(layout.places_of(name)) for name in ("default", "small", "solo")] == [3, 2, 8]
+    assert len(Layout(read(TOP + "workers: auto\nmin_workers: 1024")).places) < 1024
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ("min_workers: 3", "min_workers: must not exceed workers, which is 2 (got 3)"),
+        ("workers: 4\npools: {a: {queues: [ocr], min_workers: 5}}", "pools.a.min_workers: must not exceed"),
+        ("celery: app:app\nworker_pool: gevent\nmin_workers: 1", "combined with `worker_pool: gevent`"),
+        (
+            "celery: a:b\nworker_pool: solo\npools: {a: {queues: [ocr], min_workers: 1}}",
+            "`worker_pool: solo`",
+        ),
+    ],
+)
+def test_a_min_workers_that_cannot_apply_is_rejected(keys, problem):
+    (found,) = problems(TOP + keys)
+    assert problem in found
+
+
+@pytest.mark.parametrize(
+    ("keys", "size", "maximum"),
+    [
+        ("workers: 8\nmin_workers: 1", 4, 6),
+        ("workers: 9\nmin_workers: 1", 4, 9),
+        ("workers: 3\nmin_workers: 1", 3, 3),
+        ("workers: 8\nmin_workers: 5", 5, 6),
+        ("workers: 8", 6, 6),
+    ],
+)
+def test_a_reload_keeps_the_size_within_the_new_range(keys, size, maximum):
+    before = Layout(read(TOP + "workers: 8\nmin_workers: 1"))
+    before.scale("default", change=-2)
+    before.grow("default", 4)
+    after = Layout(read(TOP + keys), before)
+    assert (len(after.places), after.maximum["default"]) == (size, maximum)
+
+
+def test_positions_stay_unique_and_below_the_maximum():
+    layout = Layout(read(TOP + "workers: 4\nmin_workers: 2"))
+    layout.grow("default", 9)
+    layout.remove(layout.places[1:3])
+    layout.scale("default", count=3)
+    assert [place.position for place in layout.places] == [0, 1]

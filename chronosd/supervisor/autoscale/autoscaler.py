@@ -1,0 +1,142 @@
+"""Measures the pools that have ``min_workers``, and resizes them by the rule in ``demand``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from chronosd.broker.commands import Operation
+from chronosd.broker.tasks.limits import Limit, count_startable
+from chronosd.config.pools import Pool
+from chronosd.errors import BrokerError
+from chronosd.ipc.board import Cell
+from chronosd.log import get_logger
+from chronosd.supervisor.autoscale.demand import CONFIRM_S, FULL, SAMPLE_S, Demand
+from chronosd.supervisor.maintenance.loop import PassResult, succeeded
+from chronosd.supervisor.maintenance.maintenance import Maintenance
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.places import WorkerPlace
+from chronosd.supervisor.processes.worker import Phase
+from chronosd.supervisor.selector import align_to_tick
+
+log = get_logger("chronosd.supervisor")
+
+_BLOCKED_S = 1.0
+"""A worker whose event loop has not responded for this long takes no task, and its measurements are old."""
+
+
+class Autoscaler:
+    """A pass reads the boards. It makes a round trip only for a pool that is full, and may grow.
+
+    Args:
+        is_reloading: a reload gives its new workers the sizes that it finds, so they must not change.
+    """
+
+    name = "autoscaler"
+    action = "count the tasks that wait for a worker"
+    interval_s = SAMPLE_S
+
+    def __init__(self, fleet: Fleet, maintenance: Maintenance, is_reloading: Callable[[], bool]) -> None:
+        self._fleet = fleet
+        self._maintenance = maintenance
+        self._is_reloading = is_reloading
+        self._demands: dict[str, Demand] = {}
+        self._sample_at = 0.0
+
+    def run_once(self) -> Operation[PassResult]:
+        if not self._fleet.gate_open or self._is_reloading():
+            return PassResult()
+        now, layout = time.monotonic(), self._fleet.layout
+        pools = [pool for pool in layout.pools.values() if pool.min_workers]
+        self._demands = {pool.name: self._demands.get(pool.name) or Demand() for pool in pools}
+        if now >= self._sample_at:
+            self._sample_at = align_to_tick(now + SAMPLE_S, now)
+            for pool in pools:
+                self._shrink(pool, now)
+
+        # A pool waits for its new workers. If they cannot load, further workers would fail too.
+        complete = [pool for pool in pools if not any(map(_lacks_worker, layout.places_of(pool.name)))]
+        errors: dict[str, BrokerError] = {}
+        queues = [queue for pool in complete if self._may_grow(pool, now) for queue in pool.queues]
+        startable = yield from self._count_startable(queues, errors)
+        for pool in complete:
+            self._grow(pool, sum(startable.get(queue, 0) for queue in pool.queues))
+        has_backlog = any(demand.has_backlog for demand in self._demands.values())
+        return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
+
+    def _may_grow(self, pool: Pool, now: float) -> bool:
+        """Whether all workers are full, and another could run tasks."""
+        fleet, places = self._fleet, self._fleet.layout.places_of(pool.name)
+        if fleet.is_quiet or fleet.is_held or len(places) >= fleet.layout.maximum[pool.name]:
+            return False
+        if any(place.worker and place.worker.board.cells[Cell.MEMORY_LIMITED] for place in places):
+            return False  # another worker would leave even less memory for tasks
+        return all(_utilization(place, now) >= FULL for place in places)
+
+    def _count_startable(
+        self, names: Sequence[str], errors: dict[str, BrokerError]
+    ) -> Operation[dict[str, int]]:
+        """By queue, the pending tasks that no pause or limit holds back."""
+        fleet, maintenance = self._fleet, self._maintenance
+        names = [name for name in names if name not in fleet.paused and not maintenance.sleep.sleeps(name)]
+        replies = yield [
+            count_startable(queue, Limit.of(fleet.config.queues[queue.name]) or Limit())
+            for queue in maintenance.queues.keys(names)
+        ]
+        counts = succeeded(names, replies, errors)
+        return {name: maintenance.indexes.limit_startable(name, count) for name, count in counts}
+
+    def _grow(self, pool: Pool, startable: int) -> None:
+        layout = self._fleet.layout
+        places = layout.places_of(pool.name)
+        backlog = startable / _tasks_per_worker(places) if startable else 0.0
+        if count := self._demands[pool.name].growth(len(places), backlog):
+            for place in layout.grow(pool.name, len(places) + count):
+                place.is_added = True
+            log.info("pool grows", pool=pool.name, count=len(layout.places_of(pool.name)), waiting=startable)
+
+    def _shrink(self, pool: Pool, now: float) -> None:
+        layout = self._fleet.layout
+        places = layout.places_of(pool.name)
+        surplus = self._demands[pool.name].surplus(len(places), _load(places, now))
+        surplus = min(surplus, len(places) - layout.minimum(pool.name))
+        if surplus and (removed := _removable(places)[:surplus]):
+            self._fleet.remove_places(removed)
+            log.info("pool shrinks", pool=pool.name, count=len(places) - len(removed))
+
+
+def _lacks_worker(place: WorkerPlace) -> bool:
+    """Whether its first worker is still loading, or its workers fail."""
+    is_loading = place.is_added and place.worker is not None
+    return not place.is_ready and (is_loading or place.backoff.failures > 0)
+
+
+def _utilization(place: WorkerPlace, now: float) -> float:
+    """A place that takes no task while its worker is replaced is full, because that can take long."""
+    worker = place.worker
+    if worker is None or worker.phase is not Phase.RUNNING or worker.last_tasks is not None:
+        return 1.0
+    if worker.beat_age_s(now) >= _BLOCKED_S:
+        return 1.0
+    kept_by_predecessors = place.pool.slots - worker.slots
+    of_slots = (len(worker.board.read()) + kept_by_predecessors) / place.pool.slots
+    return min(max(of_slots, worker.board.cells[Cell.UTILIZATION] / 100), 1.0)
+
+
+def _load(places: Sequence[WorkerPlace], now: float) -> float:
+    """A missing worker counts as busy as the others, so its place keeps its backoff while it is needed."""
+    shares = [_utilization(place, now) for place in places if not _lacks_worker(place)] or [1.0]
+    return len(places) * sum(shares) / len(shares)
+
+
+def _tasks_per_worker(places: Sequence[WorkerPlace]) -> int:
+    """How many tasks fill a worker of a full pool: fewer than its slots if CPU time is the limit."""
+    held = max((len(place.worker.board.read()) for place in places if place.worker), default=0)
+    return min(max(held, 1), places[0].pool.slots)
+
+
+def _removable(places: Sequence[WorkerPlace]) -> list[WorkerPlace]:
+    """The places without tasks, the last first. No running worker is given up while new workers fail."""
+    failing = [place for place in places if _lacks_worker(place)]
+    idle = failing or [place for place in places if place.worker and not place.worker.board.read()]
+    return sorted((place for place in idle if place.position), key=lambda place: -place.position)

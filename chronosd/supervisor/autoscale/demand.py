@@ -1,0 +1,68 @@
+"""Decides the size of one pool from samples of its workers. It performs no I/O, and reads no clock.
+
+The **utilization** of a worker is the share of its capacity that is in use, from 0 to 1. The **load** of a
+pool is the sum of these shares, and so the number of workers that its tasks would fill.
+
+A pool grows after half a second in which tasks have waited for full workers. It shrinks to the highest load
+of the last 30 seconds. Among random arrivals, that alone would remove a worker that is needed again a minute
+later. So while the load varies, the pool also keeps a reserve, up to the highest load of the last 10 minutes.
+Idle time and long tasks are a constant load, and get no reserve.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+SAMPLE_S = 0.5
+CONFIRM_S = 0.1
+"""The interval while tasks wait for full workers."""
+FULL = 0.75
+"""A worker with this utilization is full. Beside a backlog, slots are also briefly free between two tasks."""
+
+_CONFIRMATIONS = round(SAMPLE_S / CONFIRM_S)
+_RECENT_SAMPLES = round(30 / SAMPLE_S)
+_HISTORY_SAMPLES = round(600 / SAMPLE_S)
+_RESERVE = 6
+"""Standard deviations above the mean load."""
+_NEGLIGIBLE = 0.1
+"""A load that keeps no worker, such as the CPU time of idle workers."""
+
+
+class Demand:
+    """A pool's recent load and backlog. Time passes only with the calls, so an outage is no idle time."""
+
+    def __init__(self) -> None:
+        self._recent: deque[float] = deque(maxlen=_RECENT_SAMPLES)
+        """Samples of the load since the last growth."""
+        self._history: deque[float] = deque(maxlen=_HISTORY_SAMPLES)
+        self._backlogs = 0
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the next call of `growth` is due after `CONFIRM_S`, instead of `SAMPLE_S`."""
+        return self._backlogs > 0
+
+    def growth(self, size: int, backlog: float) -> int:
+        """How many workers to add. A pool at most doubles, because its tasks may be short.
+
+        Args:
+            backlog: how many workers the tasks that may start would fill; 0 unless all workers are full.
+        """
+        self._backlogs = self._backlogs + 1 if backlog else 0
+        if self._backlogs <= _CONFIRMATIONS:
+            return 0
+        self._recent.clear()
+        return min(math.ceil(backlog), size)
+
+    def surplus(self, size: int, load: float) -> int:
+        """How many workers are not needed. Call it every `SAMPLE_S`, with the current load."""
+        recent = self._recent
+        recent.append(load)
+        self._history.append(load)
+        if size == 1 or len(recent) < _RECENT_SAMPLES:
+            return 0
+        mean = sum(recent) / len(recent)
+        deviation = math.sqrt(sum((sample - mean) ** 2 for sample in recent) / len(recent))
+        with_reserve = min(mean + _RESERVE * deviation, max(self._history))
+        return max(size - math.ceil(max(*recent, with_reserve) - _NEGLIGIBLE), 0)
