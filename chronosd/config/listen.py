@@ -30,3 +30,8 @@ def base_url(address: str, url: str | None) -> str | None:
         return None
     host, _, port = address.rpartition(":")
     return f"http://{_REACHABLE.get(host, host)}:{port}"
+
+
+def is_any_port(address: str) -> bool:
+    """Whether the system chooses the port."""
+    return not address.startswith("unix:") and not urlsplit(f"//{address}").port
