@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from hypothesis import Phase, example, given, settings, strategies
 
+from tests.suites import collected_files
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
@@ -45,7 +47,7 @@ def _compile_share(config: pytest.Config) -> None:
     worker = getattr(config, "workerinput", None)
     if worker is None or config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
         return
-    files = sorted((config.rootpath / "tests").rglob("test_*.py"))
+    files = collected_files(config)
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with contextlib.suppress(Exception):  # the collection imports it again, and reports the error
             importlib.import_module(".".join(file.relative_to(config.rootpath).with_suffix("").parts))

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from tests.suites import CORE
+from tests.suites import CORE, COSTLY
 from tests.support.apps.application import run_python, write_files
 from tests.support.daemons.daemon import ROOT
 
@@ -24,6 +24,7 @@ PROJECT = {
     "tests/broker/worker/test_b.py": "def test_core(): pass",
     "tests/daemon/chaos/test_c.py": "def test_other(): pass",
 }
+ADVICE = "--all runs all that this machine supports"
 
 
 @pytest.fixture
@@ -42,16 +43,56 @@ def test_without_arguments_the_core_suite_runs_and_the_last_line_names_the_rest(
     )
     *_, summary, last = run("-n", processes)
     assert summary.startswith("2 passed")
-    assert last == "not run: 3 tests outside the core suite; --all runs them (some need root)"
+    assert last == f"not run: 1 test file and 2 more tests outside the core suite; {ADVICE}"
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("words", "count"), [(["--all"], 4), (["tests/unit"], 2), (["-m", "quick"], 1)])
-def test_all_a_path_and_a_marker_select_their_tests(run, words, count):
+def test_the_last_line_names_uncollected_files_even_if_no_test_is_deselected(run):
+    *_, summary, last = run("-m", "quick")
+    assert summary.startswith("1 passed")
+    assert last == f"not run: 1 test file outside the core suite; {ADVICE}"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("words", "count"),
+    [(["--all"], 4), (["--leave-nothing-out"], 4), (["tests/unit"], 2), (["tests/daemon"], 1)],
+)
+def test_all_and_a_path_select_tests_outside_the_core_suite(run, words, count):
     assert run(*words)[-1].startswith(f"{count} passed")
 
 
-COSTLY = """
+@pytest.mark.integration
+def test_the_core_suite_imports_no_other_file(run, tmp_path):
+    others = ("daemon/chaos/conftest", "daemon/reload/test_d", "unit/docs/test_e", "unit/config/test_cron")
+    write_files(tmp_path, {f"tests/{name}.py": "open('imported', 'w').close()" for name in others})
+    assert run()[-2].startswith("2 passed")
+    assert not (tmp_path / "imported").exists()
+
+
+@pytest.mark.integration
+def test_ignore_applies_within_the_core_suite(run):
+    assert run("--ignore=tests/broker/worker")[-2].startswith("1 passed")
+
+
+@pytest.mark.integration
+def test_the_costly_suite_has_its_listed_tests_and_only_those_of_daemons_run_on_two_pythons(run, tmp_path):
+    daemon, name = (
+        "tests/daemon/workflows/test_random_handlers.py",
+        "test_a_daemon_agrees_with_blocking_waits",
+    )
+    unit = "tests/unit/config/test_cron.py"
+    write_files(
+        tmp_path,
+        {daemon: f"def {name}(): pass\ndef test_other(): pass", unit: PROJECT["tests/unit/test_a.py"]},
+    )
+    *tests, _, _, last = run("--collect-only", "--costly")
+    assert tests == [f"{daemon}::{name}", f"{unit}::test_quick"]
+    assert last == f"not run: 3 test files and 2 more tests outside the costly suite; {ADVICE}"
+    assert run("--collect-only", "--all", "-m", "costly and not once")[:-2] == [f"{daemon}::{name}"]
+
+
+SLOW = """
     import pytest, subprocess, sys
     def test_child_computes():
         subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.3: pass"])
@@ -64,7 +105,7 @@ COSTLY = """
 
 @pytest.mark.integration
 def test_the_gate_and_the_core_suite_have_only_the_slow_tests_that_ask_for_it(run, tmp_path):
-    write_files(tmp_path, {"tests/broker/worker/test_d.py": COSTLY})
+    write_files(tmp_path, {"tests/broker/worker/test_d.py": SLOW})
     for marker in ("gate", "core"):
         left_out = run("--collect-only", "-m", f"not {marker}", "tests/broker")[:-2]
         assert left_out == ["tests/broker/worker/test_d.py::test_slow"]
@@ -72,7 +113,7 @@ def test_the_gate_and_the_core_suite_have_only_the_slow_tests_that_ask_for_it(ru
 
 @pytest.mark.integration
 def test_the_cost_of_a_test_includes_its_children_and_slow_tests_are_not_listed(run, tmp_path):
-    write_files(tmp_path, {"tests/broker/worker/test_d.py": COSTLY})
+    write_files(tmp_path, {"tests/broker/worker/test_d.py": SLOW})
     run("--cost-report=costs", "tests/broker/worker/test_d.py")
     cost_s, test = (tmp_path / "costs").read_text().split()
     assert test == "tests/broker/worker/test_d.py::test_child_computes"
@@ -97,7 +138,7 @@ def test_an_unmarked_unit_test_that_connects_fails_with_a_command_that_repeats_i
 
 
 def test_every_part_of_the_core_suite_exists():
-    for prefix in CORE:
+    for prefix in (*CORE, *COSTLY):
         path, _, test = prefix.partition("::")
         assert list(ROOT.glob(f"{path}*"))
         assert not test or f"def {test}" in (ROOT / path).read_text()
