@@ -81,6 +81,32 @@ def test_work_of_every_kind_wakes_a_queue(daemon, client, runner, redis, ns):
     assert not running.maintenance_errors()
 
 
+def test_a_task_behind_long_tasks_wakes_its_queue_and_gets_the_next_free_slot(daemon, client):
+    running = daemon(workers=1, concurrency=1, queues=["default", "urgent"]).start()
+    wait_asleep(running, ["default", "urgent"])
+    client.enqueue("count", {"sleep": 600}, task_id="long")
+    wait_until(lambda: running.ledger.starts()["long"])
+    client.enqueue("count", {}, task_id="next", queue="urgent")
+    wait_until(lambda: not running.ask("status")["tracking"]["asleep"])
+    assert "next" not in running.ledger.starts()
+    client.cancel("long", "default")
+    wait_ended(running, "next")
+
+
+def test_a_pool_serves_its_sleeping_queue_whether_another_pool_is_idle_or_full(daemon, client):
+    pools = {"slow": {"queues": ["slow"], "workers": 1, "concurrency": 1}}
+    running = daemon(queues=["default", "slow"], pools=pools).start()
+    for task_id, queue, sleep_s in [("a", "default", 0), ("b", "slow", 0), ("long", "slow", 600)]:
+        wait_asleep(running, ["default", "slow"])
+        client.enqueue("count", {"sleep": sleep_s}, task_id=task_id, queue=queue)
+        wait_until(lambda task_id=task_id: running.ledger.starts()[task_id])
+    wait_until(lambda: running.ask("status")["tracking"]["asleep"] == ["default"])
+    client.enqueue("count", {}, task_id="c")
+    wait_ended(running, "c")
+    assert running.ledger.starts() == dict.fromkeys(["a", "b", "long", "c"], 1)
+    client.cancel("long", "slow")
+
+
 def test_pauses_cancellations_and_reloads_apply_to_sleeping_queues(daemon, client, inspector):
     running = daemon().start()
     wait_asleep(running)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
-from chronosd.worker.blocking import POLL_S
+from chronosd.worker.blocking import POLL_S, _begin_reads
 from chronosd.worker.pick import ORDER_S, Picker
 
 
@@ -100,3 +102,11 @@ def test_a_sleeping_queue_that_has_delivered_a_task_is_asked_until_the_next_orde
     assert [asked(picker, 0.1), asked(picker, 0.2)] == [{0, 2}, {0, 2}]
     picker.note_sleep({0, 1}, 2, 0.3)
     assert [asked(picker, 0.4), asked(picker, 0.5)] == [{0, 2}, {2}]
+
+
+def test_sleeping_queues_are_polled_while_the_blocking_read_fails(picker):
+    worker = Mock(picker=picker, excluded_queues=(), controls=Mock(unlimited={0, 1, 2}, key_limited=()))
+    worker.connections = Mock(blocking=[None], blocking_reads={})
+    worker.redis.target.is_cluster, worker.failures.is_in_backoff.return_value = False, True
+    assert not _begin_reads(worker, ())
+    assert asked(picker, 1.0) == {0, 1, 2}

@@ -45,7 +45,7 @@ class Supervisor:
         self.orders: list[dict[str, Any]] = []
         self.indexed: set[str] = set()
         self.wakes = 0
-        queues = ", ".join(f"{name}: 1" for name in names)
+        queues = ", ".join(f"{name}: {'{max_in_flight: 1}' if name == 'limited' else 1}" for name in names)
         text = f"redis: redis://localhost\nqueues: {{{queues}}}\nhandlers: {{k: app:f}}\n"
         self.config = parse(text, source="chronos.yaml", base=Path())
         self.sleep = Sleep(
@@ -107,6 +107,13 @@ class Supervisor:
     def wait_woken(self, *names: str) -> None:
         """Only a notification can do this: the clock stands still."""
         wait_until(lambda: self.read() or self.asleep.isdisjoint(names))
+
+    def add_task(self, name: str) -> bytes:
+        """Returns its entry once the notification has come."""
+        assert self.sleep.is_unchanged(name)
+        entry = self.runner.run(redis_command("XADD", self.ns.queue(name).stream, "*", "task_id", "t"))
+        wait_until(lambda: self.read() or not self.sleep.is_unchanged(name))
+        return entry
 
     def wait_refused(self) -> str:
         def is_refused() -> bool:
@@ -197,7 +204,7 @@ def test_a_write_by_any_program_wakes_its_queue_and_no_other(start, redis):
     queue = supervisor.ns.queue("a")
     zsets = (queue.scheduled, queue.retry, queue.due, queue.cancelled, queue.paused_keys)
     writes = [("ZADD", key, 0, "t") for key in zsets]
-    writes += [("XADD", key, "*", "task_id", "t") for key in (queue.stream, queue.follow_ups)]
+    writes += [("XADD", queue.follow_ups, "*", "task_id", "t")]
     writes += [("SADD", queue.failed, "t"), ("HSET", queue.overrides, "k", "{}")]
     for words in writes:
         supervisor.fall_asleep()
@@ -224,7 +231,7 @@ def test_a_reply_does_not_hide_a_write_that_follows_the_question(start, redis):
     assert supervisor.asleep == {"b"}
     supervisor.tick()
     wait_until(lambda: supervisor.selector.wait(0.01))  # the reply says that it may sleep
-    redis.xadd(queue.stream, {"task_id": "t"})
+    redis.zadd(queue.retry, {"t": 0})
     supervisor.step(0)
     supervisor.wait_woken("a")
 
@@ -284,7 +291,7 @@ def test_workers_hear_of_every_queue_that_has_woken(start, redis):
     supervisor.fall_asleep()
     supervisor.step()
     assert supervisor.orders[-1]["queues"] == []
-    redis.xadd(supervisor.ns.queue("a").stream, {"task_id": "t"})
+    redis.zadd(supervisor.ns.queue("a").retry, {"t": 0})
     supervisor.wait_woken("a")
     supervisor.tick(0.06)
     assert supervisor.orders[-1]["queues"] == ["a"]
@@ -308,6 +315,62 @@ def test_a_thousand_queues_sleep_and_wake_over_tls(start, redis_url):
         supervisor.runner.run_many([redis_command("DEL", supervisor.ns.queue(name).stream) for name in names])
 
 
+# ---- tasks that are left to the workers -----------------------------------------------------------------
+
+
+def test_tasks_that_end_before_the_next_check_wake_nothing_but_outdate_the_metrics(start, redis, ns):
+    supervisor = start()
+    supervisor.fall_asleep()
+    for name in "aab":
+        supervisor.step()
+        since = supervisor.now
+        redis.xdel(ns.queue(name).stream, supervisor.add_task(name))
+        supervisor.step()
+        assert (supervisor.wakes, supervisor.asleep) == (0, {"a", "b"})
+        assert not supervisor.sleep.all_sleep(since)
+
+
+def test_a_task_that_the_next_check_still_finds_wakes_its_queue(start):
+    supervisor = start()
+    supervisor.fall_asleep()
+    supervisor.add_task("a")
+    assert supervisor.asleep == {"a", "b"}
+    supervisor.step()
+    assert supervisor.asleep == {"b"}
+
+
+@pytest.mark.parametrize("name", ["limited", "indexed"])
+def test_a_task_that_no_blocking_read_may_deliver_wakes_its_queue_at_once(start, redis, ns, name):
+    redis.hset(ns.queue("indexed").flow, "renewed_at", 1)
+    supervisor = start(names=(name, "b"))
+    supervisor.fall_asleep()
+    supervisor.add_task(name)
+    assert supervisor.asleep == {"b"}
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["task first", "index first"])
+def test_a_task_that_comes_with_a_new_index_wakes_its_queue_at_once(start, redis, ns, order):
+    supervisor, queue = start(), ns.queue("a")
+    supervisor.fall_asleep()
+    for words in [("XADD", queue.stream, "*", "task_id", "t"), ("HSET", queue.flow, "renewed_at", 1)][
+        ::order
+    ]:
+        redis.execute_command(*words)
+    supervisor.wait_woken("a")
+    assert supervisor.asleep == {"b"}
+
+
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_a_task_wakes_its_queue_at_once_while_another_queue_has_work(start, is_checked):
+    supervisor = start(names=("a", "b", "c"))
+    supervisor.fall_asleep()
+    supervisor.add_task("a")
+    if is_checked:
+        supervisor.step()
+    supervisor.add_task("b")
+    assert supervisor.asleep == {"c"}
+
+
 # ---- faults -------------------------------------------------------------------------------------------
 
 
@@ -324,7 +387,7 @@ def test_all_queues_wake_at_a_fault_and_sleep_again_afterwards(start, fresh_serv
         supervisor.wait_woken("a", "b")
         admin.script_flush()
         supervisor.fall_asleep()
-        admin.xadd(supervisor.ns.queue("a").stream, {"task_id": "t"})
+        admin.zadd(supervisor.ns.queue("a").retry, {"t": 0})
     supervisor.wait_woken("a")
     assert supervisor.sleep.document() == {"asleep": ["b"], "error": "", "refused": False}
 
