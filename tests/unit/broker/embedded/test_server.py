@@ -109,6 +109,7 @@ def test_its_settings_keep_what_it_acknowledged_and_evict_nothing(own: EmbeddedS
         "save": "",
         "aof-use-rdb-preamble": "no",
         "maxmemory-policy": "noeviction",
+        "stream-node-max-entries": "16",
         "daemonize": "no",
         "unixsocketperm": "700",
     }
