@@ -297,6 +297,19 @@ def test_a_command_that_reads_no_file_does_not_import_the_schema() -> None:
 
 
 @pytest.mark.integration
+def test_the_help_imports_no_command() -> None:
+    loaded = modules_after("from chronosd.cli.main import main; main(['--help'])")
+    assert loaded.isdisjoint(
+        f"chronosd.cli.{listing.path.partition(':')[0]}" for listing in COMMANDS.values()
+    )
+
+
+@pytest.mark.integration
+def test_a_celery_producer_imports_nothing_of_the_worker() -> None:
+    assert {"chronosd.worker", "chronosd.ipc"}.isdisjoint(modules_after("import chronosd.contrib.celery"))
+
+
+@pytest.mark.integration
 def test_enqueue_imports_nothing_of_the_daemon() -> None:
     call = f"from chronosd.cli.main import main; main(['enqueue', 'k', '--redis', '{NOBODY}'])"
     started = modules_after(call)
