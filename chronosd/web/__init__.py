@@ -5,7 +5,8 @@ console there is no connection to Redis or to the workers, so no HTTP request ca
 process dies, the supervisor forks another one with the same listening socket.
 
 ``app`` has the process and its routes, ``metrics`` the Prometheus format, ``rates`` the rates of the page
-with numbers. :mod:`chronosd.web.console` has the console.
+with numbers. :mod:`chronosd.web.console` has the console, and ``hosts`` checks the host names of its
+requests. ``lazy_pages`` loads the console or the page with numbers at its first request.
 """
 
 from __future__ import annotations

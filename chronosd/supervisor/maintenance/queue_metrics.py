@@ -1,6 +1,6 @@
 """Reads how many tasks the queues hold, and warns of tasks in queues that no daemon serves.
 
-With a web process all queues are read, for its metrics and pages; else only those that no daemon has
+With ``http`` all queues are read, for its metrics and pages; else only those that no daemon has
 announced. The counts of a sleeping queue are kept until one of its keys is written.
 """
 
@@ -27,7 +27,7 @@ log = get_logger("chronosd.supervisor")
 
 EVERY_S = 5.0
 _UNSERVED_EVERY_S = 15.0
-"""Without a web process."""
+"""Without ``http``."""
 _MAX_QUEUES = 200
 """Queues beyond those that are served here; there may be thousands, and each is several time series."""
 _FETCHED_FROM_S = 60.0

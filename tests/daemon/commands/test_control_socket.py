@@ -23,6 +23,7 @@ from chronosd.config.paths import CONTROL_SOCKET, socket_address
 from tests.support.apps.idle_threads import leave_idle_threads
 from tests.support.daemons.daemon import ROOT, Daemon, MakeDaemon
 from tests.support.daemons.reloading import dummy, plan
+from tests.support.interfaces.scrape import address, get
 from tests.support.processes import paused, wait_gone
 from tests.support.waiting import LONG_S, PROMPT_S, TOLERANCE, wait_until
 
@@ -340,6 +341,7 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
 
 def test_a_stop_that_waits_outlasts_the_web_process_and_the_embedded_server(daemon: MakeDaemon) -> None:
     one = daemon(config={"redis": "embedded://"}, http={"listen": "127.0.0.1:0"}).start()
+    assert get(address(one), "/livez")[0] == 200
     servers = [child for child in psutil.Process(one.pid).children() if child.name().endswith("-server")]
     children = [*one.children("worker"), *one.children("web"), *servers]
     assert len(children) == 3

@@ -314,3 +314,16 @@ def test_the_console_sleeps_between_requests_and_still_dates_its_responses(daemo
         connection.request("GET", "/livez")
         [date] = connection.getresponse().headers.get_all("date")
     assert asked_at <= parsedate_to_datetime(date).timestamp() <= time.time()
+
+
+@pytest.mark.parametrize("signum", [signal.SIGHUP, signal.SIGTERM], ids=["reload", "stop"])
+def test_the_first_request_gets_a_page_while_a_reload_or_a_stop_waits_for_a_task(daemon, client, signum):
+    one = daemon(http=ANYWHERE | {"console": True}, overlap_workers=False, shutdown_timeout=LONG_S).start()
+    client.enqueue("count", {"until": "go"})
+    wait_until(one.ledger.starts)
+    one.send(signum)
+    wait_until(lambda: not one.ask("status")["ready"], what="the drain")
+    assert one.children("web") == []
+    status, text = get(address(one), "/")
+    assert (status, "chronosd console" in text) == (200, True)
+    (one.directory / "go").touch()

@@ -115,7 +115,7 @@ def test_another_chronosd_beside_changed_libraries_asks_for_a_restart(start, sit
     assert answer["error"].endswith("another version of chronosd or Python; restart the daemon")
     assert answer["warnings"] == []
     kill_children(one, "template")
-    kill_children(one, "web")
+    assert get(address(one), "/livez")[0] == 200
     wait_until(lambda: len(one.ask("status")["needs_restart"]) == 2, what="both notices")
     assert "workers cannot be replaced" in one.ask("status")["status"]
     findings = json.loads(one.run_command("doctor", "--json").stdout)["findings"]

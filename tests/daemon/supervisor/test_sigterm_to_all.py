@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from chronosd.task import State
+from tests.support.interfaces.scrape import address, get
 from tests.support.waiting import wait_until
 
 HANDLERS = """
@@ -146,6 +147,7 @@ def test_a_failure_counts_without_a_process_or_if_retries_are_forbidden(running,
 def test_the_stop_logs_no_error_and_the_template_runs_the_exit_hooks(daemon):
     config = {"handlers": {"checks": "handlers:checks"}, "preload": True, "http": {"listen": "127.0.0.1:0"}}
     one = daemon(handlers=HANDLERS, config=config, redis_url="embedded://").start()
+    assert get(address(one), "/livez")[0] == 200
     (shared,) = one.directory.glob("shared*")
     assert terminate_all(one) == 0
     assert [line for line in one.log_records() if line["level"] == "error"] == []

@@ -74,6 +74,7 @@ def test_an_old_daemon_and_an_old_client_run_on_with_their_own_code_and_the_daem
     assert client.result(info, timeout=LONG_S) == 4
 
     where = address(one)
+    assert get(where, "/")[0] == 200, "the first request, which starts the web process"
     (web,) = one.children("web")
     web.kill()
     wait_until(lambda: serves(one, web) and get(where, "/")[0] == 200, what="a new web process")

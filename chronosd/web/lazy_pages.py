@@ -1,0 +1,38 @@
+"""Loads pages at their first request, so that a process that serves only probes and metrics stays small."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from chronosd.log import get_logger
+
+_log = get_logger("chronosd.web")
+
+
+class LazyPages:
+    """Serves the application that ``load`` returns. It runs in a thread, so probes are answered meanwhile."""
+
+    def __init__(self, load: Callable[[], ASGIApp]) -> None:
+        self._load = load
+        self._loading = asyncio.Lock()
+        self._pages: ASGIApp | None = None
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            app = await self._loaded()
+        except asyncio.CancelledError:  # by the server as it stops, which would answer "internal error"
+            app = PlainTextResponse("The daemon is reloading or stopping; try again.\n", 503)
+        except Exception:  # libraries may have been replaced on disk since the process began
+            _log.exception("cannot load the pages")
+            app = PlainTextResponse("Cannot load the pages; see the daemon's log, and restart it.\n", 503)
+        await app(scope, receive, send)
+
+    async def _loaded(self) -> ASGIApp:
+        async with self._loading:
+            if self._pages is None:
+                self._pages = await asyncio.to_thread(self._load)
+            return self._pages
