@@ -97,6 +97,13 @@ class Trial(ExitStack):
             raise RuntimeError(f"the producer failed: {done.stderr[-1500:]}")
         return done.stdout.strip()
 
+    def output(self, command, host):
+        """Runs a command to its end, and returns what it has printed."""
+        words = [self._installation.python, "-m", *shlex.split(command)]
+        return subprocess.check_output(
+            words, text=True, timeout=LONG_S, **self._prepare(host, self.url)
+        ).strip()
+
     def start_worker(self, host="a", broker_url=None):
         """Starts `celery worker` or a daemon, with as many processes for tasks as the key `workers` says."""
         celery = f"celery -A shop worker -c {self._keys['workers']} -n celery@{host}"

@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures what an idle daemon costs, and how late it reacts. Takes about five minutes.
+"""Measures what an idle daemon costs, and how late it reacts. Takes about six minutes.
 
-    python -m tests.bench.idle [--against DIRECTORY] [--only cost|lateness]
+    python -m tests.bench.idle [--against DIRECTORY] [--only cost|light|lateness]
 
 ``--against`` also measures the source tree of another version. All daemons have one worker and the default
-settings. Commands are those that clients send, without the calls inside scripts.
+settings. Commands are those that clients send, without the calls inside scripts. The part `light`, for
+a daemon with one queue and few tasks, also counts those calls.
 """
 
 from __future__ import annotations
@@ -50,6 +51,15 @@ COUNTED = {
     "1,000 queues, with http": (1000, False, True),
     "100 on a cluster": (100, True),
 }
+TASK_EVERY_S = 3.025
+"""Slightly off the daemon's timers, so that the tasks meet them in every phase."""
+LIGHT_LOADS = {
+    "idle": (None, True),
+    "an empty task every 3 s": ({}, True),
+    "a task of 1 s every 3 s": ({"sleep": 1}, True),
+    "idle without CLIENT TRACKING": (None, False),
+}
+"""The arguments of the tasks, if there are any, and whether the server allows tracking."""
 
 
 @dataclass(frozen=True)
@@ -137,6 +147,35 @@ def measure_cost(against: Path | None) -> None:
     show("% of a core, 1,000 queues", [f"{percent:.2f}" for percent in percents])
     if against:
         show("  as a ratio", [f"{percents[0] / percents[1]:.3f}"])
+
+
+def executed_per_second(setup: Setup, arguments: dict[str, int] | None) -> float:
+    """All commands, including those of the producer and those inside scripts."""
+    url = setup.servers[0].url
+    with Client(url) as client, redis_py.Redis.from_url(url) as redis:
+        before, began_at = redis.info("stats")["total_commands_processed"], time.monotonic()
+        while time.monotonic() - began_at < WINDOW_S:
+            if arguments is not None:
+                client.enqueue("count", arguments, queue="q0")
+            time.sleep(TASK_EVERY_S)
+        return (redis.info("stats")["total_commands_processed"] - before) / (time.monotonic() - began_at)
+
+
+def measure_light_loads(against: Path | None) -> None:
+    trees = [ROOT, against] if against else [ROOT]
+    with ExitStack() as stack, ThreadPoolExecutor(len(trees) * len(LIGHT_LOADS)) as pool:
+        setups = {
+            name: [stack.enter_context(running(tree, 1, may_track=may_track)) for tree in trees]
+            for name, (_, may_track) in LIGHT_LOADS.items()
+        }
+        time.sleep(WARM_UP_S)
+        rates = {
+            name: [pool.submit(executed_per_second, setup, arguments) for setup in setups[name]]
+            for name, (arguments, _) in LIGHT_LOADS.items()
+        }
+        show("commands a second, with those in scripts", ["this tree", "against"][: len(trees)])
+        for name, row in rates.items():
+            show(name, [f"{rate.result():.1f}" for rate in row])
 
 
 # ---- lateness -----------------------------------------------------------------------------------------
@@ -230,13 +269,15 @@ def show(name: str, cells: Sequence[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--against", type=lambda path: Path(path).resolve(), metavar="DIRECTORY")
-    parser.add_argument("--only", choices=("cost", "lateness"))
+    parser.add_argument("--only", choices=("cost", "light", "lateness"))
     options = parser.parse_args()
     if options.against and not (options.against / "chronosd").is_dir():
         parser.error(f"--against: expected a source tree, but {options.against} has no directory chronosd")
-    if options.only != "lateness":
+    if options.only in (None, "cost"):
         measure_cost(options.against)
-    if options.only != "cost":
+    if options.only in (None, "light"):
+        measure_light_loads(options.against)
+    if options.only in (None, "lateness"):
         measure_lateness(options.against)
         measure_cluster_lateness(options.against)
 

@@ -6,8 +6,9 @@
     workers    the memory of a daemon, and of its console
     web        the memory of a web process that sends tasks
     idle       the CPU time and memory of an idle daemon with beat and the console; needs an idle machine
+    help       the CPU time of `--help`
 
 Each line of the output begins with Celery's figure, and gives the others also as multiples of it. Both
 systems run in one environment, which has only Celery, Django and chronosd's dependencies, including hiredis.
-sending.py, memory.py and idle.py describe the methods, and code/ has the application.
+The modules describe the methods, and code/ has the application.
 """

@@ -2,7 +2,7 @@
 
 A sum is the PSS without mapped files, whose share would depend on the machine's other processes. The private
 memory of a web process is its USS. chronosd has the keys that `chronosd init --celery` writes, but the
-console only where the output says so.
+console only where the output says so, and then it has been opened.
 
 A full garbage collection writes to the objects that a process shares with its parent, unless they are frozen.
 When the first one occurs depends on the application, so memory is measured both before and after one.
@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
 import psutil
 import yaml
@@ -69,9 +70,19 @@ def run_tasks(trial: Trial, workers: int) -> None:
     trial.wait(lambda: len(trial.starts("work")) == tasks)
 
 
-def run_workers(trial: Trial, workers: int) -> dict[str, float]:
+def open_console(trial: Trial) -> None:
+    """Logs in to the daemon's console, and loads the overview."""
+    link = trial.output("chronosd console", "a")
+    with build_opener(ProxyHandler({}), HTTPCookieProcessor()).open(link, timeout=LONG_S) as page:
+        if b"Dead letters" not in page.read():
+            trial.fail("the login failed")
+
+
+def run_workers(trial: Trial, workers: int, *, has_console: bool) -> dict[str, float]:
     parent = trial.start_worker()
     run_tasks(trial, workers)
+    if has_console:
+        open_console(trial)
     after_tasks = memory_mib(family(parent))
     trial.call(f"for _ in range({workers}): collect.delay({workers})")
     trial.wait(lambda: len(trial.starts("collected")) == workers)
@@ -95,7 +106,7 @@ def of_workers(empty: Installation, *, is_quick: bool) -> Rows:
             rows = defaultdict(dict)
             for name, deployment in deployments.items():
                 with Trial(*deployment, installation=installation) as trial:
-                    for moment, mib in run_workers(trial, workers).items():
+                    for moment, mib in run_workers(trial, workers, has_console="console" in name).items():
                         rows[moment][name] = mib
             for moment, row in rows.items():
                 yield f"MiB of {workers} workers {moment}, {application}", row

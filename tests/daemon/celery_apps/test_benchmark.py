@@ -76,7 +76,15 @@ def test_the_costs_show_that_web_processes_share_a_preloaded_client():
 
 @pytest.mark.slow
 def test_the_costs_include_an_idle_deployment():
-    cpu, memory = costs("idle")
+    cpu, memory, opened = costs("idle")
     assert list(cpu) == list(memory) == ["celery", "chronosd"]
     assert cpu["chronosd"] > 0
     assert min(memory.values()) > 30
+    assert opened["chronosd"] > memory["chronosd"] + 10
+
+
+@pytest.mark.slow
+def test_the_costs_include_the_help():
+    [row] = costs("help")
+    assert list(row) == ["celery", "chronosd"]
+    assert min(row.values()) > 0
