@@ -59,6 +59,12 @@ def count_startable(queue: QueueKeys, limit: Limit) -> Command[int]:
     return call("count_startable", (queue.stream, queue.rate, queue.keys), [GROUP, *limit.words], int)
 
 
+def count_startable_by_keys(queue: QueueKeys) -> Command[int | None]:
+    """How many waiting tasks the limits and pauses of keys or kinds let start now; None without limits."""
+    words = [GROUP, queue.task_prefix, round(BURST_S * 1e6)]
+    return call("count_startable_by_keys", (queue.stream, queue.flow), words, lambda count: count)
+
+
 def paused_of(namespace: Namespace, queues: Sequence[str]) -> Command[frozenset[str]]:
     """Those of the queues that are paused."""
     return redis_command(

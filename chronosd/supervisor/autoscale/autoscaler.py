@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from chronosd.broker.commands import Operation
-from chronosd.broker.tasks.limits import Limit, count_startable
+from chronosd.broker.tasks.limits import Limit, count_startable, count_startable_by_keys
 from chronosd.config.pools import Pool
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
@@ -78,13 +78,16 @@ class Autoscaler:
     ) -> Operation[dict[str, int]]:
         """By queue, the pending tasks that no pause or limit holds back."""
         fleet, maintenance = self._fleet, self._maintenance
-        names = [name for name in names if name not in fleet.paused and not maintenance.sleep.sleeps(name)]
-        replies = yield [
-            count_startable(queue, Limit.of(fleet.config.queues[queue.name]) or Limit())
-            for queue in maintenance.queues.keys(names)
-        ]
-        counts = succeeded(names, replies, errors)
-        return {name: maintenance.indexes.limit_startable(name, count) for name, count in counts}
+        is_idle = maintenance.sleep.is_unchanged
+        names = [name for name in names if name not in fleet.paused and not is_idle(name)]
+        queues = maintenance.queues.keys(names)
+        limits = [Limit.of(fleet.config.queues[name]) or Limit() for name in names]
+        replies = yield [*map(count_startable, queues, limits), *map(count_startable_by_keys, queues)]
+        counts: dict[str, int] = {}
+        for name, count in succeeded([*names, *names], replies, errors):
+            if count is not None:
+                counts[name] = min(count, counts.get(name, count))
+        return counts
 
     def _grow(self, pool: Pool, startable: int) -> None:
         layout = self._fleet.layout

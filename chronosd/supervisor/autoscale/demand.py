@@ -3,10 +3,12 @@
 The **utilization** of a worker is the share of its capacity that is in use, from 0 to 1. The **load** of a
 pool is the sum of these shares, and so the number of workers that its tasks would fill.
 
-A pool grows after half a second in which tasks have waited for full workers. It shrinks to the highest load
-of the last 30 seconds. Among random arrivals, that alone would remove a worker that is needed again a minute
-later. So while the load varies, the pool also keeps a reserve, up to the highest load of the last 10 minutes.
-Idle time and long tasks are a constant load, and get no reserve.
+A pool grows after half a second in which tasks have waited for full workers, or as soon as it is clear that a
+deep backlog will last that long.
+
+It shrinks to the highest load of the last 30 seconds. Among random arrivals, that alone would remove a worker
+that is needed again a minute later. So while the load varies, the pool also keeps a reserve, up to the
+highest load of the last ten minutes. Idle time and long tasks are a constant load, and get no reserve.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ FULL = 0.75
 """A worker with this utilization is full. Beside a backlog, slots are also briefly free between two tasks."""
 
 _CONFIRMATIONS = round(SAMPLE_S / CONFIRM_S)
+_DEEP = 8
+"""A backlog that would fill the pool this many times is no chance accumulation."""
 _RECENT_SAMPLES = round(30 / SAMPLE_S)
 _HISTORY_SAMPLES = round(600 / SAMPLE_S)
 _RESERVE = 6
@@ -36,12 +40,14 @@ class Demand:
         self._recent: deque[float] = deque(maxlen=_RECENT_SAMPLES)
         """Samples of the load since the last growth."""
         self._history: deque[float] = deque(maxlen=_HISTORY_SAMPLES)
-        self._backlogs = 0
+        self._backlog = 0.0
+        self._confirmations = 0
+        """How often in a row the backlog has been seen again."""
 
     @property
     def has_backlog(self) -> bool:
         """Whether the next call of `growth` is due after `CONFIRM_S`, instead of `SAMPLE_S`."""
-        return self._backlogs > 0
+        return self._backlog > 0
 
     def growth(self, size: int, backlog: float) -> int:
         """How many workers to add. A pool at most doubles, because its tasks may be short.
@@ -49,8 +55,10 @@ class Demand:
         Args:
             backlog: how many workers the tasks that may start would fill; 0 unless all workers are full.
         """
-        self._backlogs = self._backlogs + 1 if backlog else 0
-        if self._backlogs <= _CONFIRMATIONS:
+        previous, self._backlog = self._backlog, backlog
+        self._confirmations = self._confirmations + 1 if previous and backlog else 0
+        will_last = backlog - (previous - backlog) * _CONFIRMATIONS > 0
+        if self._confirmations < (1 if will_last and backlog >= _DEEP * size else _CONFIRMATIONS):
             return 0
         self._recent.clear()
         return min(math.ceil(backlog), size)

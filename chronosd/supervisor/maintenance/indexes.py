@@ -63,8 +63,6 @@ class _Queue:
     """Other limits stay although no daemon renews them."""
     is_behind: bool = False
     checked: Checked | None = None
-    startable: int = 0
-    """How many tasks the limits per key or kind let start, as of the last pass."""
     renew_at: float = -math.inf
     is_in_effect: bool = False
     """The last pass found the file's limits stored."""
@@ -138,11 +136,6 @@ class Indexes:
             queue.is_indexed, queue.is_behind, self._poll_at = True, True, -math.inf
             self.wake()
 
-    def limit_startable(self, name: str, count: int) -> int:
-        """Reduces a number of a queue's pending tasks to about those that their keys let start."""
-        queue = self._queues[name]
-        return min(count, queue.startable) if queue.is_indexed else count
-
     @property
     def needs_head_start(self) -> bool:
         """Whether workers should not begin yet: priorities and turns apply only to what is indexed."""
@@ -200,7 +193,7 @@ class Indexes:
             if state is None:
                 queue.is_indexed, queue.checked = queue.limits is not None, None
                 continue
-            queue.is_behind, queue.checked, queue.startable = state.is_behind, state.checked, state.startable
+            queue.is_behind, queue.checked = state.is_behind, state.checked
             if state.is_rebuilt:
                 log.warning("index was incomplete, rebuilt from the stream", queue=_name(queue))
             if state.startable and not queue.has_queue_limits and _name(queue) not in paused:

@@ -58,6 +58,7 @@ def test_tasks_that_a_pause_or_a_limit_holds_back_start_no_worker(daemon, client
         hold(client, 3, queue=queue, key="ada" if queue == "per_key" else None)
     running = daemon(**RANGE | {"concurrency": 4}, queues=queues).start()
     wait_for_starts(running, 4)
+    hold(client, 1, queue="per_kind")  # the index lists its kind again, and no worker tries it
     wait_for_autoscaler(running)
     assert not running.log_records("pool grows")
     wait_for(running, "start", *hold(client, 1, queue="per_key", key="bob"))

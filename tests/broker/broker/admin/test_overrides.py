@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.broker import server
 from chronosd.broker.key_limits import KeyLimit
-from chronosd.broker.tasks.limits import Limit, count_startable
+from chronosd.broker.tasks.limits import Limit, count_startable, count_startable_by_keys
 from chronosd.errors import ChronosError, InvalidTask
 from tests.support.queues.indexed import Indexed
 from tests.support.waiting import wait_until
@@ -30,6 +30,21 @@ def stored(q):
     """The keys of the index and of the overrides that exist."""
     keys = [*q.index_keys, q.queue.overrides, q.queue.paused_keys, q.queue.key_rate("a")]
     return [key for key in keys if q.redis.exists(key)]
+
+
+@pytest.mark.parametrize(
+    "limits", [{}, {"max_in_flight": 2}, {"rate_limit": "1/h"}, {"ordered": True}], ids=str
+)
+def test_the_count_by_keys_is_what_a_fetch_then_delivers(q, client, name, limits):
+    assert q.bench.run(count_startable_by_keys(q.queue)) is None
+    assert not stored(q)
+    if limits:
+        q.limit(**limits)
+    client.pause_key(name, "a")
+    for tasks in (["a1", "b1", "b2", "b3", "_1"], ["a2", "b4"], [f"{key}5" for key in "abcdefghijk"]):
+        q.add(*tasks)
+        q.maintain()
+        assert q.bench.run(count_startable_by_keys(q.queue)) == len(q.fetch(100))
 
 
 @pytest.mark.parametrize("limits", QUEUE_LIMITS, ids=str)

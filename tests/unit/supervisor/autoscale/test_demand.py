@@ -45,14 +45,15 @@ def growths_after(seconds, sizes):
     return sum(after > before for before, after in pairwise(sizes[round(seconds / SAMPLE_S) :]))
 
 
-def test_a_burst_gets_the_maximum_within_seconds_and_leaves_one_worker():
+def test_a_burst_gets_the_maximum_within_a_second_and_leaves_one_worker():
     sizes = simulate([(1.0, 0.5)] * 200, 45)
-    assert sizes[round(3 / SAMPLE_S)] == sizes[round(30 / SAMPLE_S)] == MAXIMUM
+    assert sizes[round(1.5 / SAMPLE_S)] == sizes[round(30 / SAMPLE_S)] == MAXIMUM
     assert sizes[-1] == 1
 
 
 def test_a_brief_wait_starts_no_worker():
     assert set(simulate([(1.0, 0.1)] * 5, 5)) == {1}
+    assert set(simulate([(1.0, 0.001)] * 400, 5)) == {1}
 
 
 def test_a_pool_at_most_doubles():

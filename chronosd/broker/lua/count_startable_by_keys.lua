@@ -1,0 +1,24 @@
+-- Purpose  Counts the indexed tasks that the limits and pauses of their keys let start now. The estimate in index is
+--          cheaper, but a new task returns even a held key to `keys`, until a worker with a free slot has tried it.
+-- KEYS     1 stream (stream)  2 flow (hash: see index)
+-- ARGV     1 group  2 task key prefix  3 burst (microseconds: see rate)
+-- Returns  their number, in which the keys beyond KEYS_CHECKED count as one task; nil if no key has a limit
+local stream, group, prefix, burst = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
+local KEYS_CHECKED = 200
+--#include has_index
+local is_indexed, has_overrides = has_index(KEYS[2])
+if not is_indexed then return nil end
+--#include index
+save_index()
+if not limits then return nil end
+
+local total = call('ZCARD', keys) > KEYS_CHECKED and 1 or 0
+for _, key in ipairs(call('ZRANGE', keys, 0, KEYS_CHECKED - 1)) do
+  local limit = limit_of(key)
+  local free = limit.paused_until and 0 or free_slots(key, limit, is_ordered and first_waiting(key, '1')[1])
+  if free > 0 and limit.interval > 0 then
+    free = math.min(free, (rate_allows(base .. 'rate:' .. key, limit.interval, burst, now)))
+  end
+  if free > 0 then total = total + math.min(free, count_of(waiting, key)) end
+end
+return total
