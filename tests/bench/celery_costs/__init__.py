@@ -6,6 +6,7 @@
     workers    the memory of a daemon, and of its console
     web        the memory of a web process that sends tasks
     idle       the CPU time and memory of an idle daemon with beat and the console; needs an idle machine
+    burst      the time for a burst with autoscaling, and the memory afterwards; needs an idle machine
     help       the CPU time of `--help`
 
 Each line of the output begins with Celery's figure, and gives the others also as multiples of it. Both

@@ -9,7 +9,7 @@ from pathlib import Path
 from chronosd.broker.embedded.binary import unusable
 from tests.bench import celery_costs
 from tests.bench.bytecodes import HANDLERS
-from tests.bench.celery_costs import command_line, idle, memory, sending
+from tests.bench.celery_costs import burst, command_line, idle, memory, sending
 from tests.bench.celery_trial import Installation
 from tests.bench.peer_celery import package_of
 from tests.bench.peer_costs import CONSOLE_PACKAGES, PACKAGES, write_metadata
@@ -17,7 +17,7 @@ from tests.bench.peer_setup import OURS, environment, quietly
 from tests.support.paths import CHECKOUT
 
 CODE = Path(__file__).with_name("code")
-PARTS = ("bytes", "bytecodes", "cpu", "workers", "web", "idle", "help")
+PARTS = ("bytes", "bytecodes", "cpu", "workers", "web", "idle", "burst", "help")
 
 _PRINT_VERSIONS = """
 import platform
@@ -76,6 +76,7 @@ def main() -> None:
             "cpu": sending.cpu_times(senders, given.redis, is_quick=given.quick),
             "workers": memory.of_workers(ours, is_quick=given.quick),
             "web": memory.of_web_processes(ours, is_quick=given.quick),
+            "burst": burst.of_applications(ours, is_quick=given.quick),
             "help": command_line.of_help(daemons, is_quick=given.quick),
             "idle": idle.of_deployments(daemons, is_quick=given.quick),
         }

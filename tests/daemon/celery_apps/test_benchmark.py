@@ -88,3 +88,11 @@ def test_the_costs_include_the_help():
     [row] = costs("help")
     assert list(row) == ["celery", "chronosd"]
     assert min(row.values()) > 0
+
+
+@pytest.mark.slow
+def test_the_costs_include_a_burst():
+    before, seconds, after = costs("burst")
+    assert before["chronosd"] < before["chronosd without min_workers"]
+    assert min(seconds.values()) >= 0.5
+    assert after["chronosd"] > before["chronosd"] + 10

@@ -4,6 +4,7 @@ import gc
 import json
 import os
 import time
+from functools import cache
 from importlib.util import find_spec
 
 from celery import Celery, signals
@@ -46,6 +47,19 @@ def work(number: int) -> None:
         models = apps.get_models()
         models[number % len(models)].objects.filter(pk=number).first()
     ledger.write("start", "work")
+
+
+@cache
+def templates() -> bytes:
+    return b"x" * (20 << 20)
+
+
+@app.task
+def render() -> None:
+    """Leaves its worker larger, as caches and late imports do."""
+    templates()
+    time.sleep(0.5)
+    ledger.write("start", "rendered")
 
 
 @app.task
