@@ -6,7 +6,7 @@
     autoscaler  a maintenance loop that measures the pools, and adds and removes their places
 
 The fleet fills a new place as it fills the place of a crashed worker: from the current release, and with a
-backoff after a failure. The worker of a removed place drains, so it finishes a task that it has just started.
+backoff after a failure. The worker of a removed place drains, so it finishes any task that it has started.
 
 The boards show whether the workers are full, but only Redis knows whether another worker would get a task. So
 a pool keeps its size while Redis is unreachable. Only a daemon whose file has the key imports this package.

@@ -11,7 +11,7 @@ from chronosd.config.pools import Pool
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
 from chronosd.log import get_logger
-from chronosd.supervisor.autoscale.demand import CONFIRM_S, FULL, SAMPLE_S, Demand
+from chronosd.supervisor.autoscale.demand import CONFIRM_S, FULL, RECENT_S, SAMPLE_S, Demand
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
@@ -36,7 +36,14 @@ class Autoscaler:
     action = "count the tasks that wait for a worker"
     interval_s = SAMPLE_S
 
-    def __init__(self, fleet: Fleet, maintenance: Maintenance, is_reloading: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        fleet: Fleet,
+        maintenance: Maintenance,
+        is_reloading: Callable[[], bool],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._clock = clock
         self._fleet = fleet
         self._maintenance = maintenance
         self._is_reloading = is_reloading
@@ -46,7 +53,7 @@ class Autoscaler:
     def run_once(self) -> Operation[PassResult]:
         if not self._fleet.gate_open or self._is_reloading():
             return PassResult()
-        now, layout = time.monotonic(), self._fleet.layout
+        now, layout = self._clock(), self._fleet.layout
         pools = [pool for pool in layout.pools.values() if pool.min_workers]
         self._demands = {pool.name: self._demands.get(pool.name) or Demand() for pool in pools}
         if now >= self._sample_at:
@@ -57,10 +64,10 @@ class Autoscaler:
         # A pool waits for its new workers. If they cannot load, further workers would fail too.
         complete = [pool for pool in pools if not any(map(_lacks_worker, layout.places_of(pool.name)))]
         errors: dict[str, BrokerError] = {}
-        queues = [queue for pool in complete if self._may_grow(pool, now) for queue in pool.queues]
-        startable = yield from self._count_startable(queues, errors)
+        full = [pool for pool in complete if self._may_grow(pool, now)]
+        startable = yield from self._count_startable([name for pool in full for name in pool.queues], errors)
         for pool in complete:
-            self._grow(pool, sum(startable.get(queue, 0) for queue in pool.queues))
+            self._grow(pool, sum(startable.get(name, 0) for name in pool.queues) if pool in full else None)
         has_backlog = any(demand.has_backlog for demand in self._demands.values())
         return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
 
@@ -89,23 +96,41 @@ class Autoscaler:
                 counts[name] = min(count, counts.get(name, count))
         return counts
 
-    def _grow(self, pool: Pool, startable: int) -> None:
+    def _grow(self, pool: Pool, startable: int | None) -> None:
         layout = self._fleet.layout
         places = layout.places_of(pool.name)
-        backlog = startable / _tasks_per_worker(places) if startable else 0.0
+        backlog = None if startable is None else startable / _tasks_per_worker(places)
         if count := self._demands[pool.name].growth(len(places), backlog):
             for place in layout.grow(pool.name, len(places) + count):
                 place.is_added = True
             log.info("pool grows", pool=pool.name, count=len(layout.places_of(pool.name)), waiting=startable)
 
     def _shrink(self, pool: Pool, now: float) -> None:
+        """A place that lacks its worker stays, and so keeps its backoff and its report as missing."""
         layout = self._fleet.layout
-        places = layout.places_of(pool.name)
-        surplus = self._demands[pool.name].surplus(len(places), _load(places, now))
+        places = [place for place in layout.places_of(pool.name) if not _lacks_worker(place)]
+        shares = {place: _utilization(place, now) for place in places}
+        with_new_tasks = [place for place in places if any(age < RECENT_S for age in _ages_s(place, now))]
+        load, of_new_tasks = sum(shares.values()), sum(shares[place] for place in with_new_tasks)
+        surplus = self._demands[pool.name].surplus(len(places), load, of_new_tasks)
         surplus = min(surplus, len(places) - layout.minimum(pool.name))
-        if surplus and (removed := _removable(places)[:surplus]):
+        if surplus > 0 and (removed := self._removable(pool, places, now)[:surplus]):
             self._fleet.remove_places(removed)
-            log.info("pool shrinks", pool=pool.name, count=len(places) - len(removed))
+            log.info("pool shrinks", pool=pool.name, count=len(layout.places_of(pool.name)))
+
+    def _removable(self, pool: Pool, places: Sequence[WorkerPlace], now: float) -> list[WorkerPlace]:
+        """The places of idle workers, the last first. The pool's first place always stays.
+
+        Workers with several slots share even a light load, so none may ever be idle. One at a time then stops
+        fetching, unless it has a long task, with which it would outlast the next growth.
+        """
+        places = sorted(places, key=lambda place: -place.position)
+        ages_s = {place: _ages_s(place, now) for place in places if place.worker and place.position}
+        idle = [place for place in ages_s if not ages_s[place]]
+        is_draining = any(worker.serves(pool) for worker in self._fleet.leaving)
+        if idle or is_draining or pool.slots == 1 or not self._fleet.config.overlap_workers:
+            return idle
+        return [place for place in ages_s if max(ages_s[place]) < RECENT_S][:1]
 
 
 def _lacks_worker(place: WorkerPlace) -> bool:
@@ -126,20 +151,12 @@ def _utilization(place: WorkerPlace, now: float) -> float:
     return min(max(of_slots, worker.board.cells[Cell.UTILIZATION] / 100), 1.0)
 
 
-def _load(places: Sequence[WorkerPlace], now: float) -> float:
-    """A missing worker counts as busy as the others, so its place keeps its backoff while it is needed."""
-    shares = [_utilization(place, now) for place in places if not _lacks_worker(place)] or [1.0]
-    return len(places) * sum(shares) / len(shares)
+def _ages_s(place: WorkerPlace, now: float) -> list[float]:
+    """How long its worker has held each of its tasks."""
+    return [now - slot.claimed_ns / 1e9 for slot in place.worker.board.read()] if place.worker else []
 
 
 def _tasks_per_worker(places: Sequence[WorkerPlace]) -> int:
     """How many tasks fill a worker of a full pool: fewer than its slots if CPU time is the limit."""
     held = max((len(place.worker.board.read()) for place in places if place.worker), default=0)
     return min(max(held, 1), places[0].pool.slots)
-
-
-def _removable(places: Sequence[WorkerPlace]) -> list[WorkerPlace]:
-    """The places without tasks, the last first. No running worker is given up while new workers fail."""
-    failing = [place for place in places if _lacks_worker(place)]
-    idle = failing or [place for place in places if place.worker and not place.worker.board.read()]
-    return sorted((place for place in idle if place.position), key=lambda place: -place.position)

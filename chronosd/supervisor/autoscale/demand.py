@@ -3,12 +3,14 @@
 The **utilization** of a worker is the share of its capacity that is in use, from 0 to 1. The **load** of a
 pool is the sum of these shares, and so the number of workers that its tasks would fill.
 
-A pool grows after half a second in which tasks have waited for full workers, or as soon as it is clear that a
-deep backlog will last that long.
+A pool grows if its workers stay full, and tasks are seen waiting for half a second in total. That time need
+not be continuous: under a rate limit, a task may start only now and then. It grows sooner if a deep backlog
+will clearly last that long.
 
 It shrinks to the highest load of the last 30 seconds. Among random arrivals, that alone would remove a worker
 that is needed again a minute later. So while the load varies, the pool also keeps a reserve, up to the
-highest load of the last ten minutes. Idle time and long tasks are a constant load, and get no reserve.
+highest load of the last ten minutes. Regular arrivals can look constant in the samples, so the pool never
+shrinks so far that new tasks would keep its workers full. Only idle time and long tasks get no reserve.
 """
 
 from __future__ import annotations
@@ -19,13 +21,14 @@ from collections import deque
 SAMPLE_S = 0.5
 CONFIRM_S = 0.1
 """The interval while tasks wait for full workers."""
+RECENT_S = 30.0
 FULL = 0.75
 """A worker with this utilization is full. Beside a backlog, slots are also briefly free between two tasks."""
 
 _CONFIRMATIONS = round(SAMPLE_S / CONFIRM_S)
 _DEEP = 8
 """A backlog that would fill the pool this many times is no chance accumulation."""
-_RECENT_SAMPLES = round(30 / SAMPLE_S)
+_RECENT_SAMPLES = round(RECENT_S / SAMPLE_S)
 _HISTORY_SAMPLES = round(600 / SAMPLE_S)
 _RESERVE = 6
 """Standard deviations above the mean load."""
@@ -39,38 +42,50 @@ class Demand:
     def __init__(self) -> None:
         self._recent: deque[float] = deque(maxlen=_RECENT_SAMPLES)
         """Samples of the load since the last growth."""
+        self._of_new_tasks: deque[float] = deque(maxlen=_RECENT_SAMPLES)
         self._history: deque[float] = deque(maxlen=_HISTORY_SAMPLES)
         self._backlog = 0.0
-        self._confirmations = 0
-        """How often in a row the backlog has been seen again."""
+        self._had_backlog: deque[bool] = deque(maxlen=_RECENT_SAMPLES)
+        """The last observations since the workers became full."""
 
     @property
     def has_backlog(self) -> bool:
         """Whether the next call of `growth` is due after `CONFIRM_S`, instead of `SAMPLE_S`."""
         return self._backlog > 0
 
-    def growth(self, size: int, backlog: float) -> int:
+    def growth(self, size: int, backlog: float | None) -> int:
         """How many workers to add. A pool at most doubles, because its tasks may be short.
 
         Args:
-            backlog: how many workers the tasks that may start would fill; 0 unless all workers are full.
+            backlog: how many workers the tasks that may start would fill; None unless all workers are full.
         """
-        previous, self._backlog = self._backlog, backlog
-        self._confirmations = self._confirmations + 1 if previous and backlog else 0
-        will_last = backlog - (previous - backlog) * _CONFIRMATIONS > 0
-        if self._confirmations < (1 if will_last and backlog >= _DEEP * size else _CONFIRMATIONS):
+        previous, self._backlog = self._backlog, backlog or 0.0
+        if backlog is None:
+            self._had_backlog.clear()
+            return 0
+        self._had_backlog.append(backlog > 0)
+        has_lasted = backlog > 0 and sum(self._had_backlog) > _CONFIRMATIONS
+        is_deep = previous > 0 and backlog >= _DEEP * size
+        will_last = is_deep and backlog > (previous - backlog) * _CONFIRMATIONS
+        if not (has_lasted or will_last):
             return 0
         self._recent.clear()
         return min(math.ceil(backlog), size)
 
-    def surplus(self, size: int, load: float) -> int:
-        """How many workers are not needed. Call it every `SAMPLE_S`, with the current load."""
+    def surplus(self, size: int, load: float, of_new_tasks: float = 0.0) -> int:
+        """How many workers are not needed. Call it every `SAMPLE_S`.
+
+        Args:
+            of_new_tasks: the part of the load in workers that hold a task of the last `RECENT_S`.
+        """
         recent = self._recent
         recent.append(load)
+        self._of_new_tasks.append(of_new_tasks)
         self._history.append(load)
         if size == 1 or len(recent) < _RECENT_SAMPLES:
             return 0
         mean = sum(recent) / len(recent)
         deviation = math.sqrt(sum((sample - mean) ** 2 for sample in recent) / len(recent))
         with_reserve = min(mean + _RESERVE * deviation, max(self._history))
-        return max(size - math.ceil(max(*recent, with_reserve) - _NEGLIGIBLE), 0)
+        with_headroom = mean + (1 / FULL - 1) * sum(self._of_new_tasks) / len(recent)
+        return max(size - math.ceil(max(*recent, with_reserve, with_headroom) - _NEGLIGIBLE), 0)

@@ -264,3 +264,14 @@ def test_a_burst_waits_for_all_tasks_but_those_of_paused_keys(q, client, name, l
     q.add("b2", "b3")
     assert q.drain() == ["b2"]
     assert q.bench.run(server.backlog(q.queue)), "it waits for a rate limit"
+
+
+def test_many_held_keys_do_not_hide_a_task_that_may_start(q):
+    q.limit(max_in_flight=1)
+    for number in range(200):
+        q.add(f"first{number}", key=f"key{number}")
+    assert len(q.fetch(200)) == 200
+    for number in range(201):
+        q.add(f"second{number}", key=f"key{number}")
+    q.maintain()
+    assert q.bench.run(count_startable_by_keys(q.queue)) == len(q.fetch()) == 1

@@ -26,11 +26,13 @@ def simulate(tasks, seconds, size=1):
             free_at[0] = max(free_at[0], arrival) + duration
         is_sample = step % round(SAMPLE_S / CONFIRM_S) == 0
         if is_sample:
-            surplus = demand.surplus(len(free_at), sum(at > now for at in free_at))
+            of_short_tasks = sum(now < at < now + 30 for at in free_at)
+            surplus = demand.surplus(len(free_at), sum(at > now for at in free_at), of_short_tasks)
             free_at = sorted(free_at)[min(surplus, len(free_at) - 1) :]
             sizes.append(len(free_at))
         if is_sample or demand.has_backlog:
-            free_at = (free_at + [now] * demand.growth(len(free_at), len(waiting)))[:MAXIMUM]
+            backlog = len(waiting) if min(free_at) > now else None
+            free_at = (free_at + [now] * demand.growth(len(free_at), backlog))[:MAXIMUM]
     return sizes
 
 
@@ -56,6 +58,19 @@ def test_a_brief_wait_starts_no_worker():
     assert set(simulate([(1.0, 0.001)] * 400, 5)) == {1}
 
 
+@pytest.mark.parametrize(("between", "growth"), [(0, 1), (None, 0)], ids=["full", "not full"])
+def test_brief_waits_add_up_while_the_workers_stay_full(between, growth):
+    demand = Demand()
+    assert max(demand.growth(1, backlog) for backlog in [1, between, between] * 10) == growth
+
+
+def test_a_single_peak_or_a_growth_keeps_workers_for_30_seconds():
+    demand = Demand()
+    assert [demand.surplus(16, load) for load in [16] + [0] * 60] == [0] * 60 + [16]
+    assert max(demand.growth(1, 1) for _ in range(10)) == 1
+    assert demand.surplus(2, 0) == 0
+
+
 def test_a_pool_at_most_doubles():
     demand = Demand()
     assert max(demand.growth(3, 1000) for _ in range(10)) == 3
@@ -79,7 +94,7 @@ def test_a_trickle_keeps_no_worker_of_a_burst():
 def test_regular_arrivals_get_a_constant_size(load, duration_s):
     sizes = simulate(((number * duration_s / load, duration_s) for number in count()), 700)
     assert growths_after(120, sizes) == 0
-    assert load <= sizes[-1] <= load + 1
+    assert load <= sizes[-1] <= load / 0.75 + 1
 
 
 @pytest.mark.parametrize("duration_s", [0.07, 0.5, 2])

@@ -1,0 +1,138 @@
+"""The autoscaler with a real fleet, boards and queue. The test fills the boards, and advances the clock."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from chronosd.ipc.board import Board, Cell
+from chronosd.supervisor.autoscale.autoscaler import Autoscaler
+from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
+from chronosd.supervisor.selector import Selector
+from tests.support.queues.indexed import Indexed
+from tests.support.rigs.config_text import read
+
+
+class Rig:
+    """A pool of at most 8 workers with 8 slots each. ``tasks`` says how many each worker holds."""
+
+    def __init__(self, bench, selector, tasks, **keys):
+        keys = {"queues": "[q]", "handlers": "[app]", "workers": 8, "min_workers": 1, "concurrency": 8} | keys
+        self.fleet = Fleet(read("".join(f"{key}: {value}\n" for key, value in keys.items())), None, selector)
+        self.fleet.open_gate()
+        self.fleet.layout.grow("default", len(tasks))
+        self.bench, self.now, self.is_reloading = bench, 100.0, False
+        self.workers = [self._fill(*pair) for pair in zip(self.fleet.places, tasks, strict=True)]
+        maintenance = SimpleNamespace(
+            sleep=SimpleNamespace(is_unchanged=lambda _: False),
+            queues=SimpleNamespace(keys=lambda names: [bench.queue for _ in names]),
+        )
+        self._autoscaler = Autoscaler(self.fleet, maintenance, lambda: self.is_reloading, lambda: self.now)
+
+    def _fill(self, place, tasks):
+        board = Board.create(None, 8, consumer="c", queues=["q"])
+        for slot in range(tasks):
+            board.claim(slot, b"1-0", 0, int(self.now * 1e9))
+        child, link = SimpleNamespace(resume=lambda: None), SimpleNamespace(send=lambda _: True)
+        place.worker = SupervisedWorker(SimpleNamespace(board=board), child, link, None, self.now)
+        place.worker.phase, place.worker.has_begun, place.worker.slots = Phase.RUNNING, True, 8
+        return place.worker
+
+    def renew_tasks(self, *positions):
+        for board in (self.workers[position].board for position in positions):
+            board.claim(0, b"2-0", 0, int(self.now * 1e9))
+
+    def positions_after(self, seconds):
+        """New workers never finish loading."""
+        until = self.now + seconds
+        while self.now < until:
+            result = self.bench.runner.drive(self._autoscaler.run_once())
+            assert not result.errors
+            self.now += result.next_in_s or self._autoscaler.interval_s
+            for place in self.fleet.places:
+                if place.is_added and place.worker is None:
+                    self._fill(place, 0).phase = Phase.STARTING
+        return [place.position for place in self.fleet.places]
+
+
+@pytest.fixture
+def rig(bench):
+    selector = Selector()
+    yield lambda tasks, **keys: Rig(bench, selector, tasks, **keys)
+    selector.close()
+
+
+@pytest.fixture
+def backlog(bench):
+    """Five tasks, in a queue with an index and without limits."""
+    queue = Indexed(bench)
+    queue.add("a1", "a2", "a3", "b1", "b2")
+    assert queue.maintain()
+
+
+@pytest.mark.parametrize(("tasks", "size"), [([8, 8], 3), ([8, 7], 3), ([8, 3], 2)], ids=str)
+def test_a_full_pool_gets_the_workers_that_its_backlog_would_fill(rig, backlog, tasks, size):
+    assert len(rig(tasks).positions_after(1)) == size
+
+
+def test_workers_without_cpu_time_are_full_with_fewer_tasks(rig, backlog):
+    pool = rig([2, 2, 2])
+    for worker in pool.workers:
+        worker.board.cells[Cell.UTILIZATION] = 100
+    assert len(pool.positions_after(1)) == 6
+
+
+def test_places_whose_workers_are_being_replaced_are_full(rig, backlog):
+    pool = rig([5, 0, 0])
+    pool.workers[0].last_tasks, pool.workers[1].slots, pool.fleet.places[2].worker = 5, 0, None
+    assert len(pool.positions_after(1)) == 4
+
+
+@pytest.mark.parametrize(("flag", "value"), [("is_quiet", True), ("is_held", True), ("gate_open", False)])
+def test_a_fleet_that_may_not_fetch_does_not_grow(rig, backlog, flag, value):
+    pool = rig([8])
+    setattr(pool.fleet, flag, value)
+    assert pool.positions_after(5) == [0]
+
+
+@pytest.mark.parametrize("tasks", [0, 8])
+def test_the_size_does_not_change_during_a_reload(rig, backlog, tasks):
+    pool = rig([tasks, tasks])
+    pool.is_reloading = True
+    assert pool.positions_after(40) == [0, 1]
+
+
+def test_a_pool_shrinks_only_to_its_minimum(rig):
+    assert rig([0, 0, 0, 0], min_workers=2).positions_after(40) == [0, 1]
+
+
+def test_the_cpu_time_of_an_idle_worker_does_not_keep_it(rig):
+    pool = rig([8, 0])
+    pool.workers[1].board.cells[Cell.UTILIZATION] = 2
+    assert pool.positions_after(70) == [0]
+
+
+def test_a_worker_that_is_always_full_of_new_tasks_keeps_a_second_worker(rig):
+    pool = rig([8, 0, 0])
+    for _ in range(4):
+        pool.renew_tasks(0)
+        positions = pool.positions_after(20)
+    assert positions == [0, 1]
+
+
+def test_places_stay_while_their_workers_load_or_fail(rig):
+    pool = rig([0, 0, 0, 0])
+    *_, loading, failing = pool.fleet.places
+    loading.worker, loading.is_added = None, True
+    failing.worker.phase, failing.backoff.failures = Phase.STARTING, 1
+    assert pool.positions_after(40) == [0, 2, 3]
+
+
+@pytest.mark.parametrize(("overlap", "left"), [("true", [0, 1, 3]), ("false", [0, 1, 2, 3])])
+def test_under_a_light_load_one_worker_without_a_long_task_drains(rig, overlap, left):
+    pool = rig([1, 1, 1, 1], overlap_workers=overlap)
+    pool.now += 10
+    pool.positions_after(20)
+    pool.renew_tasks(0, 1, 2)
+    assert pool.positions_after(20) == left
+    assert not any(worker.killed or worker.kill_at for worker in pool.workers)
