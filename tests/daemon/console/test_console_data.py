@@ -78,7 +78,7 @@ def test_a_daemon_writes_for_consoles_only_while_there_is_one_and_counts_each_en
         inspector.cancel("long")
         wait_until(lambda: queue.unfinished() == 0, what="the long task was cancelled")
     assert one.stop() == 0
-    assert not one.log_records("web process forked"), "nobody has opened the console"
+    assert not one.log_records("web process forked"), "the console has had no visit"
     # 200 have succeeded and one was cancelled; those that the dead worker ran have failed once
     assert counted("ended") - counted("failed") == 201
     assert counted("failed") > 0

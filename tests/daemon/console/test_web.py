@@ -327,3 +327,11 @@ def test_the_first_request_gets_a_page_while_a_reload_or_a_stop_waits_for_a_task
     status, text = get(address(one), "/")
     assert (status, "chronosd console" in text) == (200, True)
     (one.directory / "go").touch()
+
+
+def test_reloads_close_and_reopen_a_port_that_has_had_no_visit(daemon):
+    one = daemon(http=ANYWHERE).start()
+    for keys in ({}, {"http": ANYWHERE}):
+        one.write_config(keys)
+        assert one.ask("reload", wait=True)["ok"]
+    assert get(address(one), "/livez") == (200, "ok\n")

@@ -19,11 +19,19 @@ async def get(pages):
 
 
 def test_concurrent_requests_load_the_pages_once_and_not_on_the_event_loop():
-    threads = []
-    pages = LazyPages(lambda: threads.append(threading.current_thread()) or PlainTextResponse("page"))
+    threads, may_end = [], threading.Event()
+
+    def load():
+        threads.append(threading.current_thread())
+        may_end.wait(LONG_S)
+        return PlainTextResponse("page")
 
     async def visit():
-        return await asyncio.gather(get(pages), get(pages))
+        pages = LazyPages(load)
+        requests = asyncio.gather(get(pages), get(pages))
+        await asyncio.sleep(0)
+        may_end.set()
+        return await requests
 
     assert asyncio.run(visit()) == [(200, "page")] * 2
     assert [thread is threading.current_thread() for thread in threads] == [False]

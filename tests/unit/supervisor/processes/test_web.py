@@ -119,3 +119,14 @@ def test_a_link_outlives_only_a_process_that_could_not_use_its_interpreter(monke
         assert supervisor.turn()
         wait_until(lambda: not supervisor.turn())
         assert (supervisor.web.login_link("ada") == link) is is_kept
+
+
+@pytest.mark.integration
+def test_a_link_does_not_outlive_the_process_that_a_reload_replaces(monkeypatch):
+    """Only that process knows whether the link has been used."""
+    monkeypatch.setattr(web, "make_link", lambda key, *_: key.hex())
+    with Supervisor() as supervisor:
+        link = supervisor.web.login_link("ada")
+        assert supervisor.turn()
+        supervisor.reload("127.0.0.1:0")
+        assert supervisor.web.login_link("ada") != link
