@@ -56,8 +56,9 @@ def test_tasks_that_a_pause_or_a_limit_holds_back_start_no_worker(daemon, client
     inspector.pause("paused")
     for queue in queues:
         hold(client, 3, queue=queue, key="ada" if queue == "per_key" else None)
-    running = daemon(**RANGE | {"concurrency": 4}, queues=queues).start()
+    running = daemon(workers=1, min_workers=1, concurrency=4, queues=queues).start()
     wait_for_starts(running, 4)
+    assert running.ask("scale", count=3)["ok"]  # only now, because those four tasks were a backlog
     hold(client, 1, queue="per_kind")  # the index lists its kind again, and no worker tries it
     wait_for_autoscaler(running)
     assert not running.log_records("pool grows")
