@@ -334,4 +334,4 @@ def test_reloads_close_and_reopen_a_port_that_has_had_no_visit(daemon):
     for keys in ({}, {"http": ANYWHERE}):
         one.write_config(keys)
         assert one.ask("reload", wait=True)["ok"]
-    assert get(address(one), "/livez") == (200, "ok\n")
+    assert get(one.ask("status")["http"], "/livez") == (200, "ok\n")  # the log names it only later
