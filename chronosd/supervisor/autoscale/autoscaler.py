@@ -12,17 +12,14 @@ from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
 from chronosd.log import get_logger
 from chronosd.supervisor.autoscale.demand import CONFIRM_S, FULL, RECENT_S, SAMPLE_S, Demand
+from chronosd.supervisor.maintenance.limits import responsive
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.maintenance.maintenance import Maintenance
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.places import WorkerPlace
-from chronosd.supervisor.processes.worker import Phase
 from chronosd.supervisor.selector import align_to_tick
 
 log = get_logger("chronosd.supervisor")
-
-_BLOCKED_S = 1.0
-"""A worker whose event loop has not responded for this long takes no task, and its measurements are old."""
 
 
 class Autoscaler:
@@ -140,11 +137,9 @@ def _lacks_worker(place: WorkerPlace) -> bool:
 
 
 def _utilization(place: WorkerPlace, now: float) -> float:
-    """A place that takes no task while its worker is replaced is full, because that can take long."""
+    """A place whose worker is blocked or being replaced is full, because it may take no task for long."""
     worker = place.worker
-    if worker is None or worker.phase is not Phase.RUNNING or worker.last_tasks is not None:
-        return 1.0
-    if worker.beat_age_s(now) >= _BLOCKED_S:
+    if worker is None or not responsive([worker], now) or worker.last_tasks is not None:
         return 1.0
     kept_by_predecessors = place.pool.slots - worker.slots
     of_slots = (len(worker.board.read()) + kept_by_predecessors) / place.pool.slots
