@@ -10,7 +10,7 @@ import pytest
 from chronosd.broker import server
 from chronosd.broker.key_limits import KeyLimit
 from chronosd.broker.tasks import consume, finish
-from chronosd.broker.tasks.limits import BURST_S, Limit
+from chronosd.broker.tasks.limits import BURST_S, Limit, count_startable_by_keys
 from chronosd.task import State
 from tests.support.queues.indexed import Indexed
 from tests.support.waiting import wait_until
@@ -162,6 +162,17 @@ def test_an_ordered_key_waits_for_the_retry_of_its_task_and_ignores_priorities(q
     assert q.fetch() == ["_1", "a1"]
     q.done("a1")
     assert q.fetch() == ["a2"]
+
+
+def test_the_due_retry_of_an_ordered_key_counts_as_startable_although_it_holds_the_slot(q):
+    q.limit(ordered=True)
+    q.add("a1", "a2")
+    assert q.fetch() == ["a1"]
+    q.retry("a1", 60)
+    q.redis.zadd(q.queue.retry, {"a1": 0})
+    q.bench.forward(State.RETRY)
+    q.maintain()
+    assert q.bench.run(count_startable_by_keys(q.queue)) == len(q.fetch()) == 1
 
 
 def test_a_requeued_task_keeps_its_place_in_an_ordered_key_even_if_the_index_is_rebuilt(q):

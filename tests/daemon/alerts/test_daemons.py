@@ -162,6 +162,20 @@ def test_killed_workers_are_reported_only_if_their_replacements_cannot_work(depl
 
 
 @slow
+def test_a_pool_with_min_workers_is_reported_only_while_it_cannot_grow(deploy, client, tmp_path):
+    site = deploy(1, workers=2, min_workers=1, concurrency=1)
+    site.end_with()
+    (tmp_path / "broken").touch()
+    client.enqueue_many([("hold", {})] * 2)
+    site.wait_for(["New workers-missing"])
+    (tmp_path / "broken").unlink()
+    site.wait_for(["New workers-missing"], ["Ended workers-missing"])
+    (tmp_path / "go").touch()
+    wait_until(lambda: site.sender.log_records("pool shrinks"))
+    site.end_with(["New workers-missing"], ["Ended workers-missing"])
+
+
+@slow
 def test_a_failed_reload(deploy, tmp_path):
     site = deploy()
     (tmp_path / "broken").touch()

@@ -99,6 +99,15 @@ def test_a_small_pool_may_have_as_many_draining_workers_as_a_large_pool(daemon, 
         assert running.ask("reload", wait=True)["ok"]
 
 
+def test_a_small_pool_recycles_a_worker_beside_one_that_drains(daemon, client):
+    running = daemon(**RANGE | {"concurrency": 4}).start()
+    wait_for(running, "start", *hold(client, 1))
+    running.write_config(RANGE | {"concurrency": 4, "recycle": {"max_memory": "1MiB"}})
+    assert running.ask("reload", wait=True)["ok"]
+    wait_until(lambda: running.log_records("replacing worker"), what="a recycled worker")
+    assert not running.ledger.ends()
+
+
 def test_a_task_gets_a_new_worker_beside_a_blocked_event_loop(daemon, client):
     running = daemon(**RANGE | {"concurrency": 8}).start()
     wait_for(running, "start", client.enqueue("block", {"sleep": 2 * LONG_S}))

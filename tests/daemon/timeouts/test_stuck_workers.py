@@ -91,16 +91,20 @@ def test_a_task_that_ends_late_succeeds_and_its_worker_is_not_killed(start, clie
     assert not one.log_records("worker killed")
 
 
-def test_the_oldest_lingering_worker_is_killed_when_there_are_too_many(start, client, queue):
-    one = start()
+@pytest.mark.parametrize(
+    ("keys", "limit"), [({}, 2), ({"workers": 2, "min_workers": 1}, 4)], ids=["fixed", "min_workers"]
+)
+def test_the_oldest_lingering_worker_is_killed_when_there_are_too_many(start, client, queue, keys, limit):
+    one = start(**keys)
     stuck = []
-    for _ in range(3):
+    for _ in range(limit + 1):
+        wait_until(lambda: one.ask("status")["ready"])  # a task that waits would make the pool grow
         assert not one.log_records("worker killed")
         hold(one, client, "sync", "go")
         stuck.append(hold(one, client, "slow", "never"))
         wait_lingering(one, stuck[-1].pid)
     wait_until(lambda: queue.ids(State.ARCHIVED) == {stuck[0].id})
-    assert [gone(entry.pid) for entry in stuck] == [True, False, False]
+    assert [gone(entry.pid) for entry in stuck] == [True] + [False] * limit
     assert one.ask("reload", wait=True)["ok"], "they leave room for it"
 
 
