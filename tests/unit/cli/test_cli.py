@@ -376,6 +376,14 @@ def test_every_shell_has_its_completion_and_asks_with_the_variable_that_is_heard
     assert f"_CHRONOSD_COMPLETE={shell}_complete" in out
 
 
+def test_completion_describes_a_command_as_the_help_does(capsys, monkeypatch):
+    monkeypatch.setenv("_CHRONOSD_COMPLETE", "zsh_complete")
+    monkeypatch.setenv("COMP_WORDS", "chronosd comp")
+    monkeypatch.setenv("COMP_CWORD", "1")
+    assert main() == 0
+    assert capsys.readouterr().out == "plain\ncompletion\nPrint a script for shell completion.\n"
+
+
 def test_a_shell_is_told_commands_options_and_states(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
