@@ -53,19 +53,23 @@ class Autoscaler:
         now, layout = self._clock(), self._fleet.layout
         pools = [pool for pool in layout.pools.values() if pool.min_workers]
         self._demands = {pool.name: self._demands.get(pool.name) or Demand() for pool in pools}
+        # A pool waits for its new workers. If they cannot load, further workers would fail too, and a running
+        # worker that it stopped could not be started again.
+        healthy = [pool for pool in pools if not any(map(_is_failing, layout.places_of(pool.name)))]
+        complete = [pool for pool in healthy if not any(map(_is_loading, layout.places_of(pool.name)))]
         if now >= self._sample_at:
             self._sample_at = align_to_tick(now + SAMPLE_S, now)
-            for pool in pools:
+            for pool in complete:
                 self._shrink(pool, now)
 
-        # A pool waits for its new workers. If they cannot load, further workers would fail too.
-        complete = [pool for pool in pools if not any(map(_lacks_worker, layout.places_of(pool.name)))]
         errors: dict[str, BrokerError] = {}
         full = [pool for pool in complete if self._may_grow(pool, now)]
+        free_slots = {pool.name: _free_slots(layout.places_of(pool.name), now) for pool in full}
         startable = yield from self._count_startable([name for pool in full for name in pool.queues], errors)
         for pool in complete:
-            self._grow(pool, sum(startable.get(name, 0) for name in pool.queues) if pool in full else None)
-        has_backlog = any(demand.has_backlog for demand in self._demands.values())
+            count = sum(startable.get(name, 0) for name in pool.queues)
+            self._grow(pool, max(count - free_slots[pool.name], 0) if pool in full else None)
+        has_backlog = any(self._demands[pool.name].has_backlog for pool in healthy)
         return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
 
     def _may_grow(self, pool: Pool, now: float) -> bool:
@@ -93,19 +97,18 @@ class Autoscaler:
                 counts[name] = min(count, counts.get(name, count))
         return counts
 
-    def _grow(self, pool: Pool, startable: int | None) -> None:
+    def _grow(self, pool: Pool, waiting: int | None) -> None:
         layout = self._fleet.layout
         places = layout.places_of(pool.name)
-        backlog = None if startable is None else startable / _tasks_per_worker(places)
+        backlog = None if waiting is None else waiting / _tasks_per_worker(places)
         if count := self._demands[pool.name].growth(len(places), backlog):
             for place in layout.grow(pool.name, len(places) + count):
                 place.is_added = True
-            log.info("pool grows", pool=pool.name, count=len(layout.places_of(pool.name)), waiting=startable)
+            log.info("pool grows", pool=pool.name, count=len(layout.places_of(pool.name)), waiting=waiting)
 
     def _shrink(self, pool: Pool, now: float) -> None:
-        """A place that lacks its worker stays, and so keeps its backoff and its report as missing."""
         layout = self._fleet.layout
-        places = [place for place in layout.places_of(pool.name) if not _lacks_worker(place)]
+        places = layout.places_of(pool.name)
         shares = {place: _utilization(place, now) for place in places}
         with_new_tasks = [place for place in places if any(age < RECENT_S for age in _ages_s(place, now))]
         load, of_new_tasks = sum(shares.values()), sum(shares[place] for place in with_new_tasks)
@@ -130,10 +133,13 @@ class Autoscaler:
         return [place for place in ages_s if max(ages_s[place]) < RECENT_S][:1]
 
 
-def _lacks_worker(place: WorkerPlace) -> bool:
-    """Whether its first worker is still loading, or its workers fail."""
-    is_loading = place.is_added and place.worker is not None
-    return not place.is_ready and (is_loading or place.backoff.failures > 0)
+def _is_failing(place: WorkerPlace) -> bool:
+    return not place.is_ready and place.backoff.failures > 0
+
+
+def _is_loading(place: WorkerPlace) -> bool:
+    """Whether its first worker is still loading."""
+    return not place.is_ready and place.is_added and place.worker is not None
 
 
 def _utilization(place: WorkerPlace, now: float) -> float:
@@ -144,6 +150,17 @@ def _utilization(place: WorkerPlace, now: float) -> float:
     kept_by_predecessors = place.pool.slots - worker.slots
     of_slots = (len(worker.board.read()) + kept_by_predecessors) / place.pool.slots
     return min(max(of_slots, worker.board.cells[Cell.UTILIZATION] / 100), 1.0)
+
+
+def _free_slots(places: Sequence[WorkerPlace], now: float) -> int:
+    """How many tasks the workers will take with their next fetch. Such tasks need no further worker."""
+    return sum(
+        max(worker.slots - len(worker.board.read()), 0)
+        for place in places
+        if (worker := place.worker)
+        and _utilization(place, now) < 1
+        and worker.board.cells[Cell.UTILIZATION] / 100 < FULL
+    )
 
 
 def _ages_s(place: WorkerPlace, now: float) -> list[float]:

@@ -10,7 +10,8 @@ will clearly last that long.
 It shrinks to the highest load of the last 30 seconds. Among random arrivals, that alone would remove a worker
 that is needed again a minute later. So while the load varies, the pool also keeps a reserve, up to the
 highest load of the last ten minutes. Regular arrivals can look constant in the samples, so the pool never
-shrinks so far that new tasks would keep its workers full. Only idle time and long tasks get no reserve.
+shrinks so far that new tasks would keep its workers nearly full. Only idle time and long tasks get no
+reserve.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ _RESERVE = 6
 """Standard deviations above the mean load."""
 _NEGLIGIBLE = 0.1
 """A load that keeps no worker, such as the CPU time of idle workers."""
+_HYSTERESIS = 0.1
+"""The spare share of a worker that separates a pool that has just shrunk from a full pool."""
 
 
 class Demand:
@@ -87,5 +90,7 @@ class Demand:
         mean = sum(recent) / len(recent)
         deviation = math.sqrt(sum((sample - mean) ** 2 for sample in recent) / len(recent))
         with_reserve = min(mean + _RESERVE * deviation, max(self._history))
-        with_headroom = mean + (1 / FULL - 1) * sum(self._of_new_tasks) / len(recent)
+        mean_of_new = sum(self._of_new_tasks) / len(recent)
+        margin = min(mean_of_new, _NEGLIGIBLE + _HYSTERESIS)
+        with_headroom = mean + (1 / FULL - 1) * mean_of_new + margin
         return max(size - math.ceil(max(*recent, with_reserve, with_headroom) - _NEGLIGIBLE), 0)

@@ -6,6 +6,7 @@ import pytest
 
 from chronosd.ipc.board import Board, Cell
 from chronosd.supervisor.autoscale.autoscaler import Autoscaler
+from chronosd.supervisor.autoscale.demand import CONFIRM_S, SAMPLE_S
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 from chronosd.supervisor.selector import Selector
@@ -75,6 +76,12 @@ def test_a_full_pool_gets_the_workers_that_its_backlog_would_fill(rig, backlog, 
     assert len(rig(tasks).positions_after(1)) == size
 
 
+@pytest.mark.parametrize(("tasks", "size"), [([6, 6, 7], 3), ([6, 7, 7], 4)], ids=str)
+def test_tasks_that_fit_the_free_slots_are_no_backlog(rig, backlog, tasks, size):
+    """Under a rate limit, a few tasks may start at almost any moment."""
+    assert len(rig(tasks).positions_after(5)) == size
+
+
 def test_workers_without_cpu_time_are_full_with_fewer_tasks(rig, backlog):
     pool = rig([2, 2, 2])
     for worker in pool.workers:
@@ -120,12 +127,23 @@ def test_a_worker_that_is_always_full_of_new_tasks_keeps_a_second_worker(rig):
     assert positions == [0, 1]
 
 
-def test_places_stay_while_their_workers_load_or_fail(rig):
-    pool = rig([0, 0, 0, 0])
-    *_, loading, failing = pool.fleet.places
-    loading.worker, loading.is_added = None, True
-    failing.worker.phase, failing.backoff.failures = Phase.STARTING, 1
-    assert pool.positions_after(40) == [0, 2, 3]
+@pytest.mark.parametrize(("is_added", "failures"), [(True, 0), (False, 1)], ids=["loads", "fails"])
+def test_a_pool_does_not_shrink_while_a_worker_loads_or_fails(rig, is_added, failures):
+    pool = rig([0, 0, 0])
+    last = pool.fleet.places[-1]
+    last.worker.phase, last.is_added, last.backoff.failures = Phase.STARTING, is_added, failures
+    assert pool.positions_after(40) == [0, 1, 2]
+    last.worker.phase = Phase.RUNNING
+    assert pool.positions_after(40) == [0]
+
+
+@pytest.mark.parametrize(("failures", "interval_s"), [(0, CONFIRM_S), (1, SAMPLE_S)])
+def test_passes_are_frequent_while_a_new_worker_loads_unless_it_fails(rig, backlog, failures, interval_s):
+    pool = rig([8])
+    assert pool.positions_after(1) == [0, 1]
+    pool.fleet.places[1].backoff.failures, before = failures, pool.now
+    pool.positions_after(0.01)
+    assert pool.now - before == pytest.approx(interval_s)
 
 
 @pytest.mark.parametrize(("overlap", "left"), [("true", [0, 1, 3]), ("false", [0, 1, 2, 3])])

@@ -6,7 +6,7 @@ from itertools import count, pairwise
 
 import pytest
 
-from chronosd.supervisor.autoscale.demand import CONFIRM_S, SAMPLE_S, Demand
+from chronosd.supervisor.autoscale.demand import CONFIRM_S, FULL, SAMPLE_S, Demand
 
 MAXIMUM = 16
 
@@ -87,6 +87,13 @@ def test_a_long_task_keeps_only_its_own_worker(long_tasks):
 
 def test_a_trickle_keeps_no_worker_of_a_burst():
     assert simulate(((3.1 * number, 0.1) for number in count()), 60, size=8)[-1] == 1
+
+
+def test_under_a_constant_load_a_pool_shrinks_only_to_a_size_that_is_clearly_not_full():
+    for load in (hundredths / 100 for hundredths in range(20, 400, 3)):
+        demand = Demand()
+        size = MAXIMUM - max(demand.surplus(MAXIMUM, load, load) for _ in range(60))
+        assert (size - 2) * FULL < load < size * FULL - 0.05
 
 
 @pytest.mark.parametrize("duration_s", [0.07, 0.5, 5])
