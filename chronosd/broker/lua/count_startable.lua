@@ -1,14 +1,16 @@
 -- Purpose  Counts the waiting tasks of a queue with limits that may start now.
 -- KEYS     1 stream (stream)  2 rate (string: see rate)  3 keys (zset: see index)
 -- ARGV     1 group  2 most in flight (0 = any number)  3 microseconds between two starts (0 = any rate)
---          4 burst (microseconds)
+--          4 burst (microseconds)  5 "1" to count none while the workers keep up with the rate
 -- Returns  their number: 0 if there is none; otherwise not exact where entries were deleted by hand, or keys have limits
 --#include allowance
+--#include rate_use
 local stream, rate, group = KEYS[1], KEYS[2], ARGV[1]
 local most, interval, burst = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 
-local free, last = allowance(stream, group, rate, most, interval, burst)
+local free, last, tat, now = allowance(stream, group, rate, most, interval, burst)
 if free < 1 or not last then return 0 end
+if ARGV[5] == '1' and keeps_up_with_rate(tat, burst, now) then return 0 end
 local next_one = redis.pcall('XRANGE', stream, '(' .. last, '+', 'COUNT', 1)
 -- An error: there is no id after that one. Indexed entries wait before it.
 if #next_one == 0 and redis.call('EXISTS', KEYS[3]) == 0 then return 0 end

@@ -1,5 +1,6 @@
 -- Purpose  Counts the indexed tasks that the limits and pauses of their keys let start now. The estimate in index is
 --          cheaper, but a new task returns even a held key to `keys`, until a worker with a free slot has tried it.
+--          A key does not count while the workers keep up with its rate.
 -- KEYS     1 stream (stream)  2 flow (hash: see index)
 -- ARGV     1 group  2 task key prefix  3 burst (microseconds: see rate)
 -- Returns  their number, in which the keys beyond KEYS_CHECKED count as one task; nil if no key has a limit
@@ -9,6 +10,7 @@ local KEYS_CHECKED = 200
 local is_indexed, has_overrides = has_index(KEYS[2])
 if not is_indexed then return nil end
 --#include index
+--#include rate_use
 save_index()
 if not limits then return nil end
 
@@ -17,7 +19,8 @@ for _, key in ipairs(call('ZRANGE', keys, 0, KEYS_CHECKED - 1)) do
   local limit = limit_of(key)
   local free = limit.paused_until and 0 or free_slots(key, limit, is_ordered and first_waiting(key, '1')[1])
   if free > 0 and limit.interval > 0 then
-    free = math.min(free, (rate_allows(base .. 'rate:' .. key, limit.interval, burst, now)))
+    local allowed, tat = rate_allows(base .. 'rate:' .. key, limit.interval, burst, now)
+    free = keeps_up_with_rate(tat, burst, now) and 0 or math.min(free, allowed)
   end
   if free > 0 then total = total + math.min(free, count_of(waiting, key)) end
 end

@@ -54,13 +54,21 @@ def _interval_us(rate: str | None) -> float:
     return 0.0 if rate is None else float(10**6 / Rate.parse(rate).per_second)
 
 
-def count_startable(queue: QueueKeys, limit: Limit) -> Command[int]:
-    """How many waiting tasks may start now; 0 also where there is no consumer group yet."""
-    return call("count_startable", (queue.stream, queue.rate, queue.keys), [GROUP, *limit.words], int)
+def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = False) -> Command[int]:
+    """How many waiting tasks may start now; 0 also where there is no consumer group yet.
+
+    Args:
+        only_if_behind: count none while the workers keep up with the queue's rate limit.
+    """
+    words = [GROUP, *limit.words, int(only_if_behind)]
+    return call("count_startable", (queue.stream, queue.rate, queue.keys), words, int)
 
 
 def count_startable_by_keys(queue: QueueKeys) -> Command[int | None]:
-    """How many waiting tasks the limits and pauses of keys or kinds let start now; None without limits."""
+    """How many waiting tasks the limits and pauses of keys or kinds let start now; None without limits.
+
+    A key does not count while the workers keep up with its rate limit.
+    """
     words = [GROUP, queue.task_prefix, round(BURST_S * 1e6)]
     return call("count_startable_by_keys", (queue.stream, queue.flow), words, lambda count: count)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from chronosd.broker.commands import Operation
 from chronosd.broker.tasks.limits import Limit, count_startable, count_startable_by_keys
@@ -90,7 +91,8 @@ class Autoscaler:
         names = [name for name in names if name not in fleet.paused and not is_idle(name)]
         queues = maintenance.queues.keys(names)
         limits = [Limit.of(fleet.config.queues[name]) or Limit() for name in names]
-        replies = yield [*map(count_startable, queues, limits), *map(count_startable_by_keys, queues)]
+        count_by_queue = partial(count_startable, only_if_behind=True)
+        replies = yield [*map(count_by_queue, queues, limits), *map(count_startable_by_keys, queues)]
         counts: dict[str, int] = {}
         for name, count in succeeded([*names, *names], replies, errors):
             if count is not None:

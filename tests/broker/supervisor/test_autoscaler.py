@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chronosd.broker.tasks.limits import BURST_S
 from chronosd.ipc.board import Board, Cell
 from chronosd.supervisor.autoscale.autoscaler import Autoscaler
 from chronosd.supervisor.autoscale.demand import CONFIRM_S, SAMPLE_S
@@ -12,6 +13,7 @@ from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 from chronosd.supervisor.selector import Selector
 from tests.support.queues.indexed import Indexed
 from tests.support.rigs.config_text import read
+from tests.support.waiting import wait_until
 
 
 class Rig:
@@ -78,8 +80,29 @@ def test_a_full_pool_gets_the_workers_that_its_backlog_would_fill(rig, backlog, 
 
 @pytest.mark.parametrize(("tasks", "size"), [([6, 6, 7], 3), ([6, 7, 7], 4)], ids=str)
 def test_tasks_that_fit_the_free_slots_are_no_backlog(rig, backlog, tasks, size):
-    """Under a rate limit, a few tasks may start at almost any moment."""
+    """Under `max_in_flight`, a few short tasks may start at almost any moment."""
     assert len(rig(tasks).positions_after(5)) == size
+
+
+@pytest.mark.parametrize("scope", ["queue", "key"])
+def test_a_pool_grows_only_if_its_rate_limit_goes_unused(rig, bench, scope):
+    queue = Indexed(bench)
+    if scope == "key":
+        queue.limit(rate_limit="90/s")
+    queue.add("a1", "a2")
+    queue.maintain()
+    queues = "{q: {rate_limit: 90/s}}" if scope == "queue" else "[q]"
+    state = bench.queue.rate if scope == "queue" else bench.queue.key_rate("a")
+
+    def grows(ahead_s):
+        pool = rig([8], queues=queues)
+        seconds, microseconds = bench.redis.time()
+        bench.redis.set(state, round((seconds + ahead_s) * 1e6) + microseconds)
+        return pool.positions_after(1) == [0, 1]
+
+    wait_until(lambda: not grows(0.95 * BURST_S))  # the server's clock runs on, so an attempt can be too slow
+    assert grows(0.4 * BURST_S)
+    assert grows(3600), "the state of a lower rate holds nothing back"
 
 
 def test_workers_without_cpu_time_are_full_with_fewer_tasks(rig, backlog):
