@@ -84,6 +84,15 @@ def test_tasks_that_fit_the_free_slots_are_no_backlog(rig, backlog, tasks, size)
     assert len(rig(tasks).positions_after(5)) == size
 
 
+@pytest.mark.parametrize(
+    ("cell", "value"), [(Cell.UTILIZATION, 80), (Cell.LOOP_BEAT, 1)], ids=["CPU", "blocked"]
+)
+def test_slots_that_a_worker_cannot_use_do_not_hide_a_backlog(rig, backlog, cell, value):
+    pool = rig([1])
+    pool.workers[0].board.cells[cell] = value
+    assert pool.positions_after(1) == [0, 1]
+
+
 @pytest.mark.parametrize("scope", ["queue", "key"])
 def test_a_pool_grows_only_if_its_rate_limit_goes_unused(rig, bench, scope):
     queue = Indexed(bench)
