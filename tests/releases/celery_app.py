@@ -33,6 +33,12 @@ def echo(self, value):
     return value
 
 
+@app.task
+def from_form(value):
+    note("from the form")
+    return value
+
+
 @app.task(bind=True)
 def describe(self, value):
     note(self.request.id)
