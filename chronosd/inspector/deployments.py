@@ -11,9 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from math import sqrt
+from itertools import pairwise
+from math import asin, log, sqrt
 
 from chronosd.broker.admin.history import HistoryPoint, KindCounts
+from chronosd.ipc.metrics import BOUNDS_S
 
 MIN_ATTEMPTS = 20
 """A kind with fewer attempts on either side is not compared."""
@@ -24,6 +26,12 @@ _NOISE_S = 0.01
 _NOISE_SHARE = 0.05
 """The same for the shares of failures."""
 _MIN_RISE = 0.01
+_MIN_SLOWDOWN = 1.5
+_SLOWDOWN_ERRORS = 2.3
+"""Chance exceeds this many standard errors in 2 % of the cases, with 20 run times that have a long tail."""
+_RISE_ERRORS = 2.0
+"""The same for the shares of failures."""
+_BUCKETS_S = tuple(pairwise((0, *BOUNDS_S, 2 * BOUNDS_S[-1])))
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,17 +48,50 @@ class Change:
         return 0.0 if before_s is None or after_s is None else (after_s + _NOISE_S) / (before_s + _NOISE_S)
 
     @property
+    def is_slower(self) -> bool:
+        """Whether the mean run time has grown by half, and by more than chance explains.
+
+        Both sides share one estimate of the spread. A small side that happens to lack slow attempts would
+        otherwise look both fast and precise.
+        """
+        if self.slowdown < _MIN_SLOWDOWN:
+            return False
+        sides = self.before.run_times, self.after.run_times
+        variance = sum(sum(side) * _relative_variance(side) for side in sides) / sum(map(sum, sides))
+        error = sqrt(variance * sum(1 / sum(side) for side in sides))  # of the logarithm of `slowdown`
+        return log(self.slowdown) >= _SLOWDOWN_ERRORS * error
+
+    @property
     def fails_more(self) -> bool:
-        """Whether the share of failures has risen by a percentage point, and by twice its standard error."""
-        pooled = KindCounts.total((self.before, self.after)).failed_share
-        error = sqrt(max(pooled * (1 - pooled), 0) * (1 / self.before.ended + 1 / self.after.ended))
-        return self.after.failed_share - self.before.failed_share >= max(_MIN_RISE, 2 * error)
+        """Whether the share of failures has risen by a percentage point, and by more than chance explains."""
+        if self.after.failed_share - self.before.failed_share < _MIN_RISE:
+            return False
+        error = sqrt(1 / self.before.ended + 1 / self.after.ended)
+        return _stabilized_share(self.after) - _stabilized_share(self.before) >= _RISE_ERRORS * error
 
     @property
     def severity(self) -> float:
-        """The factor by which the run time or the share of failures has grown, whichever is higher."""
+        """The factor by which the run time or the share of failures has grown, whichever is higher.
+
+        A slowdown that chance explains ranks below every slowdown that it does not.
+        """
         rise = (self.after.failed_share + _NOISE_SHARE) / (self.before.failed_share + _NOISE_SHARE)
-        return max(self.slowdown, rise if self.fails_more else 0.0)
+        slowdown = self.slowdown if self.is_slower else min(self.slowdown, _MIN_SLOWDOWN)
+        return max(slowdown, rise if self.fails_more else 0.0)
+
+
+def _relative_variance(run_times: Sequence[int]) -> float:
+    """A histogram's variance divided by its squared mean, if run times are uniform within each bucket."""
+    total = squares = 0.0
+    for count, (low, high) in zip(run_times, _BUCKETS_S, strict=False):
+        total += count * (low + high) / 2
+        squares += count * (low * low + low * high + high * high) / 3
+    return sum(run_times) * squares / total**2 - 1
+
+
+def _stabilized_share(counts: KindCounts) -> float:
+    """Anscombe's arcsine transform of the share of failures, whose variance is about 1 / attempts."""
+    return 2 * asin(sqrt((min(counts.failed, counts.ended) + 3 / 8) / (counts.ended + 3 / 4)))
 
 
 @dataclass(frozen=True)

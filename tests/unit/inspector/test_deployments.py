@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from math import comb, log
+from random import Random
+from statistics import NormalDist
+
 import pytest
 
 from chronosd.inspector.deployments import Change, choose, deployments
 from chronosd.inspector.inspector import HistoryPoint, KindCounts
+from chronosd.ipc.metrics import BUCKETS, bucket_of
+
+SIGMA = log(10) / NormalDist().inv_cdf(0.99)
+"""Of a log-normal distribution whose p99 is ten times its median."""
+RUN_TIMES: dict[str, Callable[[Random], float]] = {
+    "log-normal": lambda random: 0.2 * random.lognormvariate(0, SIGMA),
+    "log-normal, in wide buckets": lambda random: 100 * random.lognormvariate(0, SIGMA),
+    "exponential": lambda random: random.expovariate(1),
+    "Pareto": lambda random: 0.3 * random.paretovariate(1.7),
+    "one in twenty is slow": lambda random: random.uniform(0.8, 1.2) * (2 if random.random() < 0.05 else 0.2),
+}
 
 
 def attempts(count: int, mean_ms: float, failed: int = 0) -> KindCounts:
@@ -97,3 +113,52 @@ def test_only_a_clear_rise_of_failures_counts(count: int, before: int, after: in
 def test_attempts_that_all_crash_have_no_run_time_but_fail_more() -> None:
     change = Change(attempts(20, 50), KindCounts(20, 20))
     assert (change.slowdown, change.fails_more) == (0, True)
+
+
+def timed(run_times: list[float]) -> KindCounts:
+    buckets = [0] * BUCKETS
+    for seconds in run_times:
+        buckets[bucket_of(seconds)] += 1
+    return KindCounts(len(run_times), 0, round(1000 * sum(run_times)), tuple(buckets))
+
+
+def share_of_slower(distribution: str, before: int, after: int, factor: float, kinds: int) -> float:
+    random, draw = Random(1), RUN_TIMES[distribution]
+    changes = (
+        Change(
+            timed([draw(random) for _ in range(before)]), timed([factor * draw(random) for _ in range(after)])
+        )
+        for _ in range(kinds)
+    )
+    return sum(change.is_slower for change in changes) / kinds
+
+
+@pytest.mark.parametrize("distribution", RUN_TIMES)
+@pytest.mark.parametrize(("before", "after"), [(20, 20), (50, 50), (20, 200), (200, 20)])
+def test_few_unchanged_kinds_are_slower(distribution: str, before: int, after: int) -> None:
+    assert share_of_slower(distribution, before, after, 1, kinds=1000) <= 0.035
+
+
+@pytest.mark.parametrize("distribution", RUN_TIMES)
+@pytest.mark.parametrize(("count", "factor", "least"), [(20, 3, 0.5), (20, 10, 0.95), (200, 2, 0.85)])
+def test_a_real_slowdown_is_found(distribution: str, count: int, factor: float, least: float) -> None:
+    assert share_of_slower(distribution, count, count, factor, kinds=200) >= least
+
+
+def test_one_slow_attempt_ranks_below_a_smaller_slowdown_of_all() -> None:
+    before = timed([0.2] * 20)
+    outlier, steady = Change(before, timed([0.2] * 19 + [8])), Change(before, timed([0.4] * 20))
+    assert (outlier.is_slower, steady.is_slower) == (False, True)
+    assert outlier.slowdown > steady.slowdown
+    assert outlier.severity < steady.severity
+
+
+@pytest.mark.parametrize("share", [0.002, 0.01, 0.03, 0.1, 0.5])
+@pytest.mark.parametrize(("before", "after"), [(20, 20), (100, 100), (20, 500), (500, 20)])
+def test_few_unchanged_kinds_fail_more(share: float, before: int, after: int) -> None:
+    def binomial(count: int) -> list[tuple[KindCounts, float]]:
+        chances = (comb(count, k) * share**k * (1 - share) ** (count - k) for k in range(count + 1))
+        return [(KindCounts(count, k), chance) for k, chance in enumerate(chances) if chance > 1e-7]
+
+    sides = binomial(before), binomial(after)
+    assert sum(p * q for one, p in sides[0] for other, q in sides[1] if Change(one, other).fails_more) <= 0.03

@@ -107,6 +107,16 @@ def test_the_column_change_compares_the_sides_of_the_chosen_reload(bench: Bench,
     )
 
 
+def test_a_change_that_one_slow_attempt_explains_is_not_red(bench: Bench, bench_url: str) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    for last_s, reloads in ((0.2, 0), (0.2, 1), (6.2, 0)):
+        daemon.run("send", 0.2, 19)
+        daemon.run("send", last_s)
+        daemon.totals.add(RELOADS, "success", n=reloads)
+        daemon.report()
+    assert "<span>200ms → 500ms</span>" in page(bench_url, bench.namespace.prefix, "/kinds")
+
+
 def test_a_row_links_to_the_records_of_its_kind(bench: Bench, bench_url: str) -> None:
     daemon = Reporter(bench, "a-1", recently(bench))
     daemon.run("r&d", 0.2)
