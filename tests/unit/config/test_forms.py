@@ -259,6 +259,8 @@ def test_two_passwords_are_one_too_many() -> None:
         ("queues: [a]\nhandlers: {k: {import: 'm:f', retry: 3}}\n", "such as {base: 5s, cap: 15m} (got 3)"),
         (MINIMAL + "http: 9980\n", 'such as {listen: "127.0.0.1:9980"} (got 9980)'),
         (MINIMAL + "on_dead_letter: alert\n", 'such as {kind: "alert:dead"} (got "alert")'),
+        (MINIMAL + "max_workers: 8\n", 'unknown key "max_workers"; set the maximum with "workers"'),
+        (MINIMAL + "pools: {a: {queues: [default], max_workers: 8}}\n", 'set the maximum with "workers"'),
         (MINIMAL + "redis: {sentinel: [a]}\n", "write url: redis+sentinel://host:26379,host:26379/mymaster"),
     ],
 )
