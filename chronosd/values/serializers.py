@@ -59,6 +59,26 @@ def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
                 yield from ignored_serializers(field, f"{path}.{name}", seen)
 
 
+def serialized_fields(
+    hint: Any, path: str, seen: set[tuple[type, bool]], in_model: bool = False
+) -> Iterator[str]:
+    """The paths, such as ``account.iban``, of the fields in an annotation whose serializers do run.
+
+    A class that occurs several times is searched only once.
+    """
+    for part in _parts([hint], set()):
+        owner = typing.get_origin(part) or part
+        is_model = isinstance(owner, type) and hasattr(owner, "__pydantic_fields__")
+        serializes = in_model or is_model
+        if (is_model or _has_plain_fields(owner)) and (owner, serializes) not in seen:
+            seen.add((owner, serializes))
+            for name, field in field_hints(owner).items():
+                if serializes and has_serializer(owner, name):
+                    yield f"{path}.{name}"
+                else:
+                    yield from serialized_fields(field, f"{path}.{name}", seen, serializes)
+
+
 def _has_plain_fields(owner: Any) -> bool:
     """Whether it may be a TypedDict, a NamedTuple or a dataclass that is not pydantic's."""
     if not isinstance(owner, type) or hasattr(owner, "__pydantic_serializer__"):

@@ -64,7 +64,10 @@ async def _read(sources: Sources, form: Form) -> ListedKind:
 
 
 def _computed(form: Form) -> dict[str, str]:
-    return {name.removeprefix(_OPTION): value for name, value in form.fields if name.startswith(_OPTION)}
+    """With a pasted space, a key would be another key, and escape its pause and its limits."""
+    return {
+        name.removeprefix(_OPTION): value.strip() for name, value in form.fields if name.startswith(_OPTION)
+    }
 
 
 def _input(option: str, value: str) -> Input:
@@ -77,4 +80,14 @@ def _question(form: Form, listed: ListedKind | None) -> Question:
     if listed is None:
         return asked
     text = f"Optional parameters: {', '.join(listed.optional)}." if listed.optional else ""
-    return replace(asked, text=_BY_CELERY if listed.published.is_adapted else text, facts=listed.options)
+    text = _BY_CELERY if listed.published.is_adapted else text
+    return replace(asked, text=text, facts=listed.options, warning=_warning(listed))
+
+
+def _warning(listed: ListedKind) -> str:
+    if not (fields := ", ".join(listed.published.serialized)):
+        return ""
+    return (
+        f"This form cannot run the serializer of {shortened(fields, 1000)}. Your input is stored as typed,"
+        " without encryption, and every user of the console can read it."
+    )

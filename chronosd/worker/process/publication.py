@@ -8,7 +8,7 @@ from dataclasses import replace
 from chronosd.broker.admin.kinds import RENEWED_S, Publication, PublishedKind, redact_kinds
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
-from chronosd.handlers.kind import Declaration
+from chronosd.handlers.handler import Handler
 from chronosd.log import get_logger
 from chronosd.worker.state.worker import WorkerState
 
@@ -17,7 +17,7 @@ _log = get_logger("chronosd.worker")
 
 async def keep_published(worker: WorkerState) -> None:
     """Runs until it is cancelled. All workers of a daemon have the same handlers, so only one does this."""
-    kinds = {kind: _published(handler.declaration) for kind, handler in worker.handlers.items()}
+    kinds = {kind: _published(handler) for kind, handler in worker.handlers.items()}
     namespace = worker.queues[0].namespace
     publication = Publication(namespace, [queue.name for queue in worker.queues], kinds)
     rank, is_stored, has_warned = "", False, False
@@ -36,5 +36,7 @@ async def keep_published(worker: WorkerState) -> None:
         await asyncio.sleep(RENEWED_S)
 
 
-def _published(declaration: Declaration | None) -> PublishedKind:
-    return replace(describe(declaration), django_options=declaration.django_options if declaration else None)
+def _published(handler: Handler) -> PublishedKind:
+    declaration = handler.declaration
+    django_options = declaration.django_options if declaration else None
+    return replace(describe(declaration), django_options=django_options, serialized=handler.serialized)

@@ -315,3 +315,51 @@ def test_check_warns_of_serializers_that_never_run(project):
     warnings = "\n".join(check_imports(project(source)).warnings)
     found = re.findall(r"orders:(\w): the serializer of (\w+) is ignored.*pydantic model", warnings)
     assert found == [("f", "card"), ("f", "result"), ("k", "args")]
+
+
+def form_warnings(project, source, entries):
+    config = project(source, more=f"http: {{listen: '127.0.0.1:0', console: true, enqueue: {entries}}}")
+    return [text.partition(": ")[2] for text in check_imports(config).warnings if "http.enqueue" in text]
+
+
+def test_check_names_the_fields_whose_serializers_the_form_bypasses(project):
+    source = """
+        from typing import Annotated
+        from pydantic import BaseModel, PlainSerializer
+
+        class Account(BaseModel):
+            owner: str
+            iban: Annotated[str, PlainSerializer(str.upper)]
+
+        @handler("verify")
+        def verify(account: Account, note: str): ...
+
+        @Kind("k").handler
+        def k(task: Task[Account]): ...
+
+        @handler("plain")
+        def plain(iban: str): ...
+
+        @handler("unlisted")
+        def unlisted(account: Account): ...
+    """
+    warnings = form_warnings(project, source, "{verify: {}, k: {}, plain: {}}")
+    assert [text.partition(", and stores")[0] for text in warnings] == [
+        "http.enqueue.verify: the form cannot run the serializer of account.iban",
+        "http.enqueue.k: the form cannot run the serializer of args.iban",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("parameters", "args", "problems"),
+    [
+        ("customer: str", "{costumer: ''}", ["has no parameter 'costumer' (did you mean 'customer'?)"]),
+        ("customer: str, days: int", "{days: null}", []),
+        ("customer: str, **more: str", "{costumer: ''}", []),
+    ],
+)
+def test_check_warns_of_a_wrong_name_among_the_arguments_that_a_form_proposes(
+    project, parameters, args, problems
+):
+    warnings = form_warnings(project, f"@handler('f')\ndef f({parameters}): ...", f"{{f: {{args: {args}}}}}")
+    assert warnings == [f"http.enqueue.f.args: the function {problem}" for problem in problems]

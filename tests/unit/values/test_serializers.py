@@ -10,7 +10,7 @@ from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
 from typing_extensions import TypeAliasType, TypedDict
 
 from chronosd.values.payload import encode_json
-from chronosd.values.serializers import ignored_serializers
+from chronosd.values.serializers import ignored_serializers, serialized_fields
 
 MASK = PlainSerializer(lambda value: "masked")
 Masked = Annotated[str, MASK]
@@ -89,6 +89,44 @@ def test_a_serializer_is_reported_if_it_does_not_run(hint, value, paths):
     by_pydantic = TypeAdapter(tuple[Masked] if hint is Named else hint)  # 2.10 ignores a NamedTuple's too
     assert (encode_json(value, "x") != by_pydantic.dump_json(value)) == bool(paths)
     assert list(ignored_serializers(hint, "x", set())) == paths
+
+
+class Tree(BaseModel):
+    note: str = ""
+    numbers: list[Masked] = []
+    children: "list[Tree]" = []
+
+
+class ModelWithMethod(BaseModel):
+    note: str = ""
+    number: str
+
+    @pydantic.field_serializer("number")
+    def mask(self, value):
+        return "masked"
+
+
+class Unmasked(BaseModel):
+    number: str
+    path: Path = Path("cards")
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "paths"),
+    [
+        (PydanticCard, PydanticCard("4111"), ["x.number"]),
+        (list[Model] | None, [Model(card=Card("4111"))], ["x.card.number"]),
+        (tuple[Card, Model], (Card("4111"), Model(card=Card("4111"))), ["x.card.number"]),
+        (Tree, Tree(numbers=["4111"]), ["x.numbers"]),
+        (ModelWithMethod, ModelWithMethod(number="4111"), ["x.number"]),
+        (Unmasked, Unmasked(number="4111"), []),
+        (Card, Card("4111"), []),
+        (Masked, "4111", []),
+    ],
+)
+def test_a_field_is_named_if_its_serializer_runs(hint, value, paths):
+    assert (b"masked" in encode_json(value, "x")) == bool(paths)
+    assert list(serialized_fields(hint, "x", set())) == paths
 
 
 def test_an_alias_that_cannot_be_evaluated_is_passed_over():

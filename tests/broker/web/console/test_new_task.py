@@ -39,6 +39,7 @@ KINDS = {
     "form:unique": PublishedKind({"unique": "1h"}),
     "form:debounced": PublishedKind({"debounce": "1h"}),
     "form:keyed": PublishedKind(computed=["key"]),
+    "form:secret": PublishedKind(serialized=["account.iban", HOSTILE]),
     "form.celery": PublishedKind(is_adapted=True),
     "form.django": PublishedKind(django_options={"priority": 0, "max_retry": None, "retention": "1d"}),
     "form:unkept": PublishedKind({"retention": "0s", "discard": True}),
@@ -201,6 +202,25 @@ def test_a_computed_key_is_entered_and_survives_a_mistake(operator, inspector):
     question = operator.post("/do", filled(question, "{", ("option-key", "<acme>")))
     assert '<input name="option-key" value="&lt;acme&gt;"' in question.text
     assert task_of(operator.post("/do", filled(question, "{}", ("option-key", "b"))), inspector).key == "b"
+
+
+def test_a_key_is_entered_without_the_spaces_around_it(operator, inspector):
+    question = press(operator, "form:keyed")
+    assert "key is required" in problem(operator.post("/do", filled(question, "{}", ("option-key", " "))))
+    pasted = filled(question, "{}", ("option-key", " acme inc\N{NO-BREAK SPACE} "))
+    assert task_of(operator.post("/do", pasted), inspector).key == "acme inc"
+
+
+def test_the_form_names_the_serializers_that_it_bypasses_even_beside_an_earlier_release(
+    operator, bench, inspector
+):
+    entry = {"form:secret": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}
+    bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
+    question = press(operator, "form:secret")
+    assert f"serializer of account.iban, {HOSTILE}." in problem(question)
+    assert HOSTILE not in question.text
+    assert task_of(operator.post("/do", filled(question, "{}")), inspector).message.kind == "form:secret"
+    assert 'role="alert"' not in press(operator, "form:kept").text
 
 
 @pytest.mark.parametrize(
