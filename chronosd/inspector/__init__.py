@@ -17,6 +17,7 @@ print. The engine never imports this package.
     retries        does the same for the tasks that will be retried
     waiting        explains why tasks wait
     sleepers       says what a sleeping task waits for, and since when
+    senders        recognizes the tasks that only send a Celery message
     ended          searches the records of ended tasks, which the key `history` keeps
     history        reads the counts for the console's charts, including the current minute
     deployments    compares those counts before and after a start or reload

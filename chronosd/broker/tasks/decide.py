@@ -110,6 +110,8 @@ class Death:
     """Those tasks by queue and entry, each with its error, e.g. "crashed its worker: ..."."""
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """By queue and entry, how long each running task had run."""
+    senders: frozenset[tuple[str, str]] = frozenset()
+    """The queue and entry of each task that had succeeded by only sending an adapter's message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,9 +129,9 @@ class Policy:
     """Adds a record of each task that has ended."""
 
 
-How = Literal["succeeded", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
-"""How an attempt ended. A ``crashed`` task runs again. ``requeued`` and ``dropped`` (the task was deleted) do
-not count as attempts."""
+How = Literal["succeeded", "sent", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
+"""How an attempt ended. A ``crashed`` task runs again. ``sent`` (see `Death.senders`), ``requeued`` and
+``dropped`` (the task was deleted) do not count as attempts."""
 
 
 class RecoveryDecision(NamedTuple):
@@ -192,7 +194,8 @@ def decide(
     if action is Action.COMPLETE:
         if is_followed(message):  # the worker died before enqueueing the follow-ups, which need a new run
             return RecoveryDecision(Requeued(entry, task_id, True, message=message), "requeued")
-        return RecoveryDecision(Completed(entry, task_id, message.unique_key), "succeeded", message)
+        how: How = "sent" if (queue.name, text(entry)) in death.senders else "succeeded"
+        return RecoveryDecision(Completed(entry, task_id, message.unique_key), how, message)
     if action is Action.CANCEL:
         withdrawal = Withdrawal(CANCELLED, message)
         if message.no_archive:

@@ -90,7 +90,7 @@ class Settled:
         else:
             counter = _COUNTERS.get(how, how)
         setattr(self, counter, getattr(self, counter) + 1)
-        if how in ("requeued", "dropped"):
+        if how in ("sent", "requeued", "dropped"):
             return
         if row.task_id and counter in ("archived", "retried"):
             (self.archived_ids if counter == "archived" else self.retried_ids).append(row.task_id)
@@ -103,7 +103,7 @@ class Settled:
         )
 
 
-_COUNTERS = {"succeeded": "completed", "crashed": "retried"}
+_COUNTERS = {"succeeded": "completed", "sent": "completed", "crashed": "retried"}
 
 
 def _error_of(transition: Transition) -> str:
@@ -229,7 +229,7 @@ def _records(
 ) -> Iterator[bytes]:
     """The history's records of the tasks that have ended for good."""
     for row, (move, how, message) in applied:
-        if message is None or how in ("crashed", "requeued", "dropped"):
+        if message is None or how in ("crashed", "sent", "requeued", "dropped"):
             continue
         key = queue.name, text(row.entry)
         if how != "succeeded":

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from chronosd.broker.admin.history import KindCounts
 from chronosd.broker.tasks.settle import Settled
 from chronosd.ipc import tally
-from chronosd.ipc.board import Board, Cell
+from chronosd.ipc.board import Board, Cell, SlotState
 from chronosd.ipc.metrics import (
     DURATION,
     LATENCY,
@@ -174,3 +174,9 @@ def unconfirmed_on(board: Board) -> Unconfirmed:
         if end is not None:
             found[slot.queue, slot.entry] = end
     return found
+
+
+def senders_on(board: Board) -> frozenset[tuple[str, str]]:
+    """The queue and entry of each task with the outcome `Sent`, the only success that has no counter."""
+    succeeded = (slot for slot in board.read() if slot.state is SlotState.SUCCEEDED)
+    return frozenset((slot.queue, slot.entry) for slot in succeeded if not slot.counter)

@@ -15,6 +15,7 @@ from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.inspector import Inspector, KeyList
 from chronosd.inspector.operations import sleepers_among
+from chronosd.inspector.senders import sent_among
 from chronosd.inspector.waiting import limits_in_words
 from chronosd.task import State, state_named
 from chronosd.web.console.listing import for_page, number_in
@@ -69,6 +70,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         return {
             "keys": keys,
             "sleepers": sleepers_among(inspector, found.tasks),
+            "sent": sent_among(inspector, found.tasks),
             "details": details,
             "counts": counts,
             "state": state,

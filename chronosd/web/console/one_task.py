@@ -14,6 +14,7 @@ from chronosd.errors import BrokerError
 from chronosd.inspector.describe import errors_in_words, facts_of, is_single_subtask, log_rows
 from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.operations import parent_of, timeline_of
+from chronosd.inspector.senders import Senders
 from chronosd.inspector.sleepers import ends_at
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
@@ -70,6 +71,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "log": log_rows(task.log) if task.log else [],
         "args": pretty(task.args) if message and not task.problem else "",
         "result": pretty(task.result) if message and message.result else "",
+        "has_sent": await sources.ask(lambda inspector: Senders(inspector).has_sent(task)),
         "sent_id": task.result.get(SENT) if isinstance(task.result, dict) else None,
         "timeline": timeline,
         "reasons": [reason for reason in reasons if not _is_shown_elsewhere(reason, task)],

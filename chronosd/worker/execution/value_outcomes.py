@@ -12,6 +12,7 @@ from chronosd.handlers.outcome import (
     Outcome,
     Rejected,
     Reported,
+    Sent,
     Succeeded,
     from_result,
     result_limit,
@@ -39,7 +40,7 @@ class ValueOutcomes:
 
     def outcome_of(self, run: Run, value: Any) -> Outcome:
         """The outcome of a value other than None. It may call the application's serializers."""
-        if run.adapted and isinstance(value, Reported):
+        if run.adapted and isinstance(value, Reported | Sent):
             return value
         message = run.message
         # an awaitable means a missing await, for which `_encode` rejects the task

@@ -38,8 +38,8 @@ class EndedRecords:
     def add_success(self, run: Run) -> None:
         """Records that a run has just succeeded.
 
-        An adapter's run also succeeds if it has only sent a message, or found its work done. That leaves no
-        record, which would claim that the task has run.
+        An adapter's run also succeeds if it has found its work done. That leaves no record, which would claim
+        that the task has run.
         """
         if not run.handler.is_adapted:
             self._add(run, None, "succeeded", run.result_text)

@@ -26,6 +26,19 @@ HANDLERS = """
         return customer.upper()
 """
 
+SERIALIZED = """
+    from typing import Annotated
+
+    from chronosd import handler
+    from pydantic import BaseModel, PlainSerializer
+
+    class Account(BaseModel):
+        iban: Annotated[str, PlainSerializer(str.upper)]
+
+    @handler("verify")
+    def verify(account: Account) -> None: ...
+"""
+
 DJANGO_TASKS = """
 from django.tasks import task
 
@@ -108,6 +121,24 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
         assert "planted" not in one.log_text()
 
 
+def test_a_task_of_celery_that_is_run_again_is_not_said_to_have_succeeded(
+    tmp_path, redis_url, namespace, client, inspector
+):
+    options = {"redis_url": redis_url, "namespace": namespace, "workers": 1, "http": CONSOLE}
+    with CeleryProject(tmp_path, **options) as one, Session(one.start()) as session:
+        wait_until(lambda: declared_kinds(inspector))
+        task = client.enqueue("shop.fail_unless", {"args": ["missing"]}, queue="celery", retention="1h")
+        fields = dict(form_with(session.get("actions"), 'name="token"'))
+        fields |= {"do": "run", "queue": "celery", "task": task.id, "sure": "yes"}
+
+        def run_again():
+            client.result(task, timeout=LONG_S)
+            text = session.post("do", data=fields, follow_redirects=True).text
+            return "has not finished yet" not in text and text  # the console waits only for a second
+
+        assert f"Task {task.id} was sent to Celery." in wait_until(run_again)
+
+
 def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path, redis_url, namespace):
     options = {"redis_url": redis_url, "namespace": namespace, "workers": 1}
     with (
@@ -117,6 +148,14 @@ def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path
         one.start()
         task = client.enqueue("shop.record", {"kwargs": {"label": "a"}}, queue="feeds", retention="1h")
         assert client.result(task, timeout=LONG_S) is None
+
+
+def test_a_worker_publishes_the_fields_whose_serializers_the_form_bypasses(daemon, inspector):
+    one = daemon()
+    one.write_handlers(SERIALIZED)
+    one.write_config({"handlers": ["handlers"]})
+    one.start()
+    assert wait_until(lambda: declared_kinds(inspector))["verify"].serialized == ("account.iban",)
 
 
 @pytest.mark.django6

@@ -19,10 +19,11 @@ from chronosd.broker.tasks import finish as ends
 from chronosd.broker.tasks.settle import Settled
 from chronosd.errors import BrokerRefused
 from chronosd.handlers.loading.load import make_handler
+from chronosd.handlers.outcome import SUCCEEDED, Sent
 from chronosd.ipc.board import Board, SlotState
 from chronosd.ipc.metrics import OTHER, PROCESSED, CountedOutcome
 from chronosd.ipc.tally import cells_needed
-from chronosd.supervisor.maintenance.counters import Totals, unconfirmed_on
+from chronosd.supervisor.maintenance.counters import Totals, senders_on, unconfirmed_on
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import finish, lose
 from chronosd.worker.state.writes import Batch
@@ -242,3 +243,14 @@ def test_a_run_that_ends_after_its_lease_was_lost_counts_once(make: Make, stores
     is_dead = dies_in(rig.board, stores, lambda: finish(rig.state, run, None))
     assert rig.counted() == ({"lost": 1} if stores else {})  # before the first store it has not ended
     assert is_dead is (stores < 4)
+
+
+def test_a_task_that_has_only_sent_a_message_is_not_counted_even_if_its_worker_dies(make: Make) -> None:
+    rig = make()
+    sender, other = rig.run(), rig.run()
+    finish(rig.state, sender, Sent())
+    finish(rig.state, other, SUCCEEDED)
+    assert senders_on(rig.board) == {("q", sender.entry.decode())}
+    assert rig.counted() == {"succeeded": 1}
+    rig.told(sender.entry, other.entry)
+    assert rig.counted() == {"succeeded": 1}

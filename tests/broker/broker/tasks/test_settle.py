@@ -85,6 +85,17 @@ def test_a_settlement_records_the_tasks_that_it_ends(
     assert {(task.args, task.result, task.error) for task in found} == texts
 
 
+def test_a_task_that_has_only_sent_a_message_is_completed_but_is_no_attempt(
+    bench: Bench, inspector: Inspector
+) -> None:
+    sender, other = bench.take("sender"), bench.take("other")
+    fates = dict.fromkeys((sender.entry, other.entry), Action.COMPLETE)
+    death = replace(DEATH, senders=frozenset({("q", sender.entry.decode())}))
+    found = settled(bench, fates, death=death, policy=replace(POLICY, history=HistoryConfig()))
+    assert (found.completed, [end.task_id for end in found.ends]) == (2, ["other"])
+    assert [task.id for task in inspector.ended_tasks("q").tasks] == ["other"]
+
+
 def test_a_refused_record_does_not_fail_a_settlement(bench: Bench) -> None:
     bench.redis.set(bench.queue.ended, "text")
     fates = {bench.take().entry: Action.COMPLETE}
