@@ -228,3 +228,12 @@ def test_kinds_are_bounded_over_all_reloads(tmp_path: Path) -> None:
     assert len(ended) == 2001
     assert ended[OTHER] == 1000
     assert (LATENCY, ("q",)) not in totals.values([]).histograms
+
+
+def test_a_task_that_had_only_sent_a_message_is_acknowledged_and_not_counted(dead: DeadWorker) -> None:
+    dead.hold(2)
+    dead.board.succeed(0, counter=0)
+    dead.end(1, CountedOutcome.SUCCEEDED)
+    dead.die()
+    assert dead.counted() == {"succeeded": 1}
+    assert not dead.bench.redis.xlen(dead.bench.queue.stream)
