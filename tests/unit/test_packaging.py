@@ -49,7 +49,7 @@ def requirements(*extras):
         "hiredis==2.2.3",
         "psutil==5.9.5",
         "starlette==0.27.0",
-        "uvicorn==0.23.2",
+        "uvicorn==0.24.0",
     ],
 )
 def test_the_requirements_admit_what_applications_pin(pin):
