@@ -54,6 +54,7 @@ COSTLY = (
     "tests/broker/broker/workflows/",
     "tests/broker/client/test_client.py",
     "tests/broker/client/workflows/",
+    "tests/broker/contrib/",
     "tests/broker/supervisor/",
     "tests/daemon/scheduling/test_schedules.py",
     "tests/daemon/workflows/test_random_handlers.py::test_a_daemon_agrees_with_blocking_waits",

@@ -1,13 +1,12 @@
-"""Native handlers and the cache backends that the import has created."""
+"""Native handlers and Django's cache backends."""
 
 import pytest
 
 from chronosd import TaskFailed
 from tests.support.apps.django_project import IN_MEMORY, write_project
 from tests.support.servers.memcached import memcached
-from tests.support.waiting import wait_until
-
-pytestmark = pytest.mark.memcached
+from tests.support.servers.plain_client import connect
+from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     import asyncio, itertools, pathlib, threading, time
@@ -76,6 +75,7 @@ def start(daemon):
         yield start
 
 
+@pytest.mark.memcached
 @pytest.mark.parametrize("kind", ["on_loop", pytest.param("in_thread", marks=pytest.mark.slow)])
 def test_each_task_reads_its_own_cached_value_and_language(start, client, kind):
     start(concurrency=10)
@@ -86,6 +86,7 @@ def test_each_task_reads_its_own_cached_value_and_language(start, client, kind):
     ]
 
 
+@pytest.mark.memcached
 @pytest.mark.slow
 def test_tasks_that_run_one_at_a_time_keep_their_connection_until_one_is_interrupted(start, client):
     def count_connections():
@@ -100,6 +101,7 @@ def test_tasks_that_run_one_at_a_time_keep_their_connection_until_one_is_interru
     assert count_connections() == first + 1
 
 
+@pytest.mark.memcached
 @pytest.mark.slow
 def test_an_interrupted_task_does_not_close_the_pooled_connection_of_another(start, client):
     site = start(use_pooling=True, concurrency=10)
@@ -112,3 +114,34 @@ def test_an_interrupted_task_does_not_close_the_pooled_connection_of_another(sta
         client.result(stepping)
     (site.directory / "over").touch()
     assert client.result(holding) is True
+
+
+COUNTERS = """
+    from django.core.cache import cache
+    from django_redis import get_redis_connection
+
+    def count(task):
+        return cache.incr("count", ignore_key_check=True)
+
+    def wait_for_release(task):
+        return get_redis_connection().blpop("release")[1].decode()
+"""
+
+
+def test_tasks_that_end_do_not_cut_off_a_task_that_uses_django_redis(daemon, client, fresh_server):
+    kinds = {kind: f"handlers:{kind}" for kind in ("count", "wait_for_release")}
+    site = daemon(
+        handlers=COUNTERS, config={"handlers": kinds}, django="mysite.settings", workers=1, concurrency=10
+    )
+    cache = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": fresh_server.url}
+    cache["OPTIONS"] = {"SOCKET_TIMEOUT": LONG_S}
+    settings = f"{IN_MEMORY}CACHES = dict(default={cache})\nDJANGO_REDIS_CLOSE_CONNECTION = True"
+    write_project(site.directory, {}, settings)
+    site.start()
+    with connect(fresh_server.url) as server:
+        waiting = client.enqueue("wait_for_release", {}, retention="1h", max_retry=0)
+        wait_until(lambda: server.info("clients")["blocked_clients"])
+        counts = [client.enqueue("count", {}, retention="1h", max_retry=0) for _ in range(150)]
+        assert sorted(map(client.result, counts)) == list(range(1, 151))
+        server.rpush("release", "released")
+    assert client.result(waiting) == "released"

@@ -15,6 +15,7 @@ from asgiref.sync import sync_to_async
 from diskcache import DjangoCache
 from django.core.cache import CacheHandler
 from django.core.cache.backends.base import BaseCache
+from django.core.cache.backends.memcached import PyMemcacheCache
 from django.core.cache.backends.redis import RedisCache
 
 from chronosd.contrib.django import connections
@@ -24,6 +25,8 @@ from chronosd.worker.execution.django_locals import owns_backends
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.isolation import context_factory
 
+MEMCACHED = "django.core.cache.backends.memcached.PyMemcacheCache"
+
 
 class UnknownCache(BaseCache):
     def __init__(self, _location, params):
@@ -32,6 +35,25 @@ class UnknownCache(BaseCache):
 
 class MeasuredCache(RedisCache):
     pass
+
+
+class MeasuredDiskCache(DjangoCache):
+    def get(self, *args, **kwargs):
+        return super().get(*args, **kwargs)
+
+
+class SharesItsClient:
+    _cache = Mock()
+
+
+class SharedMemcached(SharesItsClient, PyMemcacheCache):
+    pass
+
+
+class AssignedMemcached(PyMemcacheCache):
+    def __init__(self, location, params):
+        super().__init__(location, params)
+        self._cache = SharesItsClient._cache
 
 
 def is_shared(backends, *, is_concurrent=True):
@@ -85,8 +107,9 @@ def run_task(context, handler):
 @pytest.mark.parametrize("is_concurrent", [False, True])
 def test_a_task_closes_the_caches_that_it_has_created(project_caches, monkeypatch, is_concurrent):
     safe, closed = f"{__name__}.MeasuredCache", []
-    caches = project_caches(unsafe=f"{__name__}.UnknownCache", safe=safe, not_imported=safe)
-    monkeypatch.setattr(BaseCache, "close", lambda cache: closed.append(cache))
+    caches = project_caches(unsafe=MEMCACHED, safe=safe, not_imported=safe)
+    for backend in (BaseCache, PyMemcacheCache):
+        monkeypatch.setattr(backend, "close", lambda cache: closed.append(cache))
     imports = Context()
     imports.run(lambda: (caches["unsafe"], caches["safe"]))
     unsafe, _, not_imported = run_task(
@@ -112,8 +135,8 @@ def test_a_task_in_another_thread_closes_its_cache_unless_it_is_that_of_the_impo
 
 def test_an_async_task_also_closes_its_cache_in_the_thread_of_the_loop(project_caches, monkeypatch):
     """diskcache has a connection for each thread that has created or used the backend."""
-    caches, threads = project_caches(default=f"{__name__}.UnknownCache"), set()
-    monkeypatch.setattr(BaseCache, "close", lambda _: threads.add(threading.get_ident()))
+    caches, threads = project_caches(default=MEMCACHED), set()
+    monkeypatch.setattr(PyMemcacheCache, "close", lambda _: threads.add(threading.get_ident()))
 
     async def handler(_task):
         caches.all()
@@ -125,16 +148,33 @@ def test_an_async_task_also_closes_its_cache_in_the_thread_of_the_loop(project_c
         connections.end_idle_threads()
 
 
-def test_a_task_disconnects_the_redis_cache_that_it_has_created(project_caches):
-    caches = project_caches("redis://cache.invalid", default=f"{__name__}.MeasuredCache")
-    pool = Mock()
-    run_task(Context(), lambda: caches["default"]._cache._pools.update({0: pool}))
-    pool.disconnect.assert_called_once_with(inuse_connections=False)
+@pytest.mark.parametrize(
+    ("backend", "is_closed"),
+    [
+        (PyMemcacheCache, True),
+        (DjangoCache, True),
+        (MeasuredDiskCache, True),
+        (SharedMemcached, False),
+        (AssignedMemcached, False),
+        (UnknownCache, False),
+    ],
+)
+def test_a_task_closes_only_a_cache_that_is_known_to_own_its_connections(
+    project_caches, tmp_path, backend, is_closed
+):
+    caches = project_caches(str(tmp_path), default=f"{backend.__module__}.{backend.__name__}")
+
+    def handler():
+        cache = caches["default"]
+        cache.close = Mock(wraps=cache.close)
+        return cache
+
+    assert run_task(Context(), handler).close.called is is_closed
 
 
 def test_a_cache_that_cannot_be_closed_does_not_fail_its_task(project_caches, monkeypatch):
-    caches = project_caches(first=f"{__name__}.UnknownCache", second=f"{__name__}.UnknownCache")
-    monkeypatch.setattr(BaseCache, "close", close := Mock(side_effect=OSError))
+    caches = project_caches(first=MEMCACHED, second=MEMCACHED)
+    monkeypatch.setattr(PyMemcacheCache, "close", close := Mock(side_effect=OSError))
     assert len(run_task(Context(), caches.all)) == close.call_count == 2
 
 
