@@ -160,7 +160,8 @@ def _type_change(sent: Any, arrived: Any, place: _Position) -> str:
         advice = "; put str first in the union: str | bytes" if is_bytes_first else ""
         return f"{old} would arrive as {new}{advice}"
     if Any in place.hints:
-        return f"expected a JSON value, got {old}, which would arrive as {new}"
+        advice = "; pass a list" if isinstance(sent, COLLECTIONS) else ""
+        return f"expected a JSON value, got {old}, which would arrive as {new}{advice}"
     advice = f"; pass {new}(**data)" if isinstance(sent, dict) and has_fields(arrived) else ""
     return mismatch(new, sent, place.root + place.path) + advice
 

@@ -118,11 +118,11 @@ def test_a_value_arrives_equal(hint, value):
         (dict, {1: 2}, "the key must be a string"),
         (SecretStr, SecretStr("x"), "asterisks"),
         (UNTYPED, SecretStr("x"), "asterisks"),
-        (UNTYPED, ID, "annotate it"),
-        (UNTYPED, [{"at": NOW}], "annotate it"),
-        (UNTYPED, Decimal(1), "annotate it"),
-        (UNTYPED, (1, 2), "annotate it"),
-        (UNTYPED, Point(1, 2), "annotate it"),
+        (UNTYPED, ID, "annotate the parameter"),
+        (UNTYPED, [{"at": NOW}], "annotate the parameter"),
+        (UNTYPED, Decimal(1), "annotate the parameter"),
+        (UNTYPED, (1, 2), "annotate the parameter"),
+        (UNTYPED, Point(1, 2), "annotate the parameter"),
         (UNTYPED, object(), "cannot be stored"),
         ("OnlyForTypeCheckers", ID, "TYPE_CHECKING"),
         (threading.Event, threading.Event(), "cannot be stored"),
@@ -131,6 +131,24 @@ def test_a_value_arrives_equal(hint, value):
 def test_a_value_that_would_change_is_refused(hint, value, problem):
     with pytest.raises(InvalidTask, match=f"^take: value.*{problem}"):
         taking(hint)[0].bind(value)
+
+
+@pytest.mark.parametrize("hint", [UNTYPED, dict, dict[str, Any]])
+def test_the_advice_for_a_tuple_in_a_dict_is_to_pass_a_list(hint):
+    take, got = taking(hint)
+    with pytest.raises(InvalidTask, match=r"value\.size: .*; pass a list"):
+        take.bind({"size": (1, 2)})
+    run(take.bind({"size": [1, 2]}))
+    assert got == [{"size": [1, 2]}]
+
+
+def test_the_advised_annotation_keeps_a_tuple_in_a_dict():
+    value = {"size": (1, 2), "name": "a"}
+    with pytest.raises(InvalidTask, match=r"annotate the parameter with its type and the types of any items"):
+        taking(UNTYPED)[0].bind(value)
+    take, got = taking(dict[str, tuple[int, int] | str])
+    run(take.bind(value))
+    assert got == [value]
 
 
 def test_a_collection_arrives_as_the_declared_one():
