@@ -126,6 +126,20 @@ def test_a_failure_is_reported_until_its_cause_is_gone(hosts_with, fault, error)
         assert beat_findings(one) == []
 
 
+SLOW_IMPORT = """
+if b"beat" in open("/proc/self/cmdline", "rb").read().split(b"\\0")[0].split():
+    time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_an_import_that_outlasts_startup_timeout_names_the_key(hosts_with):
+    with hosts_with("import time" + SLOW_IMPORT, preload=False, startup_timeout="15s") as hosts:
+        (one,) = hosts.daemons
+        one.start()
+        assert "`startup_timeout`, and reload" in wait_until(lambda: beat_of(one)["error"])
+
+
 MASKING = """
 import logging
 

@@ -190,6 +190,8 @@ def test_a_worker_that_cannot_load_at_first_start_ends_the_daemon(
 def test_a_worker_that_hangs_while_it_loads_is_killed_when_its_time_is_up(dummies: MakeDaemon) -> None:
     daemon = dummies("hang", startup_timeout="1s").start(wait=False)
     assert daemon.wait(LONG_S) == 4
+    error = daemon.log_records("worker died")[0]["error"]  # a terminal shows only this record
+    assert error.endswith("was not ready within 1s; if it needs longer, raise `startup_timeout`")
 
 
 def test_orphans_are_reaped_and_their_exit_code_means_nothing(dummies: MakeDaemon) -> None:
