@@ -81,6 +81,43 @@ def test_a_new_worker_is_missing_only_if_it_cannot_load(daemon, client):
     wait_for_starts(running, 3)
 
 
+ONLY_FIRST = """
+    import contextlib, os, time
+    from tests.support.apps.jobs import sync
+
+    @contextlib.asynccontextmanager
+    async def lifespan():
+        if not open("/proc/self/cmdline").read().startswith("chronosd: worker 0"):
+            assert not os.path.exists("one device"), "no second device"
+        elif os.path.exists("no device"):
+            time.sleep(0.2)  # the added worker fails first
+            raise RuntimeError("no first device")
+        yield
+"""
+DEVICES = RANGE | {"workers": 2, "handlers": {"sync": "handlers:sync"}, "lifespan": "handlers:lifespan"}
+
+
+def test_an_added_worker_that_cannot_load_does_not_fail_a_reload(daemon, client):
+    running = daemon(handlers=ONLY_FIRST, config=DEVICES).start()
+    (running.directory / "one device").touch()
+    hold(client, 3)
+    wait_until(lambda: running.log_records("worker restart delayed"))
+    assert running.ask("reload", wait=True)["ok"]
+
+
+def test_a_failed_reload_warns_of_a_restart_only_if_an_initial_worker_fails(daemon, client):
+    running = daemon(handlers=ONLY_FIRST, config=DEVICES).start()
+    hold(client, 2)
+    wait_for_starts(running, 2)
+    for fault, error in (("one device", "no second device"), ("no device", "no first device")):
+        (running.directory / fault).touch()
+        answer = running.ask("reload", wait=True)
+        assert error in str(answer["problems"])
+        warnings = str(answer["warnings"])
+        assert "`overlap_workers: false`" in warnings
+        assert ("a restart would" in warnings) == (fault == "no device")
+
+
 def test_the_autoscaler_runs_only_while_the_file_has_the_key(daemon):
     running = daemon().start()
     assert "autoscaler" not in running.ask("status")["loops"]

@@ -153,6 +153,15 @@ def test_a_reload_keeps_the_size_within_the_new_range(keys, size, maximum):
     assert (len(after.places), after.maximum["default"]) == (size, maximum)
 
 
+@pytest.mark.parametrize(("position", "size"), [(3, 3), (2, 2), (0, 2)])
+def test_a_reload_does_not_keep_a_place_whose_worker_is_unable_to_load(position, size):
+    config = read(TOP + "workers: 8\nmin_workers: 2")
+    before = Layout(config)
+    before.grow("default", 4)
+    before.places[position].backoff.after_failure()
+    assert len(Layout(config, before).places) == size
+
+
 def test_positions_stay_unique_and_below_the_maximum():
     layout = Layout(read(TOP + "workers: 4\nmin_workers: 2"))
     layout.grow("default", 9)
