@@ -8,7 +8,9 @@ import pytest
 
 from tests.support.daemons.linked_releases import call, daemon_in, deploy
 from tests.support.processes import wait_gone
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
+
+DELETED = "the running release has been deleted; new workers import the code that is deployed now"
 
 HELD_IN_FORK = """
     def hold():
@@ -94,6 +96,33 @@ def test_a_start_fails_as_it_does_without_a_template(preloaded, source, code, te
     assert text in app.wait_logged("worker could not load")["error"]
 
 
+def test_an_import_that_outlasts_startup_timeout_names_the_key(preloaded):
+    app = preloaded("time.sleep(600)", startup_timeout="1s")
+    assert app.daemon.start(wait=False).wait() == 4
+    assert app.wait_logged("worker died")["error"].endswith("raise `startup_timeout`")
+
+
+# A template has half of the limit for each fork.
+@pytest.mark.parametrize(("preload", "limit_s"), [(False, 1), pytest.param(True, 10, marks=pytest.mark.slow)])
+def test_the_advice_for_a_slow_replacement_works(preloaded, preload, limit_s):
+    source = f"time.sleep({limit_s + 0.5} * os.path.exists('slow'))\ndef probe(task): return 1"
+    app = preloaded(source, preload=preload)
+    one = app.daemon.start()
+    keys = {"preload": preload, "handlers": {"probe": "handlers:probe"}}
+    one.write_config(keys | {"startup_timeout": limit_s})
+    assert one.ask("reload", wait=True)["ok"]
+    app.touch("slow")
+    advice = f"within {limit_s}s; if it needs longer, raise `reload_timeout` and `startup_timeout`"
+    assert advice in str(one.ask("restart", wait=True))
+    if preload:  # no worker waits for this template
+        os.kill(app.template(), signal.SIGKILL)
+        assert advice in app.wait_logged("template could not load")["error"]
+    one.write_config(keys | {"startup_timeout": LONG_S, "reload_timeout": LONG_S})
+    assert one.ask("reload", wait=True)["ok"]
+    kill_workers(one)
+    assert app.call("probe") == 1
+
+
 def test_a_stop_does_not_wait_for_an_import(preloaded):
     app = preloaded("time.sleep(600)", startup_timeout="10m")
     one = app.daemon.start(wait=False)
@@ -129,14 +158,20 @@ def test_a_template_that_hangs_is_replaced_while_the_daemon_works(preloaded):
     one.wait_workers(2)
 
 
-def test_workers_are_not_forked_into_a_deleted_release(daemon, tmp_path):
-    current, first = tmp_path / "current", deploy(tmp_path, 1, "preload: true\n")
+@pytest.mark.parametrize("preload", [True, False])
+def test_workers_are_not_forked_into_a_deleted_release(daemon, tmp_path, preload):
+    keys = f"preload: {preload}\n"
+    current, first = tmp_path / "current", deploy(tmp_path, 1, keys)
     one = daemon_in(daemon, current, "chronos.yaml").start()
-    deploy(tmp_path, 2, "preload: true\n")
+    deploy(tmp_path, 2, keys)
     kill_workers(one)
     assert call(current, "v") == [1, 1, 1]
+    assert not one.log_records(DELETED)
     shutil.rmtree(first)
-    kill_workers(one)
-    assert call(current, "v") == [2, 2, 2]
-    wait_until(lambda: len(one.children("template")) == 1)
+    for _ in range(2):
+        kill_workers(one)
+        assert call(current, "v") == [2, 2, 2]
+    (warning,) = one.log_records(DELETED)
+    assert warning["pythonpath"] == [str(first)]
+    wait_until(lambda: len(one.children("template")) == int(preload))
     assert one.stop() == 0
