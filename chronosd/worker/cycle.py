@@ -19,6 +19,7 @@ other workers, so `_new_tasks_by_queue` narrows their number down in stages:
   probes those now and then. A queue with ``rate_limit`` or ``max_in_flight`` gets no more than its *offer*:
   the number of tasks that the supervisor, or `_offer_replacements`, expects the limit to admit.
 - With ``concurrency: auto``, `_divide_within_resources` cuts each part to the free CPU time and memory.
+- `_spare_left_slots` cuts the part of a queue in which the worker is leaving slots to other workers.
 
 Redis may still deliver fewer: its script enforces the limits, and leaves other workers their part of a burst.
 
@@ -115,9 +116,15 @@ def _plan_fetches(
     if worker.controls.has_limits:  # of whole queues; `key_limited` has the queues with limits per key
         _offer_replacements(worker, batches)
     freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
+    is_spreading = worker.spreader.queue is not None or (
+        (freed_key_slots or worker.controls.has_limits) and worker.computing_tasks
+    )
+    allowed = _review_left_slots(worker, batches) if is_spreading else 0
     worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
     delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
     counts = _new_tasks_by_queue(worker, in_backoff, sum(map(len, delivered.values())), is_idle=not batches)
+    if is_spreading:
+        _spare_left_slots(worker, counts, allowed)
     return [
         FetchRequest(queue, counts.get(queue, 0), delivered.get(queue, []), freed_key_slots.get(queue, ()))
         for queue in {**delivered, **counts, **freed_key_slots}
@@ -136,9 +143,20 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
         if not ended or limit is None or not limit.max_in_flight:
             continue
         still_held = sum(1 for queue, _ in worker.entries.runs if queue == index) - ended
+        if not still_held and _had_own_core(worker, batch):
+            worker.controls.defer_yield(index, now)  # the slot could go to a worker whose core is busy
         count = worker.controls.refill(index, limit.max_in_flight, ended=ended, left=still_held, now=now)
         if count > 0:
             worker.picker.offer(index, count, is_single=True)
+
+
+def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
+    """Whether the batch ends limited tasks that have computed, and no other task computes in the worker."""
+    return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
+
+
+def _runs_of(worker: WorkerState, batch: Batch) -> list[Run | None]:
+    return [worker.entries.runs.get((batch.queue, entry)) for entry in batch.entries]
 
 
 def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
@@ -151,14 +169,33 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
         index, limit = batch.queue, worker.controls.limits[batch.queue]
         if index not in worker.controls.key_limited:
             continue
-        runs = [worker.entries.runs.get((index, entry)) for entry in batch.entries]
-        if slots := [run.key_slot for run in runs if run is not None and run.key_slot]:
+        if slots := [run.key_slot for run in _runs_of(worker, batch) if run is not None and run.key_slot]:
             freed.setdefault(index, []).extend(slots)
             worker.picker.note_non_empty(index)
             has_only_rate_limit = limit is not None and not limit.max_in_flight
             if has_only_rate_limit:  # it needs an offer too, and `_offer_replacements` has made none
                 worker.picker.offer(index, len(slots), is_single=True)
     return freed
+
+
+def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
+    """Decides whether the worker leaves slots to others: see `chronosd.worker.spread.Spreader.review`."""
+    ended: dict[int, list[Run | None]] = {}
+    for batch in batches:
+        if batch.entries:
+            ended.setdefault(batch.queue, []).extend(_runs_of(worker, batch))
+    return worker.spreader.review(ended, worker.mode.paused, is_core_busy=worker.computing_tasks > 0)
+
+
+def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
+    """Fetches no more than ``allowed`` tasks from the queue in which slots are being left."""
+    queue = worker.spreader.queue
+    if queue is None:
+        return
+    if count := min(counts.pop(queue, 0), allowed):
+        counts[queue] = count
+    else:
+        worker.picker.report(queue, 1, 0)  # as an empty queue, it lets the worker wait for other tasks
 
 
 # -- how many new tasks -----------------------------------------------------------------------------

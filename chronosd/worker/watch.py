@@ -43,6 +43,7 @@ class Watcher:
     Args:
         redis: its connections are opened at first use.
         picker: is told which queues are watched, and which have a new entry.
+        on_arrival: called with a queue that has a new entry.
         on_end: called when a read has ended, so that the next one may begin.
     """
 
@@ -52,6 +53,7 @@ class Watcher:
         queues: Sequence[QueueKeys],
         picker: Picker,
         board: Board,
+        on_arrival: Callable[[int], None],
         on_end: Callable[[], None],
     ) -> None:
         self._runners = redis.for_blocking(min(len(queues), MANY))
@@ -59,6 +61,7 @@ class Watcher:
         self._picker = picker
         self._board = board
         self._pause_s = EMPTY_FETCH_S
+        self._on_arrival = on_arrival
         self._on_end = on_end
         self._newest: dict[int, bytes] = {}
         self._reads: dict[int, asyncio.Task[None]] = {}
@@ -94,6 +97,7 @@ class Watcher:
                 self._newest[queues[place]] = entry
                 self._unrewarded.add(queues[place])
                 self._picker.arrived(queues[place])
+                self._on_arrival(queues[place])
         except BrokerError:  # the cycles report errors
             self._picker.note_read(queues, -math.inf)
             await runner.aclose()  # the address may lead to another node by now

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What keys and their limits cost, as ratios within one run.
 
-    python -m tests.bench.flow [--quick] [rate] [backlog] [latency]
+    python -m tests.bench.flow [--quick] [rate] [backlog] [latency] [kill]
 
 ``rate``: tasks a second with 1, 100 and 50,000 keys against a plain queue. ``backlog``: the server's CPU time
 for a task while a million wait against 100,000. ``latency``: from the enqueue call to the handler in an idle
@@ -9,6 +9,9 @@ queue with limits against a plain one. Handlers do nothing, and one worker runs 
 machine's speed changes within minutes, so both sides of ``rate`` and ``backlog`` are measured in alternating
 turns, and a ratio is the median of those of the turns. Exit code 1 if a ratio misses its bound; ``--quick``
 takes a tenth of the tasks, and only prints.
+
+``kill`` needs two free cores. Two workers run tasks of 0.1 s of CPU time, under a limit of two at a time, and
+one worker is killed. It compares the rates of the next 300 tasks with ``concurrency: auto`` and with 1.
 """
 
 from __future__ import annotations
@@ -25,10 +28,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from chronosd import Task
 from chronosd.broker.commands import redis_command
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import maintain_index, store_key_limits
+from chronosd.cli.bench.handlers import noop_sync
 from chronosd.cli.bench.lab import LIMIT_S, QUEUE, Lab, cpu_s, payload
+from tests.support.paths import ROOT
 
 CONCURRENCY = 64
 POLL_S = 0.005
@@ -203,7 +211,40 @@ def latency(lab: Lab, scale: float) -> Iterator[Ratio]:
         yield Ratio(f"latency, {name}", figures, keyed_ms / plain_ms, most=10)
 
 
-MEASUREMENTS = {"rate": rate, "backlog": backlog, "latency": latency}
+def compute(task: Task[Any]) -> None:
+    noop_sync(task)
+    until = time.thread_time() + 0.1
+    while time.thread_time() < until:
+        sum(range(1000))
+
+
+def rate_after_kill(lab: Lab, count: int, queue: dict[str, Any], concurrency: Any) -> float:
+    """Tasks a second. Two keys share the backlog, which outlasts the measurement."""
+    before, total = 2 * WARM_UP, 2 * count
+    has_keys = "per_key" in queue
+    lab.clear(total)
+    lab.client.enqueue_many(("compute", payload(i), {"key": i % 2} if has_keys else {}) for i in range(total))
+    code = {"handlers": {"compute": "tests.bench.flow:compute"}, "pythonpath": [str(ROOT)]}
+    with lab.daemon(workers=2, concurrency=concurrency, queues={QUEUE: queue}, **code) as daemon:
+        began = lab.wait_done(daemon, before, total, POLL_S)
+        children = psutil.Process(daemon.pid).children()
+        next(child for child in children if "worker" in " ".join(child.cmdline())).kill()
+        return count / (lab.wait_done(daemon, before + count, total, POLL_S) - began)
+
+
+def kill(lab: Lab, scale: float) -> Iterator[Ratio]:
+    queues = {
+        "per_kind": {"per_kind": {"compute": {"max_in_flight": 2}}},
+        "per_key": {"per_key": {"max_in_flight": 1}},
+        "ordered": {"per_key": {"ordered": True}},
+        "max_in_flight": {"max_in_flight": 2},
+    }
+    for name, queue in queues.items():
+        auto, single = (rate_after_kill(lab, int(300 * scale), queue, setting) for setting in ("auto", 1))
+        yield Ratio(f"after a kill, {name}", f"{auto:.1f} / {single:.1f} a second", auto / single, least=0.9)
+
+
+MEASUREMENTS = {"rate": rate, "backlog": backlog, "latency": latency, "kill": kill}
 
 
 def main() -> int:

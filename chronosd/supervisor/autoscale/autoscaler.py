@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from chronosd.broker import server
 from chronosd.broker.commands import Operation
 from chronosd.broker.tasks.limits import Limit, count_startable, count_startable_by_keys
 from chronosd.config.pools import Pool
@@ -67,9 +68,13 @@ class Autoscaler:
         full = [pool for pool in complete if self._may_grow(pool, now)]
         free_slots = {pool.name: _free_slots(layout.places_of(pool.name), now) for pool in full}
         startable = yield from self._count_startable([name for pool in full for name in pool.queues], errors)
+        movable = {}
+        for pool in full:
+            movable[pool.name] = yield from self._count_movable(pool, errors)
         for pool in complete:
             count = sum(startable.get(name, 0) for name in pool.queues)
-            self._grow(pool, max(count - free_slots[pool.name], 0) if pool in full else None)
+            waiting = max(count - free_slots[pool.name], 0) if pool in full else None
+            self._grow(pool, waiting, movable.get(pool.name, 0))
         has_backlog = any(self._demands[pool.name].has_backlog for pool in healthy)
         return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
 
@@ -99,10 +104,24 @@ class Autoscaler:
                 counts[name] = min(count, counts.get(name, count))
         return counts
 
-    def _grow(self, pool: Pool, waiting: int | None) -> None:
+    def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
+        """How many slots of limits would move to new workers, because their tasks share a core.
+
+        A slot moves only with its next task. A full limit holds that task back, so it is not startable.
+        """
+        places = self._fleet.layout.places_of(pool.name)
+        if not (crowded := sum(map(_crowded, places))):
+            return 0
+        names = [name for name in pool.queues if name not in self._fleet.paused]
+        held = sum(len(place.worker.board.read()) for place in places if place.worker)
+        replies = yield [*map(server.backlog, self._maintenance.queues.keys(names))]
+        waiting = sum(count for _, count in succeeded(names, replies, errors)) - held
+        return max(min(crowded, waiting), 0)
+
+    def _grow(self, pool: Pool, waiting: int | None, movable: int) -> None:
         layout = self._fleet.layout
         places = layout.places_of(pool.name)
-        backlog = None if waiting is None else waiting / _tasks_per_worker(places)
+        backlog = None if waiting is None else max(waiting / _tasks_per_worker(places), movable)
         if count := self._demands[pool.name].growth(len(places), backlog):
             for place in layout.grow(pool.name, len(places) + count):
                 place.is_added = True
@@ -111,7 +130,8 @@ class Autoscaler:
     def _shrink(self, pool: Pool, now: float) -> None:
         layout = self._fleet.layout
         places = layout.places_of(pool.name)
-        shares = {place: _utilization(place, now) for place in places}
+        # Crowded tasks count, or a new worker would stop before a long task has passed its slot on.
+        shares = {place: _utilization(place, now) + _crowded(place) for place in places}
         with_new_tasks = [place for place in places if any(age < RECENT_S for age in _ages_s(place, now))]
         load, of_new_tasks = sum(shares.values()), sum(shares[place] for place in with_new_tasks)
         surplus = self._demands[pool.name].surplus(len(places), load, of_new_tasks)
@@ -152,6 +172,11 @@ def _utilization(place: WorkerPlace, now: float) -> float:
     kept_by_predecessors = place.pool.slots - worker.slots
     of_slots = (len(worker.board.read()) + kept_by_predecessors) / place.pool.slots
     return min(max(of_slots, worker.board.cells[Cell.UTILIZATION] / 100), 1.0)
+
+
+def _crowded(place: WorkerPlace) -> int:
+    """How many further workers the limited tasks of its worker would fill."""
+    return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 
 
 def _free_slots(places: Sequence[WorkerPlace], now: float) -> int:

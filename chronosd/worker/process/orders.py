@@ -54,6 +54,7 @@ def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
         if queue.name in counts:
             worker.picker.offer(index, counts[queue.name])
             worker.picker.note_non_empty(index)
+            worker.spreader.note_offer(index, counts[queue.name])
     if any(worker.queues[index].name in counts for index in worker.connections.being_read):
         end_reads(worker)
     worker.wake.set()

@@ -8,7 +8,7 @@ from chronosd.worker.state.worker import WorkerState
 
 
 class UtilizationMeter:
-    """Computes the value of `Cell.UTILIZATION`. The supervisor counts the occupied slots itself."""
+    """Computes `Cell.UTILIZATION` and `Cell.CROWDED`. The supervisor counts the occupied slots itself."""
 
     def __init__(self, worker: WorkerState) -> None:
         self._worker = worker
@@ -21,4 +21,17 @@ class UtilizationMeter:
         self._cpu_s, self._measured_at = cpu_s, now
         if worker.isolation.run is not None:  # a task runs alone
             return 100
+        if worker.computing_tasks and self._limited_tasks():  # the budget may omit them
+            return 100
         return int(100 * max(of_core, worker.governor.cpu_utilization if worker.governor else 0.0))
+
+    def crowded(self) -> int:
+        """How many limited tasks compute beside the one task for which the worker's core suffices."""
+        others = self._worker.computing_tasks - 1
+        return min(others, self._limited_tasks()) if others > 0 else 0
+
+    def _limited_tasks(self) -> int:
+        worker = self._worker
+        return sum(
+            worker.spreader.holds_slot(run) for run in worker.executor.running if not run.handler.is_async
+        )

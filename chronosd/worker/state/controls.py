@@ -47,6 +47,10 @@ class QueueControls:
         limit = self.limits[queue]
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
+    def defer_yield(self, queue: int, now: float) -> None:
+        """Makes `refill` leave no slot to other workers for another `YIELD_S`."""
+        self._yield_at[queue] = now + YIELD_S
+
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
         """How many tasks to fetch in place of those that have ended, while the worker has ``left`` others.
 
@@ -55,6 +59,6 @@ class QueueControls:
         """
         count = min(ended, -(-max_in_flight // self._workers) - left)
         if now >= self._yield_at[queue]:
-            self._yield_at[queue] = now + YIELD_S
+            self.defer_yield(queue, now)
             count -= 1
         return count

@@ -186,3 +186,30 @@ def test_under_a_light_load_one_worker_without_a_long_task_drains(rig, overlap, 
     pool.renew_tasks(0, 1, 2)
     assert pool.positions_after(20) == left
     assert not any(worker.killed or worker.kill_at for worker in pool.workers)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "is_paused", "size"),
+    [(2, False, 1), (3, False, 2), (3, True, 1)],
+    ids=["nothing waits", "a task waits", "paused"],
+)
+def test_limited_tasks_that_share_a_core_get_a_worker_for_their_successors(
+    rig, bench, tasks, is_paused, size
+):
+    queue = Indexed(bench)
+    queue.limit(max_in_flight=2)
+    queue.add(*(f"a{number}" for number in range(tasks)))
+    assert len(queue.fetch(8)) == 2
+    pool = rig([2])
+    pool.fleet.paused = frozenset(["q"] * is_paused)
+    pool.workers[0].board.cells[Cell.UTILIZATION] = 100
+    pool.workers[0].board.cells[Cell.CROWDED] = 1
+    assert len(pool.positions_after(1)) == size
+
+
+@pytest.mark.parametrize(("crowded", "left"), [(1, [0, 1]), (0, [0])])
+def test_an_idle_worker_stays_until_a_long_task_passes_its_slot_on(rig, crowded, left):
+    pool = rig([2, 0])
+    pool.workers[0].board.cells[Cell.UTILIZATION] = 100
+    pool.workers[0].board.cells[Cell.CROWDED] = crowded
+    assert pool.positions_after(70) == left

@@ -10,7 +10,7 @@ from tests.support.rigs.config_text import read
 def test_the_utilization_is_the_use_of_one_core_unless_a_task_runs_alone(monkeypatch):
     clocks = SimpleNamespace(process_time=iter([1, 1.5, 1.5]).__next__, monotonic=iter([10, 12, 14]).__next__)
     monkeypatch.setattr(utilization, "time", clocks)
-    worker = SimpleNamespace(governor=None, isolation=SimpleNamespace(run=None))
+    worker = SimpleNamespace(governor=None, computing_tasks=0, isolation=SimpleNamespace(run=None))
     meter = utilization.UtilizationMeter(worker)
     assert meter.percent() == 25
     worker.isolation.run = object()

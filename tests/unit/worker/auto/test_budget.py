@@ -291,3 +291,24 @@ def test_a_task_ends_although_a_frozen_clock_has_jumped_back():
     budget.start(0, QUEUE, "job")
     budget.end(0, 0.001, -1e9)
     assert budget.load == 0
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize(("name", "is_shared"), [("python", True), ("blocked", False), ("polling", False)])
+def test_limited_tasks_that_compute_share_the_core_without_adding_to_the_load(name, is_shared, host):
+    budget = Budget(3, 1, bool, lambda kind: 1800, Costs(), exempt={name})
+    assert not any(replay(budget, name, host))
+    assert (budget.load, budget.sharing > 1) == (0, is_shared)
+    assert starts(budget, name) == 64
+
+
+@pytest.mark.parametrize(("cores", "sharing"), [(0.6, 0), (1.0, 2), (2.0, 0)])
+def test_two_tasks_share_a_core_only_if_they_use_about_one(cores, sharing):
+    budget = new_budget(cores=2)
+    for tick in range(1, 10):
+        for key in range(2):
+            budget.track(key, QUEUE, "job")
+        budget.observe(
+            Sample(1.0, cores, 0.0, 0.0, 0, dict.fromkeys(range(2), Usage(tick, tick * cores / 2)))
+        )
+    assert budget.sharing == sharing

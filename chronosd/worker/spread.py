@@ -1,0 +1,110 @@
+"""Spreads computing tasks under a limit over the workers of all hosts.
+
+The cycle that ends a limited task also fetches its replacement, so each slot of a ``max_in_flight``, and each
+ordered key, stays in its worker. Several slots can come to one worker, as while its sibling is restarted.
+Their tasks would then share one core until the backlog ends.
+
+A worker whose other tasks fill its core therefore *leaves* the slot of a task that has computed. It releases
+the slot without fetching, and for a short time only replaces the queue's other tasks as they end. The
+supervisors offer the slot to their workers, and a worker with a free core keeps it. If no worker takes the
+slot, little is lost, because this worker's core has stayed busy.
+
+Redis enforces the limits and the order as in any fetch, so a wrong decision costs only time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from chronosd.broker.tasks.limits import Limit
+from chronosd.worker.execution.run import Run
+from chronosd.worker.pick import Picker
+
+MIN_CPU_S = 0.015
+"""A task with less CPU time counts as waiting, and its slot is never left."""
+
+MAX_LEAVE_S = 1.25
+"""Long enough for a daemon on standby, which looks for free slots once a second."""
+
+PAUSE_S = 1.0
+"""The time after a slot was left in which no other is. It bounds the cost if all workers are busy."""
+
+Ended = Mapping[int, Sequence[Run | None]]
+"""The runs that a cycle acknowledges, by queue. None stands for an entry that has no run."""
+
+
+class Spreader:
+    """Decides when a worker leaves slots to other workers. Queues are known by their index.
+
+    Args:
+        limits: those of each whole queue.
+        wake: called when the worker may fetch the slots again.
+    """
+
+    def __init__(self, picker: Picker, limits: Sequence[Limit | None], wake: Callable[[], None]) -> None:
+        self._picker = picker
+        self._limits = limits
+        self._wake = wake
+        self._slots = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._next_at = 0.0
+        self.queue: int | None = None
+        """The queue in which slots are being left."""
+
+    def holds_slot(self, run: Run) -> bool:
+        """Whether a run counts towards a ``max_in_flight``, or occupies an ordered key."""
+        limit = self._limits[run.queue]
+        return bool(run.key_slot or (limit is not None and limit.max_in_flight))
+
+    def have_computed(self, runs: Sequence[Run | None]) -> bool:
+        """Whether each of these ended runs has held a slot, and has computed."""
+        return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
+
+    def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
+        """Begins, continues or stops leaving slots. Returns how many tasks of `queue` the cycle may fetch.
+
+        Args:
+            is_core_busy: the worker's running tasks fill its core.
+        """
+        if self.queue is not None:
+            replacements = len(ended.get(self.queue, ()))
+            if not ((replacements or is_core_busy) and self._is_only_backlog(self.queue, paused)):
+                self.stop()
+            return replacements
+        if is_core_busy and time.monotonic() >= self._next_at:
+            for queue, runs in ended.items():
+                if self.have_computed(runs) and self._is_only_backlog(queue, paused):
+                    self._begin(queue, [run.cpu_s for run in runs if run is not None])
+                    break
+        return 0
+
+    def note_offer(self, queue: int, count: int) -> None:
+        """Stops if a supervisor offers more tasks than slots were left, because other tasks may start too."""
+        if queue == self.queue and count > self._slots:
+            self.stop()
+
+    def note_arrival(self, queue: int) -> None:
+        """Stops if the queue has a new task, which may have another kind or key, and must not wait."""
+        if queue == self.queue:
+            self.stop()
+
+    def stop(self) -> None:
+        """Lets the worker fetch the slots again. That fetch still prefers a sibling with fewer tasks."""
+        assert self.queue is not None
+        assert self._timer is not None
+        self._timer.cancel()
+        self._picker.arrived(self.queue)
+        self.queue, self._next_at = None, time.monotonic() + PAUSE_S
+        self._wake()
+
+    def _begin(self, queue: int, cpu_times_s: Sequence[float]) -> None:
+        """Leaves the slots for about as long as one such task takes beside another, up to `MAX_LEAVE_S`."""
+        self.queue, self._slots = queue, len(cpu_times_s)
+        leave_s = min(2 * max(cpu_times_s), MAX_LEAVE_S)
+        self._timer = asyncio.get_running_loop().call_later(leave_s, self.stop)
+
+    def _is_only_backlog(self, queue: int, paused: Collection[int]) -> bool:
+        """Whether all other queues are empty. Otherwise they would get more than their weights allow."""
+        return self._picker.all_empty_but({queue, *paused})
