@@ -57,7 +57,9 @@ class Autoscaler:
         self._demands = {pool.name: self._demands.get(pool.name) or Demand() for pool in pools}
         # A pool waits for its new workers. If they cannot load, further workers would fail too, and a running
         # worker that it stopped could not be started again.
-        healthy = [pool for pool in pools if not any(map(_is_failing, layout.places_of(pool.name)))]
+        healthy = [
+            pool for pool in pools if not any(place.is_failing for place in layout.places_of(pool.name))
+        ]
         complete = [pool for pool in healthy if not any(map(_is_loading, layout.places_of(pool.name)))]
         if now >= self._sample_at:
             self._sample_at = align_to_tick(now + SAMPLE_S, now)
@@ -153,10 +155,6 @@ class Autoscaler:
         if idle or is_draining or pool.slots == 1 or not self._fleet.config.overlap_workers:
             return idle
         return [place for place in ages_s if max(ages_s[place]) < RECENT_S][:1]
-
-
-def _is_failing(place: WorkerPlace) -> bool:
-    return not place.is_ready and place.backoff.failures > 0
 
 
 def _is_loading(place: WorkerPlace) -> bool:
