@@ -11,7 +11,8 @@ turns, and a ratio is the median of those of the turns. Exit code 1 if a ratio m
 takes a tenth of the tasks, and only prints.
 
 ``kill`` needs two free cores. Two workers run tasks of 0.1 s of CPU time, under a limit of two at a time, and
-one worker is killed. It compares the rates of the next 300 tasks with ``concurrency: auto`` and with 1.
+one worker is killed. Its replacement takes a second to load. The ratio compares the rates of the next 300
+tasks with ``concurrency: auto`` and with 1.
 """
 
 from __future__ import annotations
@@ -224,7 +225,10 @@ def rate_after_kill(lab: Lab, count: int, queue: dict[str, Any], concurrency: An
     has_keys = "per_key" in queue
     lab.clear(total)
     lab.client.enqueue_many(("compute", payload(i), {"key": i % 2} if has_keys else {}) for i in range(total))
-    code = {"handlers": {"compute": "tests.bench.flow:compute"}, "pythonpath": [str(ROOT)]}
+    (lab.folder / "slow_app.py").write_text(
+        f"import time\ntime.sleep(1)\nfrom {__spec__.name} import compute"
+    )
+    code = {"handlers": {"compute": "slow_app:compute"}, "pythonpath": [str(lab.folder), str(ROOT)]}
     with lab.daemon(workers=2, concurrency=concurrency, queues={QUEUE: queue}, **code) as daemon:
         began = lab.wait_done(daemon, before, total, POLL_S)
         children = psutil.Process(daemon.pid).children()
