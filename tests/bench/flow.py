@@ -37,7 +37,7 @@ from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import maintain_index, store_key_limits
 from chronosd.cli.bench.handlers import noop_sync
 from chronosd.cli.bench.lab import LIMIT_S, QUEUE, Lab, cpu_s, payload
-from tests.support.paths import ROOT
+from tests.support.paths import CHECKOUT
 
 CONCURRENCY = 64
 POLL_S = 0.005
@@ -228,7 +228,7 @@ def rate_after_kill(lab: Lab, count: int, queue: dict[str, Any], concurrency: An
     (lab.folder / "slow_app.py").write_text(
         f"import time\ntime.sleep(1)\nfrom {__spec__.name} import compute"
     )
-    code = {"handlers": {"compute": "slow_app:compute"}, "pythonpath": [str(lab.folder), str(ROOT)]}
+    code = {"handlers": {"compute": "slow_app:compute"}, "pythonpath": [str(lab.folder), str(CHECKOUT)]}
     with lab.daemon(workers=2, concurrency=concurrency, queues={QUEUE: queue}, **code) as daemon:
         began = lab.wait_done(daemon, before, total, POLL_S)
         children = psutil.Process(daemon.pid).children()
