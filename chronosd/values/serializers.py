@@ -6,6 +6,7 @@ import dataclasses
 import inspect
 import typing
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
@@ -60,23 +61,41 @@ def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
 
 
 def serialized_fields(
-    hint: Any, path: str, seen: set[tuple[type, bool]], in_model: bool = False
+    hints: list[Any], seen: set[tuple[type, bool]], in_model: bool = False
 ) -> Iterator[str]:
-    """The paths, such as ``account.iban``, of the fields in an annotation whose serializers do run.
+    """The fields, such as ``Account.iban``, in these annotations whose serializers do run.
 
-    A class that occurs several times is searched only once.
+    Args:
+        seen: the classes that were already searched, each with whether its serializers run.
     """
-    for part in _parts([hint], set()):
+    for part in _parts(hints, set()):
         owner = typing.get_origin(part) or part
         is_model = isinstance(owner, type) and hasattr(owner, "__pydantic_fields__")
         serializes = in_model or is_model
-        if (is_model or _has_plain_fields(owner)) and (owner, serializes) not in seen:
-            seen.add((owner, serializes))
-            for name, field in field_hints(owner).items():
-                if serializes and has_serializer(owner, name):
-                    yield f"{path}.{name}"
-                else:
-                    yield from serialized_fields(field, f"{path}.{name}", seen, serializes)
+        if not (is_model or _has_plain_fields(owner)) or (owner, serializes) in seen:
+            continue
+        seen.add((owner, serializes))
+        for name, field in field_hints(owner).items() if _complete(owner) else ():
+            if serializes and has_serializer(owner, name):
+                yield f"{owner.__name__}.{name}"
+            else:
+                yield from serialized_fields([field], seen, serializes)
+
+
+def _complete(owner: Any) -> bool:
+    """Resolves a model's forward references, as its first use would. Returns whether its fields are final.
+
+    Before that, `field_hints` and `has_serializer` would cache wrong answers.
+    """
+    if not getattr(owner, "__pydantic_complete__", True):
+        from pydantic.dataclasses import rebuild_dataclass
+
+        with suppress(Exception):  # the application gets the error when it uses the class
+            if hasattr(owner, "model_rebuild"):
+                owner.model_rebuild()
+            else:
+                rebuild_dataclass(owner)
+    return getattr(owner, "__pydantic_complete__", True)
 
 
 def _has_plain_fields(owner: Any) -> bool:

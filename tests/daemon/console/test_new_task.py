@@ -155,7 +155,7 @@ def test_a_worker_publishes_the_fields_whose_serializers_the_form_bypasses(daemo
     one.write_handlers(SERIALIZED)
     one.write_config({"handlers": ["handlers"]})
     one.start()
-    assert wait_until(lambda: declared_kinds(inspector))["verify"].serialized == ("account.iban",)
+    assert wait_until(lambda: declared_kinds(inspector))["verify"].serialized == ("Account.iban",)
 
 
 @pytest.mark.django6

@@ -345,8 +345,8 @@ def test_check_names_the_fields_whose_serializers_the_form_bypasses(project):
     """
     warnings = form_warnings(project, source, "{verify: {}, k: {}, plain: {}}")
     assert [text.partition(", and stores")[0] for text in warnings] == [
-        "http.enqueue.verify: the form cannot run the serializer of account.iban",
-        "http.enqueue.k: the form cannot run the serializer of args.iban",
+        "http.enqueue.verify: the form cannot run the serializer of Account.iban",
+        "http.enqueue.k: the form cannot run the serializer of Account.iban",
     ]
 
 

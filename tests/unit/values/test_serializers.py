@@ -10,7 +10,7 @@ from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
 from typing_extensions import TypeAliasType, TypedDict
 
 from chronosd.values.payload import encode_json
-from chronosd.values.serializers import ignored_serializers, serialized_fields
+from chronosd.values.serializers import has_serializer, ignored_serializers, serialized_fields
 
 MASK = PlainSerializer(lambda value: "masked")
 Masked = Annotated[str, MASK]
@@ -112,21 +112,48 @@ class Unmasked(BaseModel):
 
 
 @pytest.mark.parametrize(
-    ("hint", "value", "paths"),
+    ("hint", "value", "fields"),
     [
-        (PydanticCard, PydanticCard("4111"), ["x.number"]),
-        (list[Model] | None, [Model(card=Card("4111"))], ["x.card.number"]),
-        (tuple[Card, Model], (Card("4111"), Model(card=Card("4111"))), ["x.card.number"]),
-        (Tree, Tree(numbers=["4111"]), ["x.numbers"]),
-        (ModelWithMethod, ModelWithMethod(number="4111"), ["x.number"]),
+        (PydanticCard, PydanticCard("4111"), ["PydanticCard.number"]),
+        (list[Model] | None, [Model(card=Card("4111"))], ["Card.number"]),
+        (tuple[Card, Model], (Card("4111"), Model(card=Card("4111"))), ["Card.number"]),
+        (Tree, Tree(numbers=["4111"]), ["Tree.numbers"]),
+        (ModelWithMethod, ModelWithMethod(number="4111"), ["ModelWithMethod.number"]),
         (Unmasked, Unmasked(number="4111"), []),
         (Card, Card("4111"), []),
         (Masked, "4111", []),
     ],
 )
-def test_a_field_is_named_if_its_serializer_runs(hint, value, paths):
-    assert (b"masked" in encode_json(value, "x")) == bool(paths)
-    assert list(serialized_fields(hint, "x", set())) == paths
+def test_a_field_is_named_if_its_serializer_runs(hint, value, fields):
+    assert (b"masked" in encode_json(value, "x")) == bool(fields)
+    assert list(serialized_fields([hint], set())) == fields
+
+
+class Early(BaseModel):
+    card: "Annotated[Late, MASK]"
+
+
+@pydantic.dataclasses.dataclass
+class EarlyDataclass:
+    card: "Annotated[Late, MASK]"
+
+
+class Late(BaseModel):
+    number: str
+
+
+@pytest.mark.parametrize("owner", [Early, EarlyDataclass])
+def test_a_field_is_named_if_its_type_is_defined_later(owner):
+    assert list(serialized_fields([owner], set())) == [f"{owner.__name__}.card"]
+
+
+def test_the_search_caches_nothing_of_a_model_that_cannot_be_completed_yet():
+    class Unresolved(BaseModel):
+        card: "Annotated[Missing, MASK]"  # noqa: F821 - defined below
+
+    assert list(serialized_fields([Unresolved], set())) == []
+    Unresolved.model_rebuild(_types_namespace={"Missing": Late})
+    assert has_serializer(Unresolved, "card")
 
 
 def test_an_alias_that_cannot_be_evaluated_is_passed_over():

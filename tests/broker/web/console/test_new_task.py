@@ -39,7 +39,7 @@ KINDS = {
     "form:unique": PublishedKind({"unique": "1h"}),
     "form:debounced": PublishedKind({"debounce": "1h"}),
     "form:keyed": PublishedKind(computed=["key"]),
-    "form:secret": PublishedKind(serialized=["account.iban", HOSTILE]),
+    "form:secret": PublishedKind(serialized=["Account.iban", HOSTILE]),
     "form.celery": PublishedKind(is_adapted=True),
     "form.django": PublishedKind(django_options={"priority": 0, "max_retry": None, "retention": "1d"}),
     "form:unkept": PublishedKind({"retention": "0s", "discard": True}),
@@ -217,7 +217,7 @@ def test_the_form_names_the_serializers_that_it_bypasses_even_beside_an_earlier_
     entry = {"form:secret": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}
     bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
     question = press(operator, "form:secret")
-    assert f"serializer of account.iban, {HOSTILE}." in problem(question)
+    assert f"serializer of Account.iban, {HOSTILE}." in problem(question)
     assert HOSTILE not in question.text
     assert task_of(operator.post("/do", filled(question, "{}")), inspector).message.kind == "form:secret"
     assert 'role="alert"' not in press(operator, "form:kept").text
