@@ -145,6 +145,11 @@ def test_a_real_slowdown_is_found(distribution: str, count: int, factor: float, 
     assert share_of_slower(distribution, count, count, factor, kinds=200) >= least
 
 
+@pytest.mark.parametrize(("after_s", "is_slower"), [(1.4, False), (1.6, True)])
+def test_a_certain_slowdown_counts_only_from_a_half_on(after_s: float, is_slower: bool) -> None:
+    assert Change(timed([1.0] * 5000), timed([after_s] * 5000)).is_slower is is_slower
+
+
 def test_one_slow_attempt_ranks_below_a_smaller_slowdown_of_all() -> None:
     before = timed([0.2] * 20)
     outlier, steady = Change(before, timed([0.2] * 19 + [8])), Change(before, timed([0.4] * 20))

@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from chronosd.broker.admin.kinds import Publication, PublishedKind
-from chronosd.broker.tasks.finish import retain
+from chronosd.broker.tasks.finish import archive, retain
 from chronosd.cli.main import main
-from chronosd.handlers.outcome import SUCCEEDED
+from chronosd.handlers.outcome import SUCCEEDED, Rejected
 from chronosd.worker.decide import decide
 from tests.support.interfaces.views import page
 
@@ -53,3 +53,21 @@ def test_a_terminal_says_so_and_scripts_keep_the_state(bench_url, namespace, cap
     assert say(on_terminal=True).count("sent to Celery") == 1
     assert "Celery" not in say(on_terminal=False)
     assert '"state": "completed"' in json.dumps(json.loads(say("--json", on_terminal=True)))
+
+
+@pytest.mark.parametrize(
+    ("payload", "is_completed", "has_sent"),
+    [
+        pytest.param(b"null", True, True, id="no arguments"),
+        pytest.param(b'{"args":[],"chronosd:opaque":"x"}', True, False, id="Celery's own task"),
+        pytest.param(b'{"args":[]}', False, False, id="a dead letter"),
+    ],
+)
+def test_only_a_completed_task_without_a_message_has_sent_one(
+    bench, bench_url, namespace, payload, is_completed, has_sent
+):
+    run = bench.take("job-3", kind="shop.send", payload=payload, retention=3600)
+    move, _, _ = decide(run.entry, bench.stored("job-3"), SUCCEEDED if is_completed else Rejected("no"), 1, 1)
+    bench.run(retain(bench.queue, [move]) if is_completed else archive(bench.queue, [move]))
+    assert ("only sent the message" in page(bench_url, namespace, "/tasks/q/job-3")) is has_sent
+    assert page(bench_url, namespace, "/find?q=job").count("sent to Celery") == 1 + has_sent
