@@ -116,11 +116,11 @@ def _plan_fetches(
     if worker.controls.has_limits:  # of whole queues; `key_limited` has the queues with limits per key
         _offer_replacements(worker, batches)
     freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
+    worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
     is_spreading = worker.spreader.queue is not None or (
         (freed_key_slots or worker.controls.has_limits) and worker.computing_tasks
     )
     allowed = _review_left_slots(worker, batches) if is_spreading else 0
-    worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
     delivered = worker.inbox.take_delivered(in_backoff, worker.holds) if worker.inbox.delivered else {}
     counts = _new_tasks_by_queue(worker, in_backoff, sum(map(len, delivered.values())), is_idle=not batches)
     if is_spreading:

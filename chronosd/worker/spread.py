@@ -7,7 +7,8 @@ Their tasks would then share one core until the backlog ends.
 A worker whose other tasks fill its core therefore *leaves* the slot of a task that has computed. It releases
 the slot without fetching, and for a short time only replaces the queue's other tasks as they end. The
 supervisors offer the slot to their workers, and a worker with a free core keeps it. If no worker takes the
-slot, little is lost, because this worker's core has stayed busy.
+slot, this worker's core stays busy, but the limited tasks are delayed. The worker therefore leaves slots only
+for a small share of the time, unless it knows of a sibling with fewer tasks.
 
 Redis enforces the limits and the order as in any fetch, so a wrong decision costs only time.
 """
@@ -19,6 +20,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from chronosd.broker.tasks.limits import Limit
+from chronosd.worker.balance import Balancer
 from chronosd.worker.execution.run import Run
 from chronosd.worker.pick import Picker
 
@@ -28,8 +30,15 @@ MIN_CPU_S = 0.015
 MAX_LEAVE_S = 1.25
 """Long enough for a daemon on standby, which looks for free slots once a second."""
 
+_LEAVE_FACTOR = 10
+"""A slot is left for this multiple of its task's CPU time, so that short tasks have short delays."""
+
 PAUSE_S = 1.0
-"""The time after a slot was left in which no other is. It bounds the cost if all workers are busy."""
+"""The least time between two periods in which slots are left."""
+
+_PAUSE_FACTOR = 15
+"""Without a sibling that has fewer tasks, the pause is this multiple of the last period. A slot that no
+worker takes is then unused for at most a sixteenth of the time."""
 
 Ended = Mapping[int, Sequence[Run | None]]
 """The runs that a cycle acknowledges, by queue. None stands for an entry that has no run."""
@@ -43,13 +52,17 @@ class Spreader:
         wake: called when the worker may fetch the slots again.
     """
 
-    def __init__(self, picker: Picker, limits: Sequence[Limit | None], wake: Callable[[], None]) -> None:
+    def __init__(
+        self, picker: Picker, balancer: Balancer, limits: Sequence[Limit | None], wake: Callable[[], None]
+    ) -> None:
         self._picker = picker
+        self._balancer = balancer
         self._limits = limits
         self._wake = wake
         self._slots = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._next_at = 0.0
+        self._began_at = self._stopped_at = 0.0
+        """Of the last period in which slots were left; monotonic."""
         self.queue: int | None = None
         """The queue in which slots are being left."""
 
@@ -73,7 +86,7 @@ class Spreader:
             if not ((replacements or is_core_busy) and self._is_only_backlog(self.queue, paused)):
                 self.stop()
             return replacements
-        if is_core_busy and time.monotonic() >= self._next_at:
+        if is_core_busy and self._has_paused():
             for queue, runs in ended.items():
                 if self.have_computed(runs) and self._is_only_backlog(queue, paused):
                     self._begin(queue, [run.cpu_s for run in runs if run is not None])
@@ -96,14 +109,21 @@ class Spreader:
         assert self._timer is not None
         self._timer.cancel()
         self._picker.arrived(self.queue)
-        self.queue, self._next_at = None, time.monotonic() + PAUSE_S
+        self.queue, self._stopped_at = None, time.monotonic()
         self._wake()
 
     def _begin(self, queue: int, cpu_times_s: Sequence[float]) -> None:
-        """Leaves the slots for about as long as one such task takes beside another, up to `MAX_LEAVE_S`."""
-        self.queue, self._slots = queue, len(cpu_times_s)
-        leave_s = min(2 * max(cpu_times_s), MAX_LEAVE_S)
+        self.queue, self._slots, self._began_at = queue, len(cpu_times_s), time.monotonic()
+        leave_s = min(_LEAVE_FACTOR * max(cpu_times_s), MAX_LEAVE_S)
         self._timer = asyncio.get_running_loop().call_later(leave_s, self.stop)
+
+    def _has_paused(self) -> bool:
+        """Whether the pause since the last period is over."""
+        paused_s = time.monotonic() - self._stopped_at
+        if paused_s < PAUSE_S:
+            return False
+        is_long = paused_s >= _PAUSE_FACTOR * (self._stopped_at - self._began_at)
+        return is_long or min(self._balancer.sibling_loads(), default=0) < 0
 
     def _is_only_backlog(self, queue: int, paused: Collection[int]) -> bool:
         """Whether all other queues are empty. Otherwise they would get more than their weights allow."""

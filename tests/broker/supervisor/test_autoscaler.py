@@ -213,3 +213,15 @@ def test_an_idle_worker_stays_until_a_long_task_passes_its_slot_on(rig, crowded,
     pool.workers[0].board.cells[Cell.UTILIZATION] = 100
     pool.workers[0].board.cells[Cell.CROWDED] = crowded
     assert pool.positions_after(70) == left
+
+
+def test_a_pool_grows_only_by_its_crowded_tasks(rig, bench):
+    queue = Indexed(bench)
+    queue.limit(max_in_flight=4)
+    queue.add(*(f"a{number}" for number in range(20)))
+    assert len(queue.fetch(8)) == 4
+    pool = rig([2, 1, 1])
+    for worker in pool.workers:
+        worker.board.cells[Cell.UTILIZATION] = 100
+    pool.workers[0].board.cells[Cell.CROWDED] = 1
+    assert len(pool.positions_after(1)) == 4

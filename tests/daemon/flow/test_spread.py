@@ -130,6 +130,8 @@ def kill_a_worker(running, tasks):
     (running.directory / "slow").unlink()
 
 
+@pytest.mark.slow(in_gate=True)
+@pytest.mark.parametrize("limit", LIMITS)
 def test_the_replacement_of_a_killed_worker_gets_a_slot(start, client, tasks):
     running = start(workers=2)
     tasks.enqueue(client)
@@ -175,6 +177,7 @@ def test_a_pool_grows_by_the_worker_that_the_second_slot_needs(start, client, ta
     assert [record["count"] for record in running.log_records("pool grows")] == [2]
 
 
+@pytest.mark.parametrize("limit", [pytest.param(name, marks=pytest.mark.slow) for name in LIMITS])
 def test_a_second_daemon_gets_a_slot(start, client, tasks):
     start(workers=1)
     tasks.enqueue(client)
@@ -183,6 +186,8 @@ def test_a_second_daemon_gets_a_slot(start, client, tasks):
     tasks.wait_until_spread()
 
 
+@pytest.mark.slow(in_gate=True)
+@pytest.mark.parametrize("limit", ["key"])
 def test_no_slot_is_kept_for_a_worker_that_was_killed_while_idle(start, client, tasks):
     running = start(workers=2)
     (running.directory / "slow").touch()

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chronosd.broker.tasks.limits import Limit
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker import spread
@@ -26,7 +27,12 @@ class Rig:
         self.worker = worker = make_worker(board, queues=QUEUES, workers=1, concurrency=8, **keys)
         worker.executor = SimpleNamespace(running=[])
         self.governor = SimpleNamespace(
-            sharing=1, is_limited=False, cpu_utilization=0.0, fetchable=lambda *_: 8, end_look_ahead=bool
+            sharing=1,
+            is_limited=False,
+            is_nearly_spent=True,
+            cpu_utilization=0.0,
+            fetchable=lambda *_: 8,
+            end_look_ahead=bool,
         )
         worker.govern(self.governor)
         for queue in (KEYED, PLAIN):
@@ -50,10 +56,11 @@ class Rig:
         self.cycle = compose_cycle(self.worker)
         return sum(request.max_new for request in self.cycle.fetches if request.queue == queue)
 
-    def ends(self, queue=KEYED, cpu_s=0.2):
-        """`asks` for the cycle that acknowledges a task."""
-        self.worker.entries.runs = {(queue, b"1-0"): run(queue, cpu_s)}
-        self.worker.writes.unsent = [Batch(queue, None, [b"1-0"])]
+    def ends(self, queue=KEYED, cpu_s=0.2, *, count=1, held=0):
+        """`asks` for the cycle that acknowledges ``count`` tasks, while the queue has ``held`` others."""
+        entries = [b"%d-0" % number for number in range(count + held)]
+        self.worker.entries.runs = {(queue, entry): run(queue, cpu_s) for entry in entries}
+        self.worker.writes.unsent = [Batch(queue, None, entries[:count])]
         return self.asks(queue)
 
 
@@ -86,7 +93,7 @@ def rig(make_rig):
 
 
 @pytest.mark.parametrize(("queue", "name"), [(KEYED, "keyed"), (CAPPED, "capped")])
-@pytest.mark.parametrize(("cpu_s", "left_s"), [(0.2, 0.4), (60, 1.25)])
+@pytest.mark.parametrize(("cpu_s", "left_s"), [(0.04, 0.4), (60, 1.25)])
 def test_a_slot_is_left_for_a_time_whatever_is_offered(rig, queue, name, cpu_s, left_s):
     assert rig.ends(queue, cpu_s) == 0
     assert [request.freed_key_slots for request in rig.cycle.fetches if request.queue == queue] == (
@@ -127,13 +134,32 @@ def test_the_slot_is_fetched_at_once_if_waiting_would_cost_something(rig, change
     assert not rig.timers
 
 
-def test_no_further_slot_is_left_for_a_second(rig):
-    rig.ends()
-    rig.advance(0.4)
-    rig.advance(0.9)
-    assert rig.ends() > 0
-    rig.advance(0.2)
-    assert rig.ends() == 0
+@pytest.mark.parametrize(("loads", "share"), [([], 0.06), ([0, 3], 0.06), ([-1, 3], 0.5)])
+def test_a_slot_is_seldom_left_unless_a_sibling_has_fewer_tasks(rig, loads, share):
+    rig.worker.balancer.sibling_loads = lambda: loads
+    left = []
+    for _ in range(2000):
+        if rig.worker.spreader.queue is None:
+            rig.ends(cpu_s=0.1)
+        left.append(rig.worker.spreader.queue is not None)
+        rig.advance(0.1)
+    assert sum(left) / len(left) == pytest.approx(share, rel=0.15)
+
+
+def test_an_offer_for_the_slots_that_were_left_or_for_another_queue_changes_nothing(rig):
+    rig.ends(cpu_s=0.2, count=2)
+    rig.worker.spreader.note_offer(KEYED, 2)
+    rig.worker.spreader.note_offer(CAPPED, 3)
+    assert rig.asks() == 0
+
+
+def test_no_slot_is_left_if_one_of_the_ended_tasks_has_waited(rig):
+    assert not rig.worker.spreader.have_computed([run(KEYED, 0.2), run(KEYED, 0.001)])
+
+
+def test_a_rate_limit_has_no_slots():
+    spreader = spread.Spreader(None, None, [Limit(interval_us=1000)] * 3, bool)
+    assert not spreader.holds_slot(run(PLAIN))
 
 
 def test_a_task_that_has_waited_is_replaced(rig):
@@ -157,18 +183,26 @@ def test_no_slot_is_left_beside_the_backlog_of_another_queue_unless_that_is_paus
     assert rig.ends() == 0
 
 
-@pytest.mark.parametrize("is_strict", [True, False])
-def test_no_queue_of_lower_priority_overtakes_a_slot_that_is_left(make_rig, is_strict):
+@pytest.mark.parametrize(("is_strict", "is_nearly_spent"), [(True, True), (True, False), (False, True)])
+def test_no_queue_of_lower_priority_takes_the_cpu_time_of_a_slot_that_is_left(
+    make_rig, is_strict, is_nearly_spent
+):
     rig = make_rig(strict_priority=is_strict)
+    rig.governor.is_nearly_spent = is_nearly_spent
     rig.ends()
-    assert (PLAIN in rig.worker.excluded_queues) is is_strict
+    assert (PLAIN in rig.worker.excluded_queues) is (is_strict and is_nearly_spent)
 
 
-@pytest.mark.parametrize(("cpu_s", "asked"), [(0.2, 1), (0.001, 0)], ids=["computed", "waited"])
-def test_the_only_slot_of_a_queue_is_not_yielded_while_it_has_its_own_core(rig, cpu_s, asked):
-    rig.governor.sharing = 0
+@pytest.mark.parametrize(
+    ("cpu_s", "held", "sharing", "asked"),
+    [(0.2, 0, 0, 1), (0.001, 0, 0, 0), (0.2, 1, 0, 0), (0.2, 0, 1, 0)],
+    ids=["its own core", "has waited", "not its only slot", "a shared core"],
+)
+def test_the_only_slot_of_a_queue_is_not_yielded_while_it_has_its_own_core(rig, cpu_s, held, sharing, asked):
+    rig.governor.sharing = sharing
+    rig.worker.picker.note_non_empty(PLAIN)  # so the slot is not left
     rig.advance(YIELD_S + 1)
-    assert rig.ends(CAPPED, cpu_s) == asked
+    assert rig.ends(CAPPED, cpu_s, held=held) == asked
 
 
 @pytest.mark.parametrize(

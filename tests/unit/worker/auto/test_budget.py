@@ -312,3 +312,9 @@ def test_two_tasks_share_a_core_only_if_they_use_about_one(cores, sharing):
             Sample(1.0, cores, 0.0, 0.0, 0, dict.fromkeys(range(2), Usage(tick, tick * cores / 2)))
         )
     assert budget.sharing == sharing
+
+
+def test_the_tasks_of_a_limited_kind_are_fetched_as_if_they_cost_nothing():
+    budget = Budget(3, 1, bool, lambda kind: 1800, Costs(), exempt={"render"})
+    complete(budget, "render", cpu_s=1.0, age_s=1.0)
+    assert budget.fetchable(QUEUE) >= 64
