@@ -1,20 +1,14 @@
-"""Words a message, and delivers it with Apprise."""
+"""Words a message."""
 
 from __future__ import annotations
 
 import re
-import threading
-import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from chronosd.config.alerts import key_of, services_of, without_log
-from chronosd.config.command_line import command
 from chronosd.config.schema import Config
 from chronosd.inspector.alerts.ledger import Alert, Entry
-from chronosd.ipc.alerts import PASS_S
 from chronosd.wording import counted, shortened
 
 OUTAGE = "daemon-without-redis"
@@ -73,10 +67,7 @@ SENTENCES = {
 }
 """By the code of a finding."""
 
-MAX_LINES = 20
 _MAX_NAME = 100
-_SEND_S = PASS_S / 3
-"""A pass may send two messages, one of them about an outage."""
 
 _MARKUP = re.compile(r"[!-,;-@\[-^`{-~]|(?<![^\W_])[_:]|[_:](?![^\W_])")
 """The punctuation of ASCII, except ``-./``, and ``_`` and ``:`` within a word."""
@@ -91,15 +82,6 @@ class Message(NamedTuple):
     tone: str
     """One of Apprise's types: ``failure``, ``success`` or ``info``."""
 
-    def text(self, footer: str, max_bytes: int) -> str:
-        """The lines that fit, but at least one; then the number of the others, and the footer."""
-        for shown in range(min(len(self.lines), MAX_LINES), 0, -1):
-            more = [f"And {counted(len(self.lines) - shown, 'more problem')}."] if self.lines[shown:] else []
-            text = "\n".join([*self.lines[:shown], *more, footer])
-            if len(f"{self.title}\r\n{text}".encode()) <= max_bytes:
-                break
-        return text
-
 
 def compose(config: Config, entries: Sequence[Entry]) -> Message:
     """The message with the news of these entries."""
@@ -111,43 +93,9 @@ def compose(config: Config, entries: Sequence[Entry]) -> Message:
     return Message(_title(config, f"{counted(ended, 'problem')} ended"), lines, "success")
 
 
-def send_test(config: Config) -> dict[str, bool]:
-    """Sends a test message to every URL. Returns by its key whether it has accepted. Raises ConfigError."""
-    message = Message(_title(config, "test"), ["This is a test. Alerts will arrive here."], "info")
-    positions = range(len(config.alerts.to) if config.alerts else 0)
-    accepted = deliver(config, dict.fromkeys(positions, message))
-    return {key_of(position): position in accepted for position in positions}
-
-
-def deliver(config: Config, messages: Mapping[int, Message]) -> set[int]:
-    """Sends each message to the URL at its position, all at once. Returns the positions that have accepted.
-
-    Raises ConfigError without Apprise.
-    """
-    services = services_of(config)
-    footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
-    accepted: list[int] = []
-
-    def send(position: int, service: Any) -> None:
-        message = messages[position]
-        with suppress(Exception):  # the error of a plug-in may quote the URL
-            text = message.text(footer, min(plugin.body_maxlen for plugin in service))
-            if service.notify(text, message.title, notify_type=message.tone, body_format="text"):
-                accepted.append(position)
-
-    # daemon threads, because a chat that answers byte by byte never times out
-    threads = [
-        threading.Thread(target=send, args=(position, service), daemon=True)
-        for position, service in enumerate(services)
-        if position in messages and service is not None
-    ]
-    deadline = time.monotonic() + _SEND_S
-    with without_log():
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(max(deadline - time.monotonic(), 0))
-    return set(accepted)
+def compose_test(config: Config) -> Message:
+    """The message of ``doctor --alert``."""
+    return Message(_title(config, "test"), ["This is a test. Alerts will arrive here."], "info")
 
 
 def _title(config: Config, summary: str) -> str:

@@ -16,8 +16,9 @@ from chronosd.config.alerts import check_urls, key_of
 from chronosd.config.schema import AlertsConfig
 from chronosd.errors import BrokerError, BrokerRefused, ConfigError
 from chronosd.handlers.loading.credentials import password_of
+from chronosd.inspector.alerts.delivery import MAX_LINES, deliver
 from chronosd.inspector.alerts.ledger import Alert, Ledger
-from chronosd.inspector.alerts.message import MAX_LINES, OUTAGE, REFUSAL, compose, deliver
+from chronosd.inspector.alerts.message import OUTAGE, REFUSAL, compose
 from chronosd.inspector.alerts.selection import own_alerts, shared_alerts, unread_alerts
 from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
 from chronosd.inspector.doctor.daemon import Entry as StreamEntry
