@@ -13,5 +13,6 @@ died with the server, so another daemon, the *deputy*, reports an outage that la
     selection   chooses the findings that are worth a message, and strips them of the application's text
     ledger      decides which problems have begun, grown or ended, and which URLs have yet to be told
     store       the hash in Redis that the daemons share
-    message     words a message, and delivers it with Apprise
+    message     words a message
+    delivery    sends a message to each URL, with Apprise
 """

@@ -1,4 +1,4 @@
-"""What a message says, and the forms in which Apprise sends it."""
+"""What a message says."""
 
 import ast
 import decimal
@@ -17,11 +17,9 @@ from chronosd.config.load import parse
 from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts import selection
 from chronosd.inspector.alerts.ledger import Alert, Entry
-from chronosd.inspector.alerts.message import SENTENCES, compose, deliver, inert
-from tests.support.servers.chat import Chat, MailServer, serving
+from chronosd.inspector.alerts.message import SENTENCES, compose, inert
 
 MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
-FAILING = Entry(Alert("failing", "mail", MARKUP, count=12, exception="OSError"), 0, "New")
 
 
 def config_with(*urls, more=""):
@@ -43,27 +41,6 @@ def test_a_message_names_the_problem_its_place_and_its_size():
         ],
         "failure",
     )
-
-
-def test_a_long_message_counts_its_further_problems():
-    entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
-    message = compose(config_with("json://chat"), entries)
-    assert (message.title, message.tone) == ("chronosd chronos: 25 problems ended", "success")
-    assert message.text("link", 32768).splitlines() == [*message.lines[:20], "And 5 more problems.", "link"]
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize(("limit", "end"), [(2000, "more problems.\nFor details: chronosd doctor"), (60, "")])
-def test_a_message_fits_the_limit_of_its_service(monkeypatch, limit, end):
-    import apprise
-
-    monkeypatch.setattr(type(apprise.Apprise.instantiate("json://chat")), "body_maxlen", limit)
-    entries = [Entry(Alert("new-dead-letters", "mail", f"shop.tasks.sync_{n}"), 0, "New") for n in range(19)]
-    with serving(Chat()) as chat:
-        config = config_with(chat.url)
-        assert deliver(config, {0: compose(config, entries)}) == {0}
-    ((text,),) = [[post["message"] for post in chat.posts]]
-    assert (limit / 2 < len(text) <= limit, text.endswith(end)) == (True, True)
 
 
 @pytest.mark.parametrize("name", ["email:send", "shop.tasks.send_mail", "a/b-c", "größe 2"])
@@ -116,27 +93,3 @@ def error_codes():
 def test_each_code_that_can_be_reported_has_a_sentence():
     reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - {*selection._IGNORED, "retrying"}
     assert reported == SENTENCES.keys()
-
-
-@pytest.mark.integration
-def test_slack_mail_and_json_get_the_same_plain_text(monkeypatch):
-    import apprise  # not while all tests are collected
-
-    slack_plugin = type(apprise.Apprise.instantiate("slack://T1/B2/c3"))
-    with serving(Chat()) as slack, serving(Chat()) as hook, serving(MailServer()) as mail:
-        monkeypatch.setattr(slack_plugin, "webhook_url", f"http://{slack.address}")
-        http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
-        config = config_with("slack://T1/B2/c3", hook.url, mail.url, more=http)
-        message = compose(config, [FAILING])
-        assert deliver(config, dict.fromkeys(range(3), message)) == {0, 1, 2}
-    text = f"{message.lines[0]}\nhttps://ops.shop.test/tasks"
-    assert [(post["title"], post["message"], post["type"]) for post in hook.posts] == [
-        (message.title, text, "failure")
-    ]
-    ((attachment,),) = (post["attachments"] for post in slack.posts)
-    assert (attachment["title"], attachment["text"].replace("\\n", "\n")) == (message.title, text)
-    assert "githubusercontent" not in str(slack.posts), "no icon is loaded from elsewhere"
-    (sent,) = mail.mails
-    plain = next(part for part in sent.walk() if part.get_content_type() == "text/plain")
-    assert " ".join(plain.get_payload(decode=True).decode().split()) == " ".join(text.split())
-    assert sent["To"] == "ops@shop.test"
