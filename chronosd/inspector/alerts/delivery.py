@@ -24,13 +24,14 @@ def send_test(config: Config) -> dict[str, bool]:
     """Sends a test message to every URL. Returns by its key whether it has accepted. Raises ConfigError."""
     message = compose_test(config)
     positions = range(len(config.alerts.to) if config.alerts else 0)
-    accepted = deliver(config, dict.fromkeys(positions, message))
-    return {key_of(position): position in accepted for position in positions}
+    refusals = deliver(config, dict.fromkeys(positions, message))
+    return {key_of(position): position not in refusals for position in positions}
 
 
-def deliver(config: Config, messages: Mapping[int, Message]) -> set[int]:
-    """Sends each message to the URL at its position, all at once. Returns the positions that have accepted.
+def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
+    """Sends each message to the URL at its position, all at once.
 
+    Returns the positions of the URLs that have not accepted, each with a short reason, which may be empty.
     Raises ConfigError without Apprise.
     """
     services = services_of(config)
@@ -56,7 +57,7 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> set[int]:
             thread.start()
         for thread in threads:
             thread.join(max(deadline - time.monotonic(), 0))
-    return set(accepted)
+    return {position: "" for position in messages if position not in accepted}
 
 
 def fit(message: Message, footer: str, max_bytes: int) -> str:

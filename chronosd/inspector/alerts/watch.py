@@ -136,7 +136,7 @@ class _Pass:
 
     def _tell(self, ledger: Ledger) -> None:
         if messages := {url: compose(self._config, ledger.news_for(url)) for url in ledger.untold}:
-            accepted = deliver(self._config, messages)
+            accepted = messages.keys() - deliver(self._config, messages).keys()
             ledger.note_told(accepted)
             self._sent += next((messages[url].lines[:MAX_LINES] for url in accepted), [])
 

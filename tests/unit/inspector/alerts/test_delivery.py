@@ -36,7 +36,7 @@ def test_a_message_fits_the_limit_of_its_service(monkeypatch, limit, end):
     entries = [Entry(Alert("new-dead-letters", "mail", f"shop.tasks.sync_{n}"), 0, "New") for n in range(19)]
     with serving(Chat()) as chat:
         config = config_with(chat.url)
-        assert deliver(config, {0: compose(config, entries)}) == {0}
+        assert deliver(config, {0: compose(config, entries)}) == {}
     ((text,),) = [[post["message"] for post in chat.posts]]
     assert (limit / 2 < len(text) <= limit, text.endswith(end)) == (True, True)
 
@@ -51,7 +51,7 @@ def test_slack_mail_and_json_get_the_same_plain_text(monkeypatch):
         http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
         config = config_with("slack://T1/B2/c3", hook.url, mail.url, more=http)
         message = compose(config, [FAILING])
-        assert deliver(config, dict.fromkeys(range(3), message)) == {0, 1, 2}
+        assert deliver(config, dict.fromkeys(range(3), message)) == {}
     text = f"{message.lines[0]}\nhttps://ops.shop.test/tasks"
     assert [(post["title"], post["message"], post["type"]) for post in hook.posts] == [
         (message.title, text, "failure")
