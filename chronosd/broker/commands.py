@@ -121,10 +121,12 @@ class Command(Generic[T]):
     caller: str = ""
     """The caller id that makes a resent call idempotent; see :mod:`~chronosd.broker.tasks.once`."""
     need: Need = Need.REQUIRED
+    load: int = 0
+    """Its share of a round trip, if that has been estimated; see :mod:`~chronosd.broker.admin.loads`."""
 
     def with_need(self, need: Need) -> Command[T]:
         """The same request for a caller that can continue without its reply."""
-        return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need)
+        return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need, self.load)
 
 
 def call(

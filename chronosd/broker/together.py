@@ -1,0 +1,85 @@
+"""Advances many reading operations in shared round trips, each of which is bounded.
+
+:func:`~chronosd.broker.commands.run_together` is for a few operations, whose commands all fit into one round
+trip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Generic, TypeVar
+
+from chronosd.broker.admin.loads import with_loads
+from chronosd.broker.commands import Command, Operation
+
+T = TypeVar("T")
+
+MAX_LOAD = 5000
+"""The maximum load of a round trip: 5,000 tasks or simple commands, or 10 MB of messages."""
+
+_Step = tuple[list[Command[Any]], int]
+"""The commands for which an operation waits, and their load."""
+
+
+def together(operations: Iterable[Operation[T]]) -> Operation[list[T]]:
+    """Runs operations side by side, and returns their results in order.
+
+    Earlier operations take precedence, so that few hold many tasks in memory at a time. The commands that an
+    operation yields at once stay in one round trip, even if they exceed `MAX_LOAD`. No command may block.
+
+    An operation's error ends them all; wrap each in `if_reachable` to tolerate a node's outage.
+    """
+    running = [with_loads(operation) for operation in operations]
+    results: dict[int, T] = {}
+    waiting: dict[int, _Step] = {}
+
+    def resume(place: int, replies: list[Any] | None) -> None:
+        try:
+            commands = running[place].send(replies)  # type: ignore[arg-type] # None begins it
+            waiting[place] = commands, sum(command.load for command in commands)
+        except StopIteration as end:
+            results[place] = end.value
+            waiting.pop(place, None)
+
+    try:
+        for place in range(len(running)):
+            resume(place, None)
+        while waiting:
+            batch = _next_batch(waiting)
+            replies = iter((yield [command for commands in batch.values() for command in commands]))
+            for place, commands in batch.items():
+                resume(place, [next(replies) for _ in commands])
+    finally:
+        for operation in running:
+            operation.close()
+    return [results[place] for place in range(len(running))]
+
+
+def _next_batch(waiting: Mapping[int, _Step]) -> dict[int, list[Command[Any]]]:
+    batch, total = {}, 0
+    for place, (commands, load) in waiting.items():
+        if not total or not load or total + load <= MAX_LOAD:
+            batch[place] = commands
+            total += load
+    return batch
+
+
+class SharedRead(Generic[T]):
+    """A read that several operations need. The first to ask performs it, and the others wait for it."""
+
+    def __init__(self, read: Callable[[], Operation[T]]) -> None:
+        self._read = read
+        self._is_under_way = False
+        self._results: list[T] = []
+
+    def get(self) -> Operation[T]:
+        """The result. If the read raises an error, the next operation tries again."""
+        while self._is_under_way:
+            yield []
+        if not self._results:
+            self._is_under_way = True
+            try:
+                self._results.append((yield from self._read()))
+            finally:
+                self._is_under_way = False
+        return self._results[0]
