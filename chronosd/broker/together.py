@@ -6,11 +6,13 @@ trip.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from chronosd.broker.admin.loads import with_loads
 from chronosd.broker.commands import Command, Operation
+from chronosd.errors import BrokerError
 
 T = TypeVar("T")
 
@@ -25,7 +27,8 @@ def together(operations: Iterable[Operation[T]]) -> Operation[list[T]]:
     """Runs operations side by side, and returns their results in order.
 
     Earlier operations take precedence, so that few hold many tasks in memory at a time. The commands that an
-    operation yields at once stay in one round trip, even if they exceed `MAX_LOAD`. No command may block.
+    operation yields at once stay in one round trip, even if they exceed `MAX_LOAD`. No command may write or
+    block.
 
     An operation's error ends them all; wrap each in `if_reachable` to tolerate a node's outage.
     """
@@ -46,7 +49,8 @@ def together(operations: Iterable[Operation[T]]) -> Operation[list[T]]:
             resume(place, None)
         while waiting:
             batch = _next_batch(waiting)
-            replies = iter((yield [command for commands in batch.values() for command in commands]))
+            asked = [command for commands in batch.values() for command in commands]
+            replies = iter((yield from _send_distinct(asked)))
             for place, commands in batch.items():
                 resume(place, [next(replies) for _ in commands])
     finally:
@@ -62,6 +66,18 @@ def _next_batch(waiting: Mapping[int, _Step]) -> dict[int, list[Command[Any]]]:
             batch[place] = commands
             total += load
     return batch
+
+
+def _send_distinct(commands: Sequence[Command[Any]]) -> Operation[list[Any]]:
+    """Sends equal requests once: the checks of many queues ask for the same long states of daemons."""
+    distinct = {(command.words, command.need): command for command in commands}
+    unparsed = yield [replace(command, parse=lambda reply: reply) for command in distinct.values()]
+    replies = dict(zip(distinct, unparsed, strict=True))
+    results = []
+    for command in commands:
+        reply = replies[command.words, command.need]
+        results.append(reply if isinstance(reply, BrokerError) else command.parse(reply))
+    return results
 
 
 class SharedRead(Generic[T]):

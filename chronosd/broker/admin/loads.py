@@ -18,7 +18,7 @@ T = TypeVar("T")
 TASK_BYTES = 2048
 """The message bytes that count as a load of 1."""
 
-_OF_SCRIPTS = {"stats": 5}
+_OF_SCRIPTS = {"stats": 5, "weigh_set": 20}
 _OF_OTHER_SCRIPTS = 100
 _OF_RANGES = 25
 """These commands return up to a few hundred short entries."""

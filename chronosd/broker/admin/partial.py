@@ -25,6 +25,8 @@ def if_reachable(namespace: Namespace, steps: Operation[T]) -> Operation[T | Non
         return result
     except BrokerUnavailable:
         return None
+    finally:
+        steps.close()
 
 
 def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Operation[list[T | None]]:

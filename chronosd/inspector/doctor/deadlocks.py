@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from graphlib import CycleError, TopologicalSorter
+from itertools import islice
 from typing import NamedTuple
 
 from chronosd.broker.commands import Operation, in_parts, redis_command, send, send_all, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.tasks.steps import awaited_events
+from chronosd.broker.together import together
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerRefused
@@ -26,19 +28,31 @@ class _Task(NamedTuple):
     id: str
 
 
+class _Lead(NamedTuple):
+    """Where the wait for a child leads: to the tasks that block it, and to the children that those await."""
+
+    blockers: list[_Task]
+    children: dict[str, _Task]
+
+
 def check_deadlocks(queue: QueueKeys, index: Index) -> Operation[list[Finding]]:
     """Follows the waits of the sleeping tasks that block ordered keys. Raises BrokerUnavailable."""
     to_follow = [_Task(queue.name, id_) for id_ in _sleeping_holders(index)]
     waits_for: dict[_Task, list[_Task]] = {}
     followed = set[str]()
+    leads: dict[str, _Lead] = {}
     with suppress(BrokerRefused):  # a key of another type, which is a finding of its own
         children = yield from _children(queue.namespace, to_follow)
         while children and len(followed) < _MAX_CHILDREN:
+            if next(reversed(children)) not in leads:
+                upcoming = islice(reversed(children), _MAX_CHILDREN - len(followed))
+                unread = [root for root in upcoming if root not in leads]
+                reads = (_read_lead(queue.namespace, root, children[root].queue) for root in unread)
+                leads.update(zip(unread, (yield from together(reads)), strict=True))
             root, parent = children.popitem()
             followed.add(root)
-            blockers = yield from _blockers(queue.namespace, root, parent.queue)
-            waits_for.setdefault(parent, []).extend(blockers)
-            for child, task in (yield from _children(queue.namespace, blockers)).items():
+            waits_for.setdefault(parent, []).extend(leads[root].blockers)
+            for child, task in leads[root].children.items():
                 if child not in followed:
                     children.pop(child, None)  # depth first, so that a cycle closes within the limit
                     children[child] = task
@@ -71,6 +85,14 @@ def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Operation[dict[st
         for event in awaited_events(dict(zip(names, row, strict=True)))
         if not event.startswith(Field.SIGNAL)
     }
+
+
+def _read_lead(namespace: Namespace, root: str, near: str) -> Operation[_Lead]:
+    try:
+        blockers = yield from _blockers(namespace, root, near)
+        return _Lead(blockers, (yield from _children(namespace, blockers)))
+    except BrokerRefused:  # a key of another type, which is a finding of its own
+        return _Lead([], {})
 
 
 def _blockers(namespace: Namespace, root: str, near: str) -> Operation[list[_Task]]:

@@ -19,6 +19,7 @@ from chronosd.broker.admin.partial import ask_reachable
 from chronosd.broker.commands import BATCH, Command, Operation, redis_command, send, send_all, send_each, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.follow_ups import KEPT_S, FollowUp, read_follow_ups
+from chronosd.broker.together import SharedRead
 from chronosd.config.command_line import command, shell_line
 from chronosd.config.durations import span
 from chronosd.config.shell_text import as_command, chained
@@ -302,19 +303,23 @@ class PauseLog:
     """Who has paused queues. The log of actions is read once for all of them, and only if one is paused."""
 
     def __init__(self) -> None:
-        self._newest: dict[str, Action] | None = None
+        self._newest: SharedRead[dict[str, Action]] | None = None
 
     def describe(self, queue: QueueKeys) -> Operation[str]:
         """``18h ago by anna@web1``; empty if that is not among the newest actions."""
-        if self._newest is None:
-            (actions,) = yield [read_actions(queue.namespace, KEPT)]
-            if isinstance(actions, BrokerError):  # only the user may be missing the right to read them
-                actions = []
-            self._newest = {one.queue: one for one in reversed(actions) if one.action == "queue pause"}
-        last = self._newest.get(queue.name)
+        self._newest = self._newest or SharedRead(lambda: self._read(queue))
+        last = (yield from self._newest.get()).get(queue.name)
         if last is None:
             return ""
         return f"{span(max(time.time() - last.at, 0))} ago" + (f" by {last.user}" if last.user else "")
+
+    @staticmethod
+    def _read(queue: QueueKeys) -> Operation[dict[str, Action]]:
+        """The newest pause of each queue in this queue's namespace."""
+        (actions,) = yield [read_actions(queue.namespace, KEPT)]
+        if isinstance(actions, BrokerError):  # only the user may be missing the right to read them
+            return {}
+        return {action.queue: action for action in reversed(actions) if action.action == "queue pause"}
 
 
 def _paused(stats: QueueStats, by: str) -> Finding:

@@ -18,6 +18,7 @@ from chronosd.broker.admin.inspect import list_tasks
 from chronosd.broker.admin.partial import if_reachable
 from chronosd.broker.commands import BATCH, Operation, redis_command, send, text
 from chronosd.broker.keys import QueueKeys
+from chronosd.broker.together import SharedRead, together
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerRefused
@@ -75,7 +76,7 @@ class SlotCheck:
 
     def __init__(self, expected: Expected) -> None:
         self._expected = expected
-        self._of_pools: dict[frozenset[str], tuple[Holder, int] | None] = {}
+        self._of_pools: dict[frozenset[str], SharedRead[tuple[Holder, int] | None]] = {}
 
     def main_kind(self, queue: QueueKeys, *, in_pool: bool) -> Operation[tuple[Holder, int] | None]:
         """The kind with more than half of the active tasks of a queue or its pool, and their whole number."""
@@ -84,8 +85,10 @@ class SlotCheck:
         if in_pool and queue.name in configured:
             names = frozenset(name for name in configured if pools.get(name) == pools.get(queue.name))
         if names not in self._of_pools:
-            self._of_pools[names] = yield from _main_kind([queue.namespace.queue(name) for name in names])
-        return self._of_pools[names]
+            queues = [queue.namespace.queue(name) for name in names]
+            # the pool's other queues may be on a node that is down
+            self._of_pools[names] = SharedRead(lambda: if_reachable(queue.namespace, _main_kind(queues)))
+        return (yield from self._of_pools[names].get())
 
     def limit_advice(self, holder: Holder) -> Operation[str]:
         """How to leave half of the kind's slots to other tasks."""
@@ -151,9 +154,8 @@ def _capacity(queue: QueueKeys) -> Operation[int]:
 
 
 def _main_kind(queues: Sequence[QueueKeys]) -> Operation[tuple[Holder, int] | None]:
-    active: dict[str, list[ListedTask]] = {}
-    for queue in queues:
-        active[queue.name] = yield from _active(queue)
+    listed = yield from together(map(_active, queues))
+    active = {queue.name: tasks for queue, tasks in zip(queues, listed, strict=True)}
     counts = Counter((task.queue, task.kind) for tasks in active.values() for task in tasks)
     for (name, kind), count in counts.most_common(1):
         if kind and count > max(counts.total() / 2, 1):
@@ -189,9 +191,11 @@ def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
 def _active(queue: QueueKeys) -> Operation[list[ListedTask]]:
     tasks: list[ListedTask] = []
     while len(tasks) < _MAX_ACTIVE:
-        page = yield from _page(queue, State.ACTIVE, tasks[-1].entry if tasks else "", BATCH)
+        # most queues have few, and more short pages fit into a round trip
+        limit = min(BATCH if tasks else _READ, _MAX_ACTIVE - len(tasks))
+        page = yield from _page(queue, State.ACTIVE, tasks[-1].entry if tasks else "", limit)
         tasks += page
-        if len(page) < BATCH:
+        if len(page) < limit:
             break
     return tasks
 
