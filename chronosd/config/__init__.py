@@ -32,7 +32,7 @@ Other packages share the parsers ``durations``, ``rates``, ``cron``, ``timezones
     sandbox         explains a file that the systemd unit hides
     releases        release directories behind a link such as ``current``
     users           the file of the console's users
-    alerts          reads the URLs of the key ``alerts``
+    alerts          checks the URLs of the key ``alerts``
     passwords       masks passwords in messages
     command_line    builds the shell commands that chronosd prints
     shell_text      keeps those commands apart from the prose around them

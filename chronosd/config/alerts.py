@@ -1,4 +1,4 @@
-"""Reads the URLs of the key ``alerts`` with Apprise, which is large, and so is imported only on demand.
+"""Checks the URLs of the key ``alerts`` with Apprise, which is large, and so is imported only on demand.
 
 The URLs are secrets. Messages name a URL by its position, and Apprise's log, which quotes URLs, is discarded.
 """
@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from chronosd.errors import ConfigError
 
@@ -24,47 +22,36 @@ def require_apprise(config: Config) -> None:
         raise ConfigError([f"{config.where('alerts')}: alerts: requires apprise; {remedy}"])
 
 
-def services_of(config: Config) -> list[Any]:
-    """An ``Apprise`` object for each URL; None for a URL that Apprise rejects. Raises ConfigError."""
-    require_apprise(config)
-    with without_log():
-        return [_service(url.get_secret_value()) for url in (config.alerts.to if config.alerts else ())]
-
-
 def check_urls(config: Config) -> None:
-    """Raises ConfigError if Apprise is missing, or rejects a URL. Sends nothing."""
+    """Raises ConfigError if there are URLs, and Apprise is missing or rejects one. Sends nothing."""
+    if config.alerts is None or not config.alerts.to:
+        return
+    require_apprise(config)
     problem = "is not a URL that Apprise can send to; for examples, see `chronosd help alerts`"
-    keys = [key_of(index) for index, service in enumerate(services_of(config)) if service is None]
-    if keys:
-        raise ConfigError([f"{config.where(key)}: {key}: {problem}" for key in keys])
+    rejected = [index for index, url in enumerate(config.alerts.to) if not _is_valid(url.get_secret_value())]
+    if rejected:
+        raise ConfigError([f"{place_of(config, index)}: {key_of(index)}: {problem}" for index in rejected])
 
 
 def key_of(index: int) -> str:
-    """How messages refer to a URL."""
+    """How messages refer to a URL. The index counts URLs: an entry of the file may have several, or none."""
     return f"alerts.to[{index}]"
 
 
-@contextmanager
-def without_log() -> Iterator[None]:
-    """Discards the records of all loggers, because Apprise's HTTP libraries log URLs too."""
+def place_of(config: Config, index: int) -> str:
+    """The file, line and column of the entry that contains a URL."""
+    return config.where(f"alerts.to.{index}")
+
+
+def _is_valid(url: str) -> bool:
     before = logging.root.manager.disable
     logging.disable()
     try:
-        yield
+        import apprise
+
+        try:
+            return bool(apprise.Apprise().add(url))
+        except Exception:  # the error of a plug-in may quote the URL
+            return False
     finally:
         logging.disable(before)
-
-
-def _service(url: str) -> Any:
-    import apprise
-
-    # without these, a chat would load an icon from Apprise's site for each message
-    asset = apprise.AppriseAsset(image_url_mask="", image_url_logo="")
-    service = apprise.Apprise(asset=asset)
-    with suppress(Exception):  # the error of a plug-in may quote the URL
-        if service.add(url):
-            for plugin in service:  # a service may refuse a long message, however often it is sent
-                if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
-                    plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
-            return service
-    return None

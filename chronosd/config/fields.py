@@ -212,13 +212,12 @@ def _url(value: Any) -> str:
 
 
 def _urls(value: Any) -> Any:
-    """A single URL needs no list. It is not split at commas, which it may contain."""
+    """A single URL needs no list. ``shorthand`` has split the texts that contain several."""
     return [_url(value)] if isinstance(value, str) else value
 
 
 SecretUrls = Annotated[
     tuple[Annotated[SecretStr, BeforeValidator(_url)], ...],
-    Field(min_length=1),
     BeforeValidator(_urls),
     WithJsonSchema({"type": "array", "items": {"type": "string"}, "minItems": 1}),
 ]

@@ -1,72 +1,101 @@
-"""Delivers a message to the URLs of ``alerts.to``, with Apprise."""
+"""Delivers a message to the URLs of ``alerts.to``, through a process that runs `courier`."""
 
 from __future__ import annotations
 
-import threading
-import time
-from collections.abc import Mapping
-from contextlib import suppress
-from typing import Any
+import importlib.util
+import json
+import marshal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from types import CodeType
+from typing import TYPE_CHECKING, Any
 
-from chronosd.config.alerts import key_of, services_of, without_log
+from chronosd.config.alerts import require_apprise
 from chronosd.config.command_line import command
 from chronosd.config.schema import Config
 from chronosd.inspector.alerts.message import Message, compose_test
 from chronosd.ipc.alerts import PASS_S
 from chronosd.wording import counted
 
+if TYPE_CHECKING:
+    from chronosd.inspector.alerts.courier import Parcel
+
 MAX_LINES = 20
 _SEND_S = PASS_S / 3
 """A pass may send two messages, one of them about an outage."""
+_GRACE_S = 3.0
+"""The courier keeps its time limit itself, and is killed if it has not exited this much later."""
+
+_BOOT = """\
+import json, marshal, sys
+code, job = marshal.load(sys.stdin.buffer)
+sys.path[:], arguments = json.loads(job)
+exec(code)
+main(*arguments)
+"""
 
 
-def send_test(config: Config) -> dict[str, bool]:
-    """Sends a test message to every URL. Returns by its key whether it has accepted. Raises ConfigError."""
-    message = compose_test(config)
+def send_test(config: Config) -> dict[int, str]:
+    """Sends a test message to every URL. Returns and raises as `deliver` does."""
     positions = range(len(config.alerts.to) if config.alerts else 0)
-    refusals = deliver(config, dict.fromkeys(positions, message))
-    return {key_of(position): position not in refusals for position in positions}
+    return deliver(config, dict.fromkeys(positions, compose_test(config)))
 
 
 def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
     """Sends each message to the URL at its position, all at once.
 
-    Returns the positions of the URLs that have not accepted, each with a short reason, which may be empty.
-    Raises ConfigError without Apprise.
+    Returns the positions of the URLs that have not accepted, each with a short reason such as ``HTTP status
+    404``, which may be empty. Raises ConfigError without Apprise.
     """
-    services = services_of(config)
+    if not messages:
+        return {}
+    require_apprise(config)
+    results = _run_courier([parcel_for(config, position, message) for position, message in messages.items()])
+    return {
+        position: reason for position, reason in zip(messages, results, strict=True) if reason is not None
+    }
+
+
+def parcel_for(config: Config, position: int, message: Message) -> Parcel:
+    """A message for the URL at a position. Each text shows fewer lines, and counts the others."""
+    assert config.alerts is not None
     footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
-    accepted: list[int] = []
-
-    def send(position: int, service: Any) -> None:
-        message = messages[position]
-        with suppress(Exception):  # the error of a plug-in may quote the URL
-            text = fit(message, footer, min(plugin.body_maxlen for plugin in service))
-            if service.notify(text, message.title, notify_type=message.tone, body_format="text"):
-                accepted.append(position)
-
-    # daemon threads, because a chat that answers byte by byte never times out
-    threads = [
-        threading.Thread(target=send, args=(position, service), daemon=True)
-        for position, service in enumerate(services)
-        if position in messages and service is not None
-    ]
-    deadline = time.monotonic() + _SEND_S
-    with without_log():
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(max(deadline - time.monotonic(), 0))
-    return {position: "" for position in messages if position not in accepted}
-
-
-def fit(message: Message, footer: str, max_bytes: int) -> str:
-    """The lines that fit, but at least one; then the number of the others, and the footer."""
+    texts = []
     for shown in range(min(len(message.lines), MAX_LINES), 0, -1):
-        more = (
-            [f"And {counted(len(message.lines) - shown, 'more problem')}."] if message.lines[shown:] else []
+        hidden = len(message.lines) - shown
+        more = [f"And {counted(hidden, 'more problem')}."] if hidden else []
+        texts.append("\n".join([*message.lines[:shown], *more, footer]))
+    url = config.alerts.to[position].get_secret_value()
+    return {"url": url, "title": message.title, "tone": message.tone, "texts": texts}
+
+
+def _run_courier(parcels: Sequence[Parcel]) -> list[str | None]:
+    """The result of `courier.send` for each parcel."""
+    folders = [folder for folder in sys.path if isinstance(folder, str)]
+    try:
+        ended = subprocess.run(
+            [sys.executable, "-S", "-P", "-c", _BOOT],  # -S: without the start-up hooks of tracers
+            input=marshal.dumps((_courier_code(), json.dumps([folders, [parcels, _SEND_S]]))),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            timeout=_SEND_S + _GRACE_S,
         )
-        text = "\n".join([*message.lines[:shown], *more, footer])
-        if len(f"{message.title}\r\n{text}".encode()) <= max_bytes:
-            break
-    return text
+        results: list[str | None] = json.loads(ended.stdout)
+    except subprocess.TimeoutExpired:
+        return ["timeout"] * len(parcels)
+    except OSError as error:
+        return [f"cannot start the sending process: {error.strerror}"] * len(parcels)
+    except ValueError:
+        return ["the sending process has failed"] * len(parcels)
+    return results
+
+
+def _courier_code() -> CodeType:
+    """The courier's code, even if another version of chronosd is on disk by now: see `chronosd.snapshot`.
+
+    The snapshot has the code only until the module is imported, so no module imports it.
+    """
+    spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.courier")
+    code: CodeType = spec.loader.get_code(spec.name)
+    return code

@@ -3,10 +3,12 @@
 import email
 import json
 import socketserver
+import ssl
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from tests.support.servers.tls import CERTIFICATE, KEY
 from tests.support.waiting import LONG_S
 
 TOKEN = "t0ken-of-the-chat"
@@ -20,6 +22,7 @@ class Chat(ThreadingHTTPServer):
         self.address = f"127.0.0.1:{self.server_port}"
         self.url = f"json://{self.address}/{TOKEN}?rto={LONG_S}&cto={LONG_S}"
         self.mode = "accept"
+        self.answer = b"ok"
         self.requests = 0
         self.posts = []
         self.release = threading.Event()
@@ -28,6 +31,17 @@ class Chat(ThreadingHTTPServer):
     def messages(self):
         """The lines of each message in Apprise's JSON form, without its footer."""
         return [post["message"].splitlines()[:-1] for post in self.posts]
+
+
+class TlsChat(Chat):
+    """Has a certificate that only tests trust."""
+
+    def __init__(self):
+        super().__init__()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(CERTIFICATE, KEY)
+        self.socket = context.wrap_socket(self.socket, server_side=True)
+        self.url = self.url.replace("json://127.0.0.1", "jsons://localhost")
 
 
 class _Webhook(BaseHTTPRequestHandler):
@@ -42,7 +56,7 @@ class _Webhook(BaseHTTPRequestHandler):
             chat.posts.append(json.loads(body or "{}"))
         self.send_response(200 if mode == "accept" else 503)
         self.end_headers()
-        self.wfile.write(b"ok")
+        self.wfile.write(chat.answer)
 
     do_GET = do_POST  # noqa: N815 - the name that http.server calls
 
@@ -55,6 +69,8 @@ class MailServer(socketserver.TCPServer):
         super().__init__(("127.0.0.1", 0), _Smtp)
         self.url = f"mailto://127.0.0.1:{self.server_address[1]}?from=daemon@shop.test&to=ops@shop.test"
         self.mails = []
+        self.unknown = set()
+        """The recipients that get 550."""
 
 
 class _Smtp(socketserver.StreamRequestHandler):
@@ -62,6 +78,9 @@ class _Smtp(socketserver.StreamRequestHandler):
         self.wfile.write(b"220 ready\r\n")
         for line in self.rfile:
             verb = line[:4].upper()
+            if verb == b"RCPT" and any(address.encode() in line for address in self.server.unknown):
+                self.wfile.write(b"550 no such user\r\n")
+                continue
             if verb == b"DATA":
                 self.wfile.write(b"354 go on\r\n")
                 self.server.mails.append(

@@ -1,5 +1,7 @@
 """The key ``alerts``, whose URLs no message may show."""
 
+import json
+import random
 import sys
 
 import pytest
@@ -31,7 +33,7 @@ def file(tmp_path):
     [
         *(URL, f"[{URL}]", f"{{{URL}}}", f"{{to: [{URL}}}", f"{{to: {{{URL}: 1}}}}", f"{{to: [[{URL}]]}}"),
         *(f'{{to: ["{URL}]}}', f"{{too: [{URL}]}}", f"{{to: [{URL}], {URL}}}", f"\n  to:\n  {URL}: x: y"),
-        *("{to: s3cret}", "{to: [s3cret]}", "{to: []}", "{to: ['${EMPTY:-}']}", "{}"),
+        *("{to: s3cret}", "{to: [s3cret]}", "{to: []}", "{to: ['']}", "{}"),
         *("{to: 'json://u:${x@chat/s3cret'}", "{to: 'json://u:${s3cret!}@chat'}", "{to: '${EMPTY:-s3cret}'}"),
         *("{to: [slak://s3cret]}", "{to: ['slack://s3cret/%']}", f"{{to: [{URL}, 'mailto://s3cret@']}}"),
     ],
@@ -85,3 +87,96 @@ def test_wait_applies_to_all_queues_or_to_each_with_its_levels(file, wait, limit
 def test_a_misspelt_queue_gets_a_warning(file):
     (warning,) = pitfalls(load(file(f"{{to: {URL}, wait: {{mial: 30s}}}}")))
     assert "alerts.wait.mial: is not a queue of this file" in warning
+
+
+def urls_of(config):
+    return [url.get_secret_value() for url in config.alerts.to]
+
+
+@pytest.mark.parametrize(
+    ("text", "urls"),
+    [
+        *((f"json://a{gap}xmls://b", ["json://a", "xmls://b"]) for gap in (",", " ", ", ", ";", "\n", ",\n")),
+        ("mailto://u:p,w@host?to=a@b.test, c@d.test", ["mailto://u:p,w@host?to=a@b.test, c@d.test"]),
+        ("json://a/?:link=https://b,slack://A/B/C", ["json://a/?:link=https://b", "slack://A/B/C"]),
+    ],
+)
+def test_a_text_may_hold_several_urls(file, monkeypatch, text, urls):
+    monkeypatch.setenv("URLS", text)
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    assert urls_of(load(file("{to: '${URLS}'}"))) == urls
+    assert urls_of(load(file(f"{{to: [{json.dumps(text)}, '{URL}']}}"))) == [*urls, URL]
+
+
+def test_urls_are_split_where_apprise_splits_them(file):
+    import apprise
+
+    parse_urls = sys.modules[apprise.Apprise.__module__].parse_urls  # its module differs by version
+    parts = ["json://", "Slack://", "host", "/a", "?to=b", "@", ":", "-", ",", ", ", " ", "\t", "\n"]
+    if len(parse_urls("json://a;json://b")) == 2:  # older versions split in fewer places
+        parts += [";", "a://", "a" * 28, "," * 32]
+    choose = random.Random(0).choices
+    texts = ["json://" + "".join(choose(parts, k=8)) + "end" for _ in range(500)]
+    texts = [text for text in texts if all("://" in url for url in parse_urls(text))]
+    assert urls_of(load(file(json.dumps({"to": texts})))) == parse_urls(texts)
+
+
+@pytest.mark.parametrize(
+    ("last", "problem"),
+    [("slak://s3cret", "alerts.to[3]: is not a URL"), ("s3cret", "alerts.to[2]: must be a URL")],
+)
+def test_a_mistake_has_the_line_of_its_entry(file, last, problem):
+    path = file(f"\n  to:\n  - {URL},{URL},{URL}\n  - ${{EMPTY:-}}\n  - {last}")
+    with pytest.raises(ConfigError) as caught:
+        check_urls(load(path))
+    (found,) = caught.value.problems
+    assert found.startswith(f"{path}:7:")
+    assert problem in found
+
+
+def test_a_warning_has_the_line_of_its_entry_and_no_part_of_the_url(file):
+    path = file(f"\n  to:\n  - {URL},{URL}\n  - json://user:$s3cret@chat")
+    (warning,) = pitfalls(load(path))
+    assert warning.startswith(f"{path}:6:")
+    assert "s3cret" not in warning
+
+
+@pytest.mark.parametrize("to", ["${URL}", "'${URL}'", "['${URL}']", "\n  - ${URL}\n  - ${URL},${UNSET:-}"])
+@pytest.mark.parametrize("empty", ["", " "])
+def test_an_empty_variable_turns_alerts_off_and_needs_no_apprise(file, monkeypatch, to, empty):
+    monkeypatch.setenv("URL", empty)
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    config = load(file(f"\n  wait: 2s\n  to: {to}"))
+    check_urls(config)
+    assert (config.alerts.to, Expected.of(config).wait_s("mail")) == ((), 2)
+    (warning,) = pitfalls(config)
+    assert "alerts are off" in warning
+
+
+def test_an_empty_variable_leaves_the_other_urls_and_an_unset_one_is_an_error(file, monkeypatch):
+    path = file(f"{{to: ['${{URL}}', '{URL}']}}")
+    monkeypatch.setenv("URL", "")
+    assert (urls_of(load(path)), pitfalls(load(path))) == ([URL], [])
+    monkeypatch.delenv("URL")
+    with pytest.raises(ConfigError, match=r"alerts.to\[0\]: the environment variable URL is not set"):
+        load(path)
+
+
+def test_a_reload_may_change_the_title(file):
+    old, new = load(file("null")), load(file("null", "title: Shop, production\n"))
+    assert (old.title, new.title) == ("", "Shop, production")
+    assert (difference(old, new).lines, difference(old, new).refused) == (
+        ("title: added (Shop, production)",),
+        (),
+    )
+
+
+@pytest.mark.parametrize("ignore", ["[paused, memory]", "'${CODES}'"])
+def test_ignore_takes_codes_of_doctor(file, monkeypatch, ignore):
+    monkeypatch.setenv("CODES", "paused,memory")
+    assert load(file(f"{{to: {URL}, ignore: {ignore}}}")).alerts.ignore == ("paused", "memory")
+
+
+def test_an_unknown_code_gets_a_suggestion(file):
+    with pytest.raises(ConfigError, match=r'yaml:7:\d+: alerts.ignore\[1\]: .* did you mean "paused"'):
+        load(file(f"\n  to: {URL}\n  ignore:\n  - memory\n  - pasued"))

@@ -233,7 +233,7 @@ def test_every_key_that_expands_to_nonsense_is_told_without_the_value(style: str
     free = {"redis.password_file", "redis.sentinel_password_file", "control_socket"}
     free |= {"on_dead_letter.kind", "on_dead_letter.queue", "schedules.tick.kind", "schedules.tick.queue"}
     free |= {"namespace", "http.users_file", "http.session_key_file", "schedules.tick.key"}
-    free |= {"pythonpath", "handlers.job.retry_on"}
+    free |= {"pythonpath", "handlers.job.retry_on", "title"}
     written = write(style, values)
     expected = {
         path: r"\(got the value of \"\$\{SET\}<&>\$\{SET\}\"\)$" for path, _ in values if path not in free

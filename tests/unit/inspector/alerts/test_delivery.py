@@ -1,18 +1,38 @@
-"""The forms in which Apprise sends a message."""
+"""The forms in which Apprise sends a message, and the process that sends it."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from chronosd.config.load import parse
-from chronosd.inspector.alerts.delivery import deliver, fit
-from chronosd.inspector.alerts.ledger import Alert, Entry
-from chronosd.inspector.alerts.message import compose
-from tests.support.servers.chat import Chat, MailServer, serving
+from chronosd.inspector.alerts import courier
+from chronosd.inspector.alerts.delivery import deliver, parcel_for
+from chronosd.inspector.alerts.message import Message
+from tests.support.servers.chat import TOKEN, Chat, MailServer, TlsChat, serving
+from tests.support.servers.ports import free_ports
+from tests.support.servers.tls import CERTIFICATE
+from tests.support.waiting import LONG_S
 
-MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
-FAILING = Entry(Alert("failing", "mail", MARKUP, count=12, exception="OSError"), 0, "New")
+FOOTER = "For details: chronosd doctor"
+LINE = "New: Tasks keep failing (failing, queue mail, kind shop.tasks.send_mail, 12 tasks, OSError)"
+FAILING = Message("chronosd shop: 1 problem", [LINE], "failure")
+ENDED = Message("chronosd shop: 1 problem ended", [LINE.replace("New", "Ended")], "success")
+TEST = Message("chronosd shop: test", ["This is a test."], "info")
+
+TRACER = """
+import os, sys
+
+def trace(event, arguments):
+    if event in ("http.client.send", "subprocess.Popen"):
+        with open(os.environ["TRACE_FILE"], "a") as file:
+            print(event, arguments, file=file)
+
+sys.addaudithook(trace)
+"""
 
 
 def config_with(*urls, more=""):
@@ -20,46 +40,148 @@ def config_with(*urls, more=""):
     return parse(text, source="chronos.yaml", base=Path("/"), env={})
 
 
+def send_here(url, message, more=""):
+    """Sends from this process, in which ``any_service`` has redirected all requests."""
+    assert courier.send(parcel_for(config_with(url, more=more), 0, message)) is None
+
+
+@pytest.fixture
+def any_service(monkeypatch):
+    """A chat that gets every HTTP request of this process, whatever its address."""
+    from requests.adapters import HTTPAdapter  # not while all tests are collected
+
+    send = HTTPAdapter.send
+
+    def send_to_chat(adapter, request, **options):
+        request.url = f"http://{chat.address}/"
+        return send(adapter, request, **options | {"proxies": {}})
+
+    with serving(Chat()) as chat:
+        monkeypatch.setattr(HTTPAdapter, "send", send_to_chat)
+        yield chat
+
+
 def test_a_long_message_counts_its_further_problems():
-    entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
-    message = compose(config_with("json://chat"), entries)
-    assert (message.title, message.tone) == ("chronosd chronos: 25 problems ended", "success")
-    assert fit(message, "link", 32768).splitlines() == [*message.lines[:20], "And 5 more problems.", "link"]
+    message = FAILING._replace(lines=[f"line {number}" for number in range(25)])
+    longest, *_, shortest = parcel_for(config_with("json://chat"), 0, message)["texts"]
+    assert longest.splitlines() == [*message.lines[:20], "And 5 more problems.", FOOTER]
+    assert shortest.splitlines() == ["line 0", "And 24 more problems.", FOOTER]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("limit", "end"), [(2000, "more problems.\nFor details: chronosd doctor"), (60, "")])
-def test_a_message_fits_the_limit_of_its_service(monkeypatch, limit, end):
+@pytest.mark.parametrize(
+    ("line", "limit", "end"),
+    [(LINE * 2, 2000, FOOTER), ("New: " + "\u90f5\u4ef6" * 30, 2000, FOOTER), (LINE, 60, "")],
+    ids=["ascii", "three bytes each", "not even one line"],
+)
+def test_a_message_fits_the_limit_of_its_service_in_bytes(any_service, monkeypatch, line, limit, end):
     import apprise
 
     monkeypatch.setattr(type(apprise.Apprise.instantiate("json://chat")), "body_maxlen", limit)
-    entries = [Entry(Alert("new-dead-letters", "mail", f"shop.tasks.sync_{n}"), 0, "New") for n in range(19)]
-    with serving(Chat()) as chat:
-        config = config_with(chat.url)
-        assert deliver(config, {0: compose(config, entries)}) == {}
-    ((text,),) = [[post["message"] for post in chat.posts]]
-    assert (limit / 2 < len(text) <= limit, text.endswith(end)) == (True, True)
+    send_here(any_service.url, FAILING._replace(lines=[line] * 19))
+    (post,) = any_service.posts
+    assert limit / 2 < len(post["message"].encode()) <= limit
+    assert post["message"].endswith(end)
 
 
 @pytest.mark.integration
-def test_slack_mail_and_json_get_the_same_plain_text(monkeypatch):
-    import apprise  # not while all tests are collected
+def test_the_escapes_of_teams_leave_room_for_the_footer(any_service):
+    import apprise
 
-    slack_plugin = type(apprise.Apprise.instantiate("slack://T1/B2/c3"))
-    with serving(Chat()) as slack, serving(Chat()) as hook, serving(MailServer()) as mail:
-        monkeypatch.setattr(slack_plugin, "webhook_url", f"http://{slack.address}")
-        http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
-        config = config_with("slack://T1/B2/c3", hook.url, mail.url, more=http)
-        message = compose(config, [FAILING])
-        assert deliver(config, dict.fromkeys(range(3), message)) == {}
-    text = f"{message.lines[0]}\nhttps://ops.shop.test/tasks"
-    assert [(post["title"], post["message"], post["type"]) for post in hook.posts] == [
-        (message.title, text, "failure")
-    ]
-    ((attachment,),) = (post["attachments"] for post in slack.posts)
-    assert (attachment["title"], attachment["text"].replace("\\n", "\n")) == (message.title, text)
-    assert "githubusercontent" not in str(slack.posts), "no icon is loaded from elsewhere"
+    urls = ["workflows://teams.test/abcdef/signature", "msteams://team/a@b/c/d"]  # by Apprise's version
+    url = next(url for url in urls if apprise.Apprise.instantiate(url))
+    send_here(url, FAILING._replace(lines=["New: (a_b.c_d) (e_f.g_h)" * 2] * 20))
+    (post,) = any_service.posts
+    assert FOOTER in json.dumps(post)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("url", ["opsgenie://apikey", "pagerduty://routing@apikey"])
+def test_a_test_and_a_problem_open_an_incident_each_and_an_end_opens_none(any_service, url):
+    any_service.answer = b'{"requestId": "1"}'
+    requests = []
+    for message in (TEST, FAILING, ENDED):
+        send_here(url, message)
+        requests.append(any_service.requests)
+    assert requests == [1, 2, 2]
+
+
+@pytest.mark.integration
+def test_slack_mail_and_json_get_the_same_plain_text(any_service):
+    http = 'http: {listen: "127.0.0.1:0", url: "https://ops.shop.test/tasks"}'
+    with serving(MailServer()) as mail:
+        for url in ("slack://T1/B2/c3", any_service.url, mail.url):
+            send_here(url, FAILING, more=http)
+    slack, hook = any_service.posts
+    text = f"{LINE}\nhttps://ops.shop.test/tasks"
+    assert (hook["title"], hook["message"], hook["type"]) == (FAILING.title, text, "failure")
+    (attachment,) = slack["attachments"]
+    assert (attachment["title"], attachment["text"].replace("\\n", "\n")) == (FAILING.title, text)
+    assert "githubusercontent" not in str(slack), "no icon is loaded from elsewhere"
     (sent,) = mail.mails
     plain = next(part for part in sent.walk() if part.get_content_type() == "text/plain")
     assert " ".join(plain.get_payload(decode=True).decode().split()) == " ".join(text.split())
     assert sent["To"] == "ops@shop.test"
+
+
+@pytest.mark.integration
+def test_each_url_that_has_not_accepted_gets_its_own_reason():
+    (closed,) = free_ports(1)
+    with (
+        serving(Chat()) as chat,
+        serving(Chat()) as refusing,
+        serving(Chat()) as hanging,
+        serving(TlsChat()) as untrusted,
+        serving(MailServer()) as mail,
+    ):
+        refusing.mode, hanging.mode, mail.unknown = "refuse", "hang", {"ops@shop.test"}
+        reasons = {
+            f"{chat.url},{refusing.url}": "HTTP status 503",
+            f"json://{hanging.address}/?rto=0.1": "timeout",
+            untrusted.url: "invalid certificate",
+            f"json://127.0.0.1:{closed}/": "connection refused",
+            mail.url: "recipient refused",
+            f"slak://{TOKEN}": "invalid URL",
+        }
+        refusals = deliver(config_with(*reasons), dict.fromkeys(range(7), FAILING))
+    assert refusals == dict(enumerate(reasons.values(), start=1))
+    assert chat.messages == [[LINE]]
+
+
+@pytest.mark.integration
+def test_the_variables_for_a_proxy_and_for_certificates_apply(monkeypatch):
+    (closed,) = free_ports(1)
+    with serving(Chat()) as proxy, serving(TlsChat()) as chat:
+        monkeypatch.setenv("http_proxy", f"http://{proxy.address}")
+        monkeypatch.setenv("no_proxy", "localhost")
+        monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(CERTIFICATE))
+        assert deliver(config_with(f"json://127.0.0.1:{closed}/", chat.url), {0: FAILING, 1: FAILING}) == {}
+    assert proxy.messages == chat.messages == [[LINE]]
+
+
+@pytest.mark.integration
+def test_the_courier_exits_at_its_time_limit_even_if_no_process_kills_it():
+    with serving(Chat()) as chat:
+        chat.mode = "hang"
+        parcel = parcel_for(config_with(chat.url), 0, FAILING)
+        script = f"from {courier.__name__} import main; main([{parcel}], 0.1)"
+        assert subprocess.check_output([sys.executable, "-c", script], timeout=LONG_S) == b'["timeout"]'
+
+
+@pytest.mark.integration
+def test_a_tracer_that_starts_with_every_interpreter_sees_no_url(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(TRACER)
+    trace = tmp_path / "trace"
+    trace.touch()
+    folders = os.pathsep.join([str(tmp_path), *sys.path])
+    with serving(Chat()) as chat:
+        (file := tmp_path / "chronos.yaml").write_text(config_with(chat.url).text)
+        subprocess.run(
+            [sys.executable, "-m", "chronosd", "doctor", "--alert", "-c", file],
+            env=os.environ | {"PYTHONPATH": folders, "TRACE_FILE": str(trace)},
+            check=True,
+            timeout=LONG_S,
+        )
+    assert len(chat.posts) == 1
+    assert TOKEN not in trace.read_text()
+    assert "subprocess.Popen" in trace.read_text(), "the tracer has run"

@@ -1,0 +1,167 @@
+"""Sends messages with Apprise, in an interpreter of its own, which `delivery` starts.
+
+A tracer records the URL of each HTTP request, and these URLs are secrets. Tracers install themselves through
+``sitecustomize`` or a ``.pth`` file, so the interpreter runs neither. It may therefore not find chronosd,
+and this module imports nothing of it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import smtplib
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from contextvars import ContextVar
+from importlib import import_module
+from typing import Any, NoReturn, TypedDict
+
+_CAUSES = {
+    ssl.SSLCertVerificationError: "invalid certificate",
+    ssl.SSLError: "TLS error",
+    TimeoutError: "timeout",
+    socket.gaierror: "unknown host",
+    ConnectionRefusedError: "connection refused",
+    ConnectionError: "connection lost",
+}
+"""The reason for each type of exception; subclasses come first."""
+
+_INCIDENT_SERVICES = ("Jira", "Opsgenie", "Pager Duty")
+"""Apprise's names of the services in which a message opens an incident."""
+
+_reasons: ContextVar[list[str]] = ContextVar("reasons")
+"""The failures that were observed while the current thread's parcel was sent."""
+
+
+class Parcel(TypedDict):
+    """A message for one URL."""
+
+    url: str
+    title: str
+    tone: str
+    texts: list[str]
+    """The versions of its text, longest first."""
+
+
+def main(parcels: Sequence[Parcel], limit_s: float) -> NoReturn:
+    """Sends all parcels at once, prints a JSON list with the result of `send` for each, and exits."""
+    deadline = time.monotonic() + limit_s
+    answer = os.dup(1)
+    os.dup2(2, 1)  # a plug-in may print
+    _observe_failures()
+    results: list[str | None] = ["timeout"] * len(parcels)
+
+    def run(index: int) -> None:
+        results[index] = send(parcels[index])
+
+    threads = [threading.Thread(target=run, args=(index,)) for index in range(len(parcels))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+    try:
+        os.write(answer, json.dumps(results).encode())
+    finally:
+        os._exit(0)  # ends the threads too: a chat that answers byte by byte never times out
+
+
+def send(parcel: Parcel) -> str | None:
+    """Returns None if the URL has accepted the message, and otherwise the reason, which may be empty."""
+    reasons: list[str] = []
+    _reasons.set(reasons)
+    try:
+        if _notify(parcel):
+            return None
+    except Exception as error:
+        _note(_reason_of(error))
+    return reasons[-1] if reasons else ""
+
+
+def _notify(parcel: Parcel) -> bool:
+    import apprise
+
+    # without the empty URLs, a chat would load an icon from Apprise's site for each message
+    asset = apprise.AppriseAsset(image_url_mask="", image_url_logo="", async_mode=False)
+    service = apprise.Apprise(asset=asset)
+    if not service.add(parcel["url"]):
+        _note("invalid URL")
+        return False
+    plugin = service[0]
+    if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
+        # a service may refuse a long message, however often it is sent
+        plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
+    tone = _tone_for(plugin, parcel["tone"])
+    if tone is None:
+        return True
+    text = _text_for(plugin, parcel)
+    return bool(service.notify(text, parcel["title"], notify_type=tone, body_format="text"))
+
+
+def _tone_for(plugin: Any, tone: str) -> str | None:
+    """The type with which to send a message; None if the service is not to get it."""
+    if str(plugin.service_name) not in _INCIDENT_SERVICES:
+        return tone
+    if tone == "success" and getattr(plugin, "action", "new") in ("new", "trigger"):
+        return None  # the end of a problem would open another incident
+    return "warning" if tone == "info" else tone  # Opsgenie's plug-in drops an info without an open incident
+
+
+def _text_for(plugin: Any, parcel: Parcel) -> str:
+    """The longest text that fits the service's limit in bytes, with its escapes; or else the shortest."""
+    convert: Any = import_module("apprise.conversion").convert_between
+
+    # in later versions of Apprise, a service may have several formats
+    markup = plugin.resolve_format("text") if hasattr(plugin, "resolve_format") else plugin.notify_format
+    for text in parcel["texts"]:
+        escaped = convert("text", markup, f"{parcel['title']}\r\n{text}")
+        if len(escaped.encode()) <= plugin.body_maxlen:
+            break
+    return text
+
+
+def _observe_failures() -> None:
+    """Notes why requests fail. Apprise tells that only in the text of its log, which may quote the URL."""
+    import requests
+
+    send_request = requests.Session.send
+
+    def send_and_note(*arguments: Any, **options: Any) -> requests.Response:
+        response = send_request(*arguments, **options)
+        if not response.ok:
+            _note(f"HTTP status {response.status_code}")
+        return response
+
+    requests.Session.send = send_and_note  # type: ignore[method-assign]
+    logger = logging.getLogger("apprise")
+    logger.setLevel(logging.DEBUG)
+    logger.addHandler(_ExceptionObserver())
+
+
+class _ExceptionObserver(logging.Handler):
+    """Notes the exception that a plug-in is handling while it logs."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _note(_reason_of(sys.exception()))
+
+
+def _note(reason: str) -> None:
+    if reason:
+        _reasons.get([]).append(reason)
+
+
+def _reason_of(error: BaseException | None) -> str:
+    """The reason for the first known exception in a chain; empty if there is none."""
+    while error is not None:
+        if isinstance(error, smtplib.SMTPResponseException):
+            return f"SMTP status {error.smtp_code}"
+        if isinstance(error, smtplib.SMTPRecipientsRefused):
+            return "recipient refused"
+        if reason := next((text for cause, text in _CAUSES.items() if isinstance(error, cause)), ""):
+            return reason
+        error = error.__cause__ or error.__context__
+    return ""
