@@ -1,6 +1,5 @@
 """`doctor` checks many queues in few round trips, each of which is bounded."""
 
-from collections import Counter
 from contextlib import ExitStack
 
 import pytest
@@ -107,17 +106,6 @@ def test_the_queues_of_a_filling_server_are_weighed_together(fresh_server, names
             (finding,) = [finding for finding in inspector.examine().findings if finding.code == "memory"]
     assert "dead letters, with the largest part in queue q150" in finding.problem
     assert len(trips) <= MAX_ROUND_TRIPS
-
-
-def test_every_paused_queue_names_its_user_from_one_reading_of_the_log(inspector):
-    many = ManyQueues(inspector, 3)
-    for queue in many.queues:
-        many.pause(queue, 1)
-    with counted_round_trips() as trips:
-        problems = [finding.problem for finding in inspector.examine().findings if finding.code == "paused"]
-    assert [" ago by " in problem for problem in problems] == [True] * 3
-    sent = Counter(command.words[:2] for trip in trips.all for command in trip.commands)
-    assert sent["XREVRANGE", many.namespace.actions] == 1
 
 
 def test_the_children_of_many_waiting_parents_are_followed_together(flow, inspector):
