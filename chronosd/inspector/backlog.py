@@ -1,0 +1,153 @@
+"""What a queue's backlog consists of, and when it will be done.
+
+Only the two ends of the queue are read, so the cost does not depend on its length. Arrivals need no counter:
+in a queue that is a minute behind, the last minute's arrivals are still pending, and their entries' ids are
+times. A wrong outlook is worse than none, so a rate that is in doubt is None.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from math import sqrt
+from statistics import median_high
+from typing import Literal
+
+from chronosd.broker import server
+from chronosd.broker.admin.facts import ListedTask, describe_briefly
+from chronosd.broker.admin.history import MINUTE_S, LiveHistory
+from chronosd.broker.admin.inspect import QueueStats, read_page
+from chronosd.broker.commands import Operation, redis_command, send
+from chronosd.broker.keys import QueueKeys
+from chronosd.inspector.search import entry_numbers
+from chronosd.task import State
+
+BEHIND_S = MINUTE_S
+"""A queue has a backlog once its oldest pending task has waited this long."""
+SAMPLE = 200
+"""How many tasks are read at each end."""
+
+_MINUTES = 5
+"""How many of the latest minutes are examined for the rate at which attempts end."""
+_MIN_ENDS = 20
+"""Slow tasks may end none in a minute, although their queue shrinks."""
+_STEADY_MINUTES = 2
+_MAX_DRIFT = 0.25
+"""The rate is steady if that many of the latest minutes differ from the median by at most this share."""
+_MIN_SPAN_S = 1.0
+"""Arrivals are not extrapolated from a shorter time."""
+_LEVEL = 0.1
+"""A queue neither shrinks nor grows if its arrivals are within this share of its ends."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The kinds of some pending tasks."""
+
+    name: Literal["oldest", "newest", "all"]
+    kinds: Counter[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """Both ends of a queue."""
+
+    samples: tuple[Sample, ...]
+    """The oldest and the newest tasks; or all tasks, if the ends meet."""
+    arrivals: float | None
+    """How many tasks become pending per minute; None if that is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """How a backlog develops. Rates are per minute."""
+
+    trend: Literal["shrinking", "level", "growing"]
+    ends: float
+    arrivals: float
+    empty_in_s: int | None = None
+    """Rounded; None unless it shrinks."""
+
+
+def read_backlog(queue: QueueKeys) -> Operation[Backlog]:
+    """Reads both ends of a queue that is at least `BEHIND_S` behind. Raises BrokerError."""
+    now = yield from send(server.time())
+    newest = yield from _read_end(queue, newest_first=True)
+    oldest = yield from _read_end(queue, newest_first=False)
+    # With keys or priorities, new tasks overtake old ones, so some arrivals have already left.
+    is_indexed = yield from send(redis_command("EXISTS", queue.flow, parse=bool))
+    ages_s = [now - entry_numbers(task.entry)[0] / 1000 for task in newest]
+    return Backlog(_samples(oldest, newest), None if is_indexed else arrival_rate(ages_s))
+
+
+def _read_end(queue: QueueKeys, *, newest_first: bool) -> Operation[list[ListedTask]]:
+    page = yield from send(read_page(queue, State.PENDING, "", SAMPLE, newest_first=newest_first, brief=True))
+    tasks = []
+    for row in page.rows:
+        task = yield from describe_briefly(queue, *row)
+        tasks.append(task)
+    return tasks
+
+
+def _samples(oldest: Sequence[ListedTask], newest: Sequence[ListedTask]) -> tuple[Sample, ...]:
+    distinct = {task.entry: task for task in (*oldest, *newest)}
+    if len(distinct) < 2 * SAMPLE:
+        return (Sample("all", _kinds(distinct.values())),) if distinct else ()
+    return Sample("oldest", _kinds(oldest)), Sample("newest", _kinds(newest))
+
+
+def _kinds(tasks: Iterable[ListedTask]) -> Counter[str]:
+    return Counter(task.kind for task in tasks)
+
+
+def arrival_rate(ages_s: Sequence[float]) -> float | None:
+    """Arrivals per minute, from the ages of the newest pending tasks, the youngest first.
+
+    If the whole sample is younger than a minute, the rate is extrapolated. That requires an even flow: for a
+    batch, the result is None.
+    """
+    recent = [age_s for age_s in ages_s if age_s < MINUTE_S]
+    if len(recent) < SAMPLE:
+        return len(recent)
+    span_s, middle_s = recent[-1], recent[SAMPLE // 2]
+    is_even = span_s >= _MIN_SPAN_S and 1 / 3 < middle_s / span_s < 2 / 3
+    return SAMPLE * MINUTE_S / span_s if is_even else None
+
+
+def outlook(stats: QueueStats, arrivals: float | None, history: LiveHistory, now: float) -> Outlook | None:
+    """How a queue's backlog develops; None if that cannot be known. ``now`` is the server's clock."""
+    ends = _end_rate(history, stats.queue, now - (stats.oldest_pending_s or 0.0))
+    if stats.paused or ends is None or arrivals is None:
+        return None
+    net = ends - arrivals
+    if abs(net) <= _LEVEL * ends:
+        return Outlook("level", ends, arrivals)
+    standard_error = arrivals / sqrt(min(arrivals, SAMPLE) or 1)
+    if abs(net) < 2 * standard_error:  # chance may explain the difference
+        return None
+    if net < 0:
+        return Outlook("growing", ends, arrivals)
+    seconds = stats.pending / net * MINUTE_S
+    step_s = MINUTE_S if seconds >= 5 * MINUTE_S else 10
+    return Outlook("shrinking", ends, arrivals, max(round(seconds / step_s), 1) * step_s)
+
+
+def _end_rate(history: LiveHistory, queue: str, behind_since: float) -> int | None:
+    """The median of the attempts that have ended in each of the latest whole minutes.
+
+    Minutes with a start or a reload would understate the rate. So would minutes before the backlog, in which
+    workers may have been idle: the last of those serves only to confirm a single later minute.
+    """
+    usable = [
+        point
+        for point in history.complete[-_MINUTES:]
+        if point.is_known and not (point.starts or point.reloads)
+    ]
+    in_backlog = sum(point.at >= behind_since for point in usable)
+    ends = [point.ended[queue] for point in usable[-max(in_backlog, _STEADY_MINUTES) :]]
+    if not in_backlog or len(ends) < _STEADY_MINUTES or sum(ends) < _MIN_ENDS:
+        return None
+    rate = median_high(ends)
+    is_steady = all(abs(count - rate) <= _MAX_DRIFT * rate for count in ends[-_STEADY_MINUTES:])
+    return rate if rate and is_steady else None
