@@ -113,6 +113,22 @@ class Deployment:
             if kind and min(before[kind].ended, after[kind].ended) >= MIN_ATTEMPTS
         }
 
+    @cached_property
+    def stopped(self) -> dict[str, int]:
+        """The earlier attempts of each kind that has none after it, but should have `MIN_ATTEMPTS`."""
+        before, after = kind_totals(self.before), kind_totals(self.after)
+        if "" in after:  # it may be among the kinds that are not counted by name
+            return {}
+        known_before, known_after = (
+            sum(point.is_known for point in side) for side in (self.before, self.after)
+        )
+        share = min(max(known_after - 1, 0) / (known_before or 1), 1.0)  # the last point may have just begun
+        return {
+            kind: counts.ended
+            for kind, counts in before.items()
+            if kind and kind not in after and counts.ended * share >= MIN_ATTEMPTS
+        }
+
 
 def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
     """The deployments that have attempts before them, the oldest first."""
@@ -141,7 +157,9 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
 def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
     """The deployment under way at this instant; else the latest that has changes, or else the latest."""
     named = next((one for one in offered if one.began_at <= at < one.ended_at), None)
-    return named or next((one for one in reversed(offered) if one.changes), offered[-1] if offered else None)
+    return named or next(
+        (one for one in reversed(offered) if one.changes or one.stopped), offered[-1] if offered else None
+    )
 
 
 def kind_totals(points: Iterable[HistoryPoint]) -> dict[str, KindCounts]:

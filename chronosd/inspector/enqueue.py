@@ -15,7 +15,7 @@ from uuid import UUID
 
 from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.kinds import PublishedKind
-from chronosd.broker.commands import Confirm
+from chronosd.broker.commands import Confirm, redis_command, send
 from chronosd.broker.message import DEFAULT_MAX_RETRY
 from chronosd.broker.tasks.options import retention_s
 from chronosd.client.core import Core
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _RETENTION = "1h"
 """For a kind that declares none or 0, so that the task's page can show the result."""
+_ADDED_BY_DJANGO = ("priority", "run_after", "sent_at", "backend")
+"""Django's backend stores these facts of a call beside its arguments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,12 @@ class ListedKind:
         if self.entry.args is not None:
             return self.entry.args
         return {"args": [], "kwargs": {}} if self.takes_call else dict.fromkeys(self.published.required)
+
+    def copied_args(self, stored: Any) -> Any:
+        """The arguments to propose for the copy of a task that has these."""
+        if self.published.django_options is not None and isinstance(stored, dict):
+            return {name: value for name, value in stored.items() if name not in _ADDED_BY_DJANGO}
+        return self.proposed_args if stored is None and self.takes_call else stored
 
     @property
     def options(self) -> list[tuple[str, str]]:
@@ -107,12 +115,16 @@ def enqueue_listed(
     *,
     request_id: str,
     computed: Mapping[str, str],
+    copy_of: str = "",
+    key: str = "",
 ) -> Enqueued:
     """Enqueues the task of a request once, and adds it to the log of actions.
 
     Args:
         request_id: a UUID, which becomes the task's id.
         computed: the values of the options that the kind computes in Python, such as ``key``.
+        copy_of: for the log, the id of the task that this one copies.
+        key: that task's key, which applies unless the kind computes one.
 
     Raises InvalidTask, PayloadTooLarge, TaskIdConflict, BrokerError, and DuplicateTask, which is final for
     this request id.
@@ -129,21 +141,28 @@ def enqueue_listed(
             raise InvalidTask(problem)
         if priority := (listed.published.django_options or {}).get("priority"):
             args = {**args, "priority": priority}  # Django's results read it there
-        draft = _draft(drafter, kind, args, _options(listed, computed), _checked_id(request_id))
+        draft = _draft(drafter, kind, args, _options(listed, computed, key), _checked_id(request_id))
         core.sender.deliver([Batch([draft])])
     is_repeat = draft.reply == "sent"
     task = draft.info if is_repeat else accepted(draft)
     # A repeat is logged too: the reply to the first request may have been lost.
-    inspector._log(
-        Action("enqueue", task.queue, kind, task.id, detail="repeated request" if is_repeat else "")
-    )
+    details = (f"copy of {copy_of}" if copy_of else "", "repeated request" if is_repeat else "")
+    inspector._log(Action("enqueue", task.queue, kind, task.id, detail=", ".join(filter(None, details))))
     return Enqueued(task.queue, task.id, is_repeat)
 
 
-def _options(listed: ListedKind, computed: Mapping[str, str]) -> dict[str, Any]:
+def is_enqueued(inspector: Inspector, listed: ListedKind, request_id: str) -> bool:
+    """Whether a request has its receipt. Raises InvalidTask, BrokerError."""
+    receipt = inspector.core.namespace.queue(listed.queue).receipt(_checked_id(request_id))
+    return inspector.core.drive(send(redis_command("EXISTS", receipt, parse=bool)))
+
+
+def _options(listed: ListedKind, computed: Mapping[str, str], key: str) -> dict[str, Any]:
     options: dict[str, Any] = {name: computed.get(name) for name in listed.published.computed}
     if missing := [name for name, value in options.items() if not value]:
         raise InvalidTask(f"{missing[0]} is required, because only the handler's code can compute it")
+    if key:
+        options.setdefault("key", key)
     if listed.published.is_adapted:
         options["headers"] = {FROM_FORM: "1"}
     options |= listed.published.django_options or {}

@@ -20,7 +20,7 @@ SENT_STATE = "sent to Celery"
 
 
 class Senders:
-    """Reads Redis once at most, and only for a task whose arguments a sender could have."""
+    """Reads Redis once at most, and not for a task whose arguments no sender could have."""
 
     def __init__(self, inspector: Inspector) -> None:
         self._inspector = inspector
@@ -33,11 +33,15 @@ class Senders:
             kind, has_message = task.message.kind, has_opaque(task.message.payload)
         else:
             return False
-        return not has_message and (task.args is None or is_call(task.args)) and kind in self._kinds
+        return not has_message and (task.args is None or is_call(task.args)) and self.is_celery(kind)
 
     def has_sent(self, task: ListedTask | TaskDetails) -> bool:
         """Whether it is a completed sender."""
         return task.state is State.COMPLETED and self.is_sender(task)
+
+    def is_celery(self, kind: str) -> bool:
+        """Whether a kind is a task of Celery, so that a schedule's tasks of this kind are senders."""
+        return kind in self._kinds
 
     @cached_property
     def _kinds(self) -> set[str]:

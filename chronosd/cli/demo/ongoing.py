@@ -38,7 +38,8 @@ The daemon keeps running, with these tasks:
   invoice:book      runs every 30s, and fails because of a bug
   email:send        runs every 2s
   video:publish     waits for the signal "review"
-On the console's page Kinds, you can enqueue report:build and video:publish."""
+On the console's page Kinds, you can enqueue report:build and video:publish.
+A dead letter of report:build has a wrong month: open it, and press "Enqueue a copy"."""
 REVIEW = '{"approved": true, "editor": "ada"}'
 """A value for that signal."""
 
@@ -47,7 +48,10 @@ _CHECK_S = 10.0
 
 
 def start(client: Client) -> str:
-    """Stores the schedules, and enqueues a parent that waits for a signal; returns that task's id."""
+    """Stores the schedules, and enqueues a task that fails and a parent that waits for a signal.
+
+    Returns the parent's id.
+    """
     soon = datetime.now(UTC) + timedelta(seconds=1)
     schedule = partial(client.schedule, unique="1m", retention="1h")
     invoice = {"customer": "ada", "cents": [4900, 1200, -500]}
@@ -55,6 +59,7 @@ def start(client: Client) -> str:
     schedule("book-invoice", "invoice:book", invoice, every="30s", start=soon, max_retry=2)
     schedule("reminder", "email:send", {"to": "ada@example.com"}, every="2s", start=soon, queue="low")
     schedule("report", "report:build", {"month": f"{soon:%Y-%m}"}, cron="0 3 * * *", queue="low")
+    client.enqueue("report:build", {"month": "2026-13"}, queue="low")
     return client.enqueue("video:publish", {"file": "talk-1080.mp4"}, retention="1h").id
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
@@ -46,14 +46,23 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 
 
 async def search(
-    sources: Sources, filters: Mapping[str, str], after: str, limit: int, within_s: float = _MAX_S
+    sources: Sources,
+    filters: Mapping[str, str],
+    after: str,
+    limit: int,
+    within_s: float = _MAX_S,
+    queues: Sequence[str] | None = None,
 ) -> dict[str, Any]:
-    """Searches for a moment, and returns what ``records.html`` shows. Raises BrokerError and ValueError."""
+    """Searches for a moment, and returns what ``records.html`` shows. Raises BrokerError and ValueError.
+
+    Args:
+        queues: where to search if no filter names a queue; by default in all queues.
+    """
     since, until = (_seconds(filters.get(name)) for name in ("since", "until"))
 
     def read(inspector: Inspector) -> tuple[EndedTasks, set[tuple[str, str]]]:
         found = inspector.ended_tasks(
-            levels_of(sources.config, filters["queue"]) if "queue" in filters else None,
+            levels_of(sources.config, filters["queue"]) if "queue" in filters else queues,
             task_id=filters.get("id"),
             kind=filters.get("kind"),
             outcome=filters.get("outcome"),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from starlette.requests import Request
@@ -11,6 +11,7 @@ from starlette.requests import Request
 from chronosd.inspector.deployments import (
     MIN_ATTEMPTS,
     Change,
+    Deployment,
     choose,
     deployments,
     kind_totals,
@@ -42,6 +43,8 @@ class KindRow:
     p99_s: float | None
     change: Change | None = None
     """None without a deployment, or with too few attempts on one side of it."""
+    stopped_after: int = 0
+    """Its attempts before the deployment, if it has stopped running since; otherwise 0."""
 
 
 _COLUMNS: Columns[KindRow] = {
@@ -51,7 +54,7 @@ _COLUMNS: Columns[KindRow] = {
     "mean": ("Mean run time", lambda row: row.mean_s or 0),
     "median": ("Median", lambda row: row.median_s or 0),
     "p99": ("p99", lambda row: row.p99_s or 0),
-    "change": ("Change", lambda row: row.change.severity if row.change else 0),
+    "change": ("Change", lambda row: row.change.severity if row.change else inf if row.stopped_after else 0),
 }
 
 
@@ -65,7 +68,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     points = live.points if live else ()
     offered = deployments(points)[-_DEPLOYMENTS:]
     chosen = choose(offered, number_in(request.query_params, "at"))
-    rows = kind_rows(live, chosen.changes if chosen else None) if live else []
+    rows = kind_rows(live, chosen) if live else []
     return {
         "deployments": [deployment.began_at for deployment in offered],
         "compared_at": chosen and chosen.began_at,
@@ -80,14 +83,14 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     }
 
 
-def kind_rows(live: LiveHistory, changes: Mapping[str, Change] | None = None) -> list[KindRow]:
+def kind_rows(live: LiveHistory, deployment: Deployment | None = None) -> list[KindRow]:
     """A row for each kind. Rates are averaged over the time for which a daemon has reported."""
     minutes = max(live.counted_s(live.points), 1.0) / 60
     totals = kind_totals(live.points)
-    return [_row(kind, counts, minutes, (changes or {}).get(kind)) for kind, counts in totals.items()]
+    return [_row(kind, counts, minutes, deployment) for kind, counts in totals.items()]
 
 
-def _row(kind: str, counts: KindCounts, minutes: float, change: Change | None) -> KindRow:
+def _row(kind: str, counts: KindCounts, minutes: float, deployment: Deployment | None) -> KindRow:
     timed = sum(counts.run_times)
     return KindRow(
         kind,
@@ -97,5 +100,6 @@ def _row(kind: str, counts: KindCounts, minutes: float, change: Change | None) -
         counts.mean_s,
         quantile(counts.run_times, 0.5) if timed else None,
         quantile(counts.run_times, 0.99) if timed else None,
-        change,
+        deployment.changes.get(kind) if deployment else None,
+        deployment.stopped.get(kind, 0) if deployment else 0,
     )

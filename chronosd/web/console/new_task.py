@@ -1,37 +1,57 @@
-"""The form that enqueues a task of a kind under ``http.enqueue``. Only imported for such a kind."""
+"""The form that enqueues a task of a kind under ``http.enqueue``. Only imported for such a kind.
+
+If the form names a stored task, it enqueues a copy: it proposes that task's arguments and key.
+"""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from chronosd.errors import ChronosError, DuplicateTask
-from chronosd.inspector.enqueue import Enqueued, ListedKind, enqueue_listed, listed_kind
-from chronosd.inspector.inspector import Inspector
+from chronosd.errors import ChronosError, DuplicateTask, InvalidTask, TaskNotFound
+from chronosd.inspector.copies import can_copy, version_of
+from chronosd.inspector.enqueue import Enqueued, ListedKind, enqueue_listed, is_enqueued, listed_kind
+from chronosd.inspector.inspector import Inspector, TaskDetails
+from chronosd.task import State
 from chronosd.web.console.forms import Form
-from chronosd.web.console.questions import Input, Question
+from chronosd.web.console.questions import Checkbox, Input, Question
 from chronosd.web.console.sources import Sources
 from chronosd.wording import json_text, shortened
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
+DELETE = "delete-original"
+"""The field of the box that deletes the original of a copy."""
 _OPTION = "option-"
 """Begins the field of a computed option. A field named ``key`` would be logged, and may quote an argument."""
+_KEPT_KEY = "kept-key"
+"""Shows a key that the original's call has set. The copy takes it from the stored task, not from the form."""
 _BY_CELERY = "A worker of this queue calls the task's apply_async. Celery then decides its route and retries."
+_EXAMPLES = {"date": "2026-02-28", "datetime": "2026-02-28T09:30:00Z", "time": "09:30", "timedelta": "PT90S"}
+"""For the types whose JSON is not obvious."""
 
 
 async def first_question(sources: Sources, form: Form) -> Question:
     """Asks for the arguments. Raises ChronosError."""
     listed = await _read(sources, form)
-    inputs = [_input(name, "") for name in listed.published.computed]
+    args, key, fields = listed.proposed_args, "", [("id", str(uuid4()))]
+    if form.get("task"):
+        original = await sources.ask(lambda inspector: _original(inspector, form))
+        if not can_copy(original):
+            raise InvalidTask("this task cannot be copied")
+        args, key = listed.copied_args(original.args), original.key
+        if original.state is State.ARCHIVED:
+            fields.append(("version", version_of(original)))
+        if key and "key" not in listed.published.computed:
+            fields.append((_KEPT_KEY, key))
     return replace(
-        _question(form, listed),
-        fields=[("id", str(uuid4()))],
-        value=json_text(listed.proposed_args, pretty=True),
-        inputs=inputs,
+        _question(Form((*fields, (DELETE, "yes"), *form.fields)), listed),
+        fields=fields,
+        value=json_text(args, pretty=True),
+        inputs=[_input(name, key if name == "key" else "") for name in listed.published.computed],
     )
 
 
@@ -53,14 +73,52 @@ async def next_question(sources: Sources, form: Form, error: Exception, text: st
 
 def send(inspector: Inspector, config: Config, form: Form) -> Enqueued:
     """Enqueues the task of a form, once. Raises ChronosError."""
-    args, computed = form.json("value"), _computed(form)
+    listed = listed_kind(inspector, config, form.get("kind"))
     return enqueue_listed(
-        inspector, config, form.get("kind"), args, request_id=form.get("id"), computed=computed
+        inspector,
+        config,
+        form.get("kind"),
+        _arguments(form, listed),
+        request_id=form.get("id"),
+        computed=_computed(form),
+        copy_of=form.get("task"),
+        key=_kept_key(inspector, form, listed) if form.get("task") else "",
     )
 
 
 async def _read(sources: Sources, form: Form) -> ListedKind:
     return await sources.ask(lambda inspector: listed_kind(inspector, sources.config, form.get("kind")))
+
+
+def _original(inspector: Inspector, form: Form) -> TaskDetails:
+    task = inspector.show_task(form.get("queue"), form.get("task"), brief=True)
+    if task.message is None or task.message.kind != form.get("kind"):
+        raise InvalidTask("the original is a task of another kind")
+    return task
+
+
+def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
+    """The key of a copy's original, which may be gone because this form has already deleted it."""
+    try:
+        return _original(inspector, form).key
+    except TaskNotFound:
+        if form.get(_KEPT_KEY) and not is_enqueued(inspector, listed, form.get("id")):
+            raise InvalidTask("the original is gone, so the copy would lose its key") from None
+        return ""
+
+
+def _arguments(form: Form, listed: ListedKind) -> Any:
+    """A bare number for a ``Decimal`` becomes text, as producers write it: a float would lose digits."""
+    args = form.json("value")
+    if not isinstance(args, dict):
+        return args
+    exact = form.json("value", parse_float=str)
+    decimals = {name for name, hint in listed.published.types.items() if _required(hint) == "Decimal"}
+    return {name: exact[name] if name in decimals else value for name, value in args.items()}
+
+
+def _required(hint: str) -> str:
+    return hint.removesuffix(" | None")
 
 
 def _computed(form: Form) -> dict[str, str]:
@@ -75,19 +133,32 @@ def _input(option: str, value: str) -> Input:
 
 
 def _question(form: Form, listed: ListedKind | None) -> Question:
-    title = f"Enqueue {shortened(form.get('kind'), 200)}"
+    is_copy = bool(form.get("task"))
+    title = f"Enqueue {'a copy of ' if is_copy else ''}{shortened(form.get('kind'), 200)}"
     asked = Question(title, "Enqueue", "", is_final=True, value_label="Arguments")
+    if is_copy and form.get("version"):
+        label = "Delete the original dead letter once the copy is stored"
+        asked = replace(asked, checkbox=Checkbox(DELETE, label, bool(form.get(DELETE))))
     if listed is None:
         return asked
     text = f"Optional parameters: {', '.join(listed.optional)}." if listed.optional else ""
-    text = _BY_CELERY if listed.published.is_adapted else text
-    return replace(asked, text=text, facts=listed.options, warning=_warning(listed))
+    of_original = [("original", form.get("task")), ("key", form.get(_KEPT_KEY))]
+    return replace(
+        asked,
+        text=_BY_CELERY if listed.published.is_adapted else text,
+        facts=[*(fact for fact in of_original if fact[1]), *listed.options],
+        warning=_warning(listed, is_copy=is_copy),
+        types=[
+            (name, hint, _EXAMPLES.get(_required(hint), "")) for name, hint in listed.published.types.items()
+        ],
+    )
 
 
-def _warning(listed: ListedKind) -> str:
+def _warning(listed: ListedKind, *, is_copy: bool) -> str:
     if not (fields := ", ".join(listed.published.serialized)):
         return ""
+    unchanged = " A value that you leave alone keeps its stored form." if is_copy else ""
     return (
         f"This form cannot run the serializer of {shortened(fields, 1000)}. Your input is stored as typed,"
-        " without encryption, and every user of the console can read it."
+        f" without encryption, and every user of the console can read it.{unchanged}"
     )

@@ -9,6 +9,7 @@ from typing import Any
 from starlette.requests import Request
 
 from chronosd.inspector.describe import declared_options
+from chronosd.inspector.ended import before
 from chronosd.inspector.history import LiveHistory
 from chronosd.web.console import dead, ended, history
 from chronosd.web.console.render import decode
@@ -20,23 +21,25 @@ _QUEUES = 100
 _RECORDS = 10
 _SEARCH_S = 0.05
 """Short, because each refresh searches again. The page History searches to the end."""
+_RARE_SEARCH_S = 0.25
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """Everything that is known of the kind in the URL."""
     kind, hours = decode(request.path_params["kind"]), hours_in(request.query_params)
-    live, letters, published, examined, queues, records = await asyncio.gather(
+    live, letters, published, examined, queues = await asyncio.gather(
         sources.history[hours].get(),
         sources.dead_letters.get(),
         sources.kinds.get(),
         sources.examination.get(),
-        sources.queues.get(),
-        ended.search(sources, {"kind": kind}, "", _RECORDS, within_s=_SEARCH_S),
+        sources.require_queues(),  # on a cluster, those whose nodes answer
     )
-    if live is None and (error := sources.history[hours].error):
+    error = sources.history[hours].error
+    if live is None and error and not sources.ask.inspector.unavailable_nodes():
         raise error
+    records = await _latest_records(sources, kind, [queue.queue for queue in queues], live or LiveHistory())
     groups = [group for group in letters.groups if group.kinds == (kind,)] if letters else []
-    retry_queues = [queue.queue for queue in queues or () if queue.retry]
+    retry_queues = [queue.queue for queue in queues if queue.retry]
     retries = [
         finding
         for finding in (examined.findings if examined else ())
@@ -60,3 +63,15 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "are_kinds_read": published is not None,
         "options": declared_options(published[kind]) if published and kind in published else None,
     }
+
+
+async def _latest_records(
+    sources: Sources, kind: str, queues: list[str], live: LiveHistory
+) -> dict[str, Any]:
+    """If the newest records have none of a rare kind, its counts tell where to search."""
+    found = await ended.search(sources, {"kind": kind}, "", _RECORDS, _SEARCH_S, queues)
+    ran_until = max((point.at + point.seconds for point in live.points if kind in point.kinds), default=None)
+    if found["records"].tasks or not found["records"].next or ran_until is None:
+        return found
+    found = await ended.search(sources, {"kind": kind}, before(ran_until), _RECORDS, _RARE_SEARCH_S, queues)
+    return found | {"coverage": f"The search began where this kind was last counted. {found['coverage']}"}

@@ -1,4 +1,4 @@
-"""One queue: its keys, and its tasks by state, with a filter."""
+"""One queue: its backlog, its keys, and its tasks by state, with a filter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from starlette.requests import Request
 from chronosd.config.command_line import command
 from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused
-from chronosd.inspector.inspector import Inspector, KeyList
+from chronosd.inspector.backlog import outlook
+from chronosd.inspector.inspector import Inspector, KeyList, QueueStats
 from chronosd.inspector.operations import sleepers_among
 from chronosd.inspector.senders import sent_among
 from chronosd.inspector.waiting import limits_in_words
@@ -88,6 +89,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     is_unfinished = bool(found.next) and shown < _SHOWN
     following = chosen | {"after": found.next} | ({"found": str(shown)} if is_unfinished else {})
     return answer | {
+        **await _backlog(sources, answer["details"].stats),
         "shown": shown,
         "is_unfinished": is_unfinished,
         "workers": len(workers),
@@ -105,6 +107,17 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "kinds": sorted(sources.config.handlers),
         "limits": _limits(config, answer["keys"]),
         "keys_command": command("queue keys", queue),
+    }
+
+
+async def _backlog(sources: Sources, stats: QueueStats) -> dict[str, Any]:
+    backlog = await sources.backlog(stats)
+    if backlog is None:
+        return {"samples": (), "outlook": None}
+    live = await sources.history["1"].get()
+    return {
+        "samples": backlog.samples,
+        "outlook": live and outlook(stats, backlog.arrivals, live, sources.now()),
     }
 
 

@@ -11,6 +11,7 @@ from starlette.requests import Request
 
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerError
+from chronosd.inspector.copies import can_copy
 from chronosd.inspector.describe import errors_in_words, facts_of, is_single_subtask, log_rows
 from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.operations import parent_of, timeline_of
@@ -86,6 +87,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "place": [fact for fact in facts_of(task, parent=parent) if fact.label in ("chain", "group")],
         "times": [(_TIMES[place], at) for place, at in task.places.items() if place in _TIMES],
         "can_restart": task.has_steps or task.cursor is not None,
+        "can_copy": message is not None and message.kind in sources.listed_kinds and can_copy(task),
         "details": list(_details(task)),
         "is_cancelled": task.is_cancelled,
         "show_command": command("task show", queue, task_id),

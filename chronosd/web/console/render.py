@@ -37,7 +37,7 @@ def render(request: Request, template: str, context: Mapping[str, Any], status: 
     """
     state = request.state
     text = templates.get_template(template).render(
-        {"trouble": "", "now": time.time(), **context},
+        {"trouble": "", "installation": "", "now": time.time(), **context},
         user=getattr(state, "user", None),
         token=_TOKEN,
         notice=getattr(state, "notice", None),

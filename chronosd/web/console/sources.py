@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError, BrokerUnavailable
 from chronosd.handlers.loading.credentials import password_of
+from chronosd.inspector.backlog import BEHIND_S, Backlog, read_backlog
 from chronosd.inspector.doctor.daemon import Entry, status_findings
 from chronosd.inspector.doctor.diagnosis import LocalDaemons
 from chronosd.inspector.doctor.hosts import check_hosts
@@ -29,6 +30,7 @@ from chronosd.inspector.inspector import (
     Inspector,
     QueueStats,
 )
+from chronosd.inspector.last_records import Searches
 from chronosd.inspector.levels import without_empty_levels
 from chronosd.inspector.operations import PublishedKind, declared_kinds
 from chronosd.ipc.control_client import DaemonStatus
@@ -53,6 +55,7 @@ _STACKS_S = 60.0
 _QUEUES_S = 1.0
 _DAEMONS_S = 2.0
 _KINDS_S = 5.0
+_BACKLOG_S = 10.0
 _HISTORY_S = 2.5
 """Daemons add to the history every 5 s."""
 _STALE_S = 10.0
@@ -219,6 +222,9 @@ class Sources:
         self.diagnosis: Recent[Diagnosis] = Recent(
             lambda previous: asyncio.to_thread(self._diagnose, previous), every_s=_DIAGNOSIS_S
         )
+        self._backlogs: dict[str, Recent[Backlog]] = {}
+        self.last_records: Searches = {}
+        """The searches for the last tasks on the page Schedules, which its next request continues."""
         self.jobs = Jobs(self.ask.inspector, self.outdate)
 
     def now(self) -> float:
@@ -227,15 +233,17 @@ class Sources:
 
     def outdate(self) -> None:
         """Marks all values as outdated, because a user has changed something."""
-        for one in (
+        values: tuple[Recent[Any], ...] = (
             self.queues,
             self.daemons,
             self.hosts,
             self.dead_letters,
             self.examination,
             self.diagnosis,
-        ):
-            one.outdate()
+            *self._backlogs.values(),
+        )
+        for value in values:
+            value.outdate()
 
     def status(self) -> DaemonStatus:
         """The status of this daemon; empty before the supervisor has written it."""
@@ -249,6 +257,16 @@ class Sources:
             raise self.queues.error or BrokerUnavailable("no answer from Redis yet")
         return stats
 
+    async def backlog(self, stats: QueueStats) -> Backlog | None:
+        """Both ends of a queue; None if it is not behind, or they have not been read."""
+        if (stats.oldest_pending_s or 0.0) < BEHIND_S:
+            self._backlogs.pop(stats.queue, None)
+            return None
+        if stats.queue not in self._backlogs:
+            read = partial(self._read_backlog, stats.queue)
+            self._backlogs[stats.queue] = Recent(read, every_s=_BACKLOG_S, patience_s=_LIMIT_S)
+        return await self._backlogs[stats.queue].get()
+
     async def common(self) -> dict[str, Any]:
         """What the head and the foot of each page show."""
         stats = await self.queues.get() or ()
@@ -260,6 +278,7 @@ class Sources:
                 "namespace": self.config.namespace,
                 "timezone": time.strftime("%Z"),
             },
+            "installation": self.config.title,
             "now": self.now(),
             "job": self.jobs.shown,
         }
@@ -284,6 +303,10 @@ class Sources:
 
     async def _read_history(self, span_s: int, _: object) -> LiveHistory:
         return await self.ask(lambda _: self._histories.read(self.now() - span_s))
+
+    async def _read_backlog(self, queue: str, _: object) -> Backlog:
+        core = self.ask.inspector.core
+        return await self.ask(lambda _: core.drive(read_backlog(core.namespace.queue(queue))))
 
     async def _read_dead_letters(self, previous: DeadLetters | None) -> DeadLetters:
         return await self.ask.in_background(lambda inspector: read_dead_letters(inspector, previous))

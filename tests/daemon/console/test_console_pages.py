@@ -8,15 +8,18 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import pytest
+from redis import Redis
 
 from chronosd import Chain, Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
+from chronosd.broker.keys import Namespace
 from chronosd.config.users import User, hash_password, write_users
 from chronosd.web import TEMPLATES
 from tests.support.daemons.daemon import Daemon
 from tests.support.interfaces.appearance import axe_violations, looks_right
 from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.processes import OF_THE_SESSION
+from tests.support.queues.backlog import add_backlog
 from tests.support.waiting import LONG_S, wait_until
 
 if TYPE_CHECKING:
@@ -74,6 +77,7 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
         handlers=HANDLERS,
         config={
             "queues": {"default": 1, "mail": 1, "tenants": {"per_key": {"max_in_flight": 1}}, EVIL: 1},
+            "title": f"{EVIL} {LONG[:60]}",
             "history": {"keep": "1d"},
             "handlers": {kind: f"handlers:{name}" for kind, name in kinds.items()} | {EVIL: "handlers:fail"},
             "schedules": {
@@ -89,6 +93,9 @@ def shop(server: EmbeddedServer, tmp_path_factory: pytest.TempPathFactory) -> It
         OF_THE_SESSION.add(daemon.pid)
         with Client(server.url, namespace="shop", timeout=LONG_S) as client:
             fill(client)
+        with Redis.from_url(server.url) as redis:
+            kinds = [EVIL, LONG, *"abcde"] * 60
+            add_backlog(redis, Namespace("shop").queue("behind"), [(kind, 900) for kind in kinds])
         with Inspector(server.url, namespace="shop", timeout=LONG_S) as inspector:
             inspector.pause("reports")
             wait_until(lambda: has_settled(inspector), what="the tasks")
@@ -159,12 +166,16 @@ VIEWS = {
     "log of actions": View("actions.html", "actions", ROW),
     "find": View("find.html", "find?q=busy", ROW),
     "keys": View("queue.html", "queues/tenants?state=pending", "#keys td"),
+    "backlog": View("queue.html", "queues/behind", "#backlog a"),
     "retry": View("queue.html", "queues/mail?state=retry", ".bulk", ("td input",)),
     "scheduled": View("queue.html", "queues/mail?state=scheduled", ROW),
     "archived": View("queue.html", "queues/mail?state=archived", ROW),
     "hostile queue": View("queue.html", EVIL_QUEUE, ROW),
     "task": View("task.html", "find?q=kept/../a%20b%3F%23%252F~", "pre"),
     "hostile task": View("task.html", EVIL_LETTERS, ".two pre", FIRST_LETTER),
+    "copy": View(
+        "confirm.html", EVIL_LETTERS, "[name=delete-original]", (*FIRST_LETTER, "text=Enqueue a copy")
+    ),
     "waiting task": View("task.html", "tasks/default/approval", "#steps"),
     "workflow": View(
         "workflow.html", "dead?queue=default", ".flow", (*FIRST_LETTER, "text=Open the workflow")
@@ -183,6 +194,7 @@ SLOW_VIEWS = {
     "new task",
     "hostile new task",
     "keys",
+    "copy",
     "waiting task",
     "workflow",
     "question",
@@ -221,6 +233,16 @@ def test_every_page_fits_a_desk_and_a_phone_by_day_and_by_night(tab: Tab, shop: 
 @pytest.mark.parametrize("name", view_names(slow=VIEWS.keys() - {"schedules"}))
 def test_every_page_passes_axe_core(tab: Tab, shop: Daemon, name: str) -> None:
     assert axe_violations(open_view(tab, shop, VIEWS[name])) == []
+
+
+def test_the_title_is_in_the_bar_and_the_tab_but_only_after_the_login(tab: Tab, shop: Daemon) -> None:
+    page = tab(script=False)
+    base = log_in(page, shop, "actions")
+    assert page.locator(".top .home").text_content() == f"{EVIL} {LONG[:60]}"
+    assert page.title() == f"Action log · {EVIL} {LONG[:60]} · chronosd"
+    page.context.clear_cookies()
+    page.goto(base)
+    assert (page.title(), LONG[:60] in page.content()) == ("Log in · chronosd", False)
 
 
 def test_a_phone_shows_all_tabs_with_room_between_them(tab: Tab, shop: Daemon) -> None:

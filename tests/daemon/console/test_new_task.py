@@ -39,6 +39,24 @@ SERIALIZED = """
     def verify(account: Account) -> None: ...
 """
 
+ENCRYPTED = """
+    from datetime import date
+    from typing import Annotated
+
+    from chronosd import handler
+    from pydantic import BaseModel, BeforeValidator, PlainSerializer
+
+    def decrypt(value):
+        return value["cipher"][::-1] if isinstance(value, dict) else value
+
+    class Account(BaseModel):
+        iban: Annotated[str, PlainSerializer(lambda text: {"cipher": text[::-1]}), BeforeValidator(decrypt)]
+
+    @handler("debit")
+    def debit(account: Account, day: date) -> bool:
+        return account.iban == "DE89"
+"""
+
 DJANGO_TASKS = """
 from django.tasks import task
 
@@ -93,6 +111,32 @@ def test_an_operator_corrects_a_mistake_and_gets_the_result(daemon, tab, inspect
     page.reload()
     expect(page.locator("main")).to_contain_text('"PLANTED"')
     assert not re.search("planted|costumer|hunter2", one.log_text())
+
+
+@pytest.mark.slow
+@pytest.mark.browser
+@pytest.mark.parametrize(("width", "script"), [(1280, True), (390, False)])
+def test_a_dead_letter_is_corrected_in_four_clicks_and_stays_encrypted(
+    daemon, tab, client, inspector, width, script
+):
+    http = CONSOLE | {"enqueue": {"debit": {}}}
+    one = daemon(handlers=ENCRYPTED, config={"handlers": ["handlers"], "http": http}).start()
+    account = {"iban": {"cipher": "98ED"}}
+    client.enqueue("debit", {"account": account, "day": "28.2.2026"})
+    wait_until(lambda: inspector.queue_stats("default").archived and declared_kinds(inspector))
+    page = tab(width=width, script=script)
+    log_in(page, one, "dead")
+    wait_until(lambda: page.reload() and page.locator(".letter").count())
+    for selector in (".letter summary", ".letter td a", "text=Enqueue a copy"):
+        page.locator(selector).click()
+    arguments = page.get_by_label("Arguments, as JSON")
+    arguments.fill(arguments.input_value().replace("28.2.2026", "2026-02-28"))
+    page.get_by_role("button", name="Enqueue").click()
+    expect(page.get_by_role("status")).to_contain_text("The original is deleted.")
+    copy_id = page.locator(".head .id").inner_text()
+    assert client.result(copy_id, timeout=LONG_S) is True
+    assert inspector.find_task(copy_id).args == {"account": account, "day": "2026-02-28"}
+    assert inspector.queue_stats("default").archived == 0
 
 
 def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(

@@ -117,6 +117,19 @@ def test_a_change_that_one_slow_attempt_explains_is_not_red(bench: Bench, bench_
     assert "<span>200ms → 500ms</span>" in page(bench_url, bench.namespace.prefix, "/kinds")
 
 
+def test_a_kind_that_has_stopped_since_a_reload_is_marked(bench: Bench, bench_url: str) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    for attempts, reloads in ((30, 0), (0, 1), (0, 0), (0, 0)):
+        daemon.run("stopped", 0.2, attempts)
+        daemon.run("rare", 0.2, attempts // 10)
+        daemon.run("running", 0.2)
+        daemon.totals.add(RELOADS, "success", n=reloads)
+        daemon.report()
+    assert re.findall(r">([^>]*) → none", page(bench_url, bench.namespace.prefix, "/kinds")) == [
+        "30 attempts"
+    ]
+
+
 def test_a_row_links_to_the_records_of_its_kind(bench: Bench, bench_url: str) -> None:
     daemon = Reporter(bench, "a-1", recently(bench))
     daemon.run("r&d", 0.2)

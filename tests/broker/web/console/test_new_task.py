@@ -1,4 +1,4 @@
-"""The form that enqueues a task: who may send it, what it proposes, and that it enqueues one task."""
+"""The form that enqueues a task: who may send it, what it proposes, that it enqueues one task, and copies."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.views import form_with
 from tests.support.interfaces.visitor import Visitor
+from tests.support.queues.ends import archive, retain, retry_later
 
 HOSTILE = "<b>a/b</b>"
 # No other test declares these names: a declaration in this process would replace the published one.
@@ -40,6 +41,7 @@ KINDS = {
     "form:debounced": PublishedKind({"debounce": "1h"}),
     "form:keyed": PublishedKind(computed=["key"]),
     "form:secret": PublishedKind(serialized=["Account.iban", HOSTILE]),
+    "form:typed": PublishedKind(types={"day": "date", "amount": "Decimal | None", "share": "float"}),
     "form.celery": PublishedKind(is_adapted=True),
     "form.django": PublishedKind(django_options={"priority": 0, "max_retry": None, "retention": "1d"}),
     "form:unkept": PublishedKind({"retention": "0s", "discard": True}),
@@ -321,3 +323,129 @@ def test_the_task_waits_for_the_confirmation_that_the_file_demands(redis_url, na
 @pytest.mark.slow
 def test_a_cluster_accepts_the_task_and_its_receipt(cluster, namespace):
     assert not enqueue_directly(namespace, url=cluster.url).is_repeat
+
+
+def test_the_form_shows_the_types_and_keeps_the_digits_of_a_decimal(operator, inspector):
+    question = press(operator, "form:typed")
+    assert '<code>day</code><dd><code>date</code> <small>such as <code>"2026-02-28"' in question.text
+    form = filled(question, '{"amount": 12345678901234567.90, "share": 0.5}')
+    assert task_of(operator.post("/do", form), inspector).args == {
+        "amount": "12345678901234567.90",
+        "share": 0.5,
+    }
+
+
+# -- copies ----------------------------------------------------------------------------------------------
+
+DELETE = ("delete-original", "yes")
+
+
+def ended(bench, kind="form:kept", end=archive, task_id="original", fields=None, **changes):
+    """Stores a task that has ended; ``fields`` are further fields of its hash."""
+    run = bench.take(task_id, kind=kind, retention=3600, **changes)
+    bench.run(end(bench, run, bench.stored(task_id)))
+    if fields:
+        bench.redis.hset(bench.queue.task(task_id), mapping=fields)
+
+
+def press_copy(browser, task_id="original"):
+    button = form_with(browser.get(f"/tasks/q/{task_id}"), "Enqueue a copy")
+    return browser.post("/do", [*button, ("do", "enqueue")])
+
+
+def test_a_copy_that_is_sent_twice_runs_once_and_replaces_its_original(operator, bench, inspector):
+    ended(bench, payload=b'{"to":"</textarea>"}', fields={"key": "acme"})
+    question = press_copy(operator)
+    assert json.loads(text_area(question)) == {"to": "</textarea>"}
+    assert 'name="delete-original" value="yes" checked' in question.text
+    form = filled(question, '{"to": "ada"}', DELETE)
+    first, second = (task_of(operator.post("/do", form), inspector) for _ in range(2))
+    assert (first.args, first.key, second.id, count(inspector)) == ({"to": "ada"}, "acme", first.id, 1)
+    assert inspector.queue_stats("q").archived == 0
+    assert [(action.action, action.task, action.detail) for action in reversed(inspector.actions())] == [
+        ("enqueue", first.id, "copy of original"),
+        ("task rm", "original", ""),
+        ("enqueue", first.id, "copy of original, repeated request"),
+    ]
+
+
+def test_the_original_stays_after_a_mistake_and_without_the_tick(operator, bench, inspector):
+    ended(bench, "form:keyed", fields={"key": "acme"})
+    question = press_copy(operator)
+    assert '<input name="option-key" value="acme"' in question.text
+    question = operator.post("/do", filled(question, "{", DELETE))
+    assert 'value="yes" checked' in question.text
+    assert task_of(operator.post("/do", filled(question, "{}", ("option-key", "b"))), inspector).key == "b"
+    assert inspector.queue_stats("q").archived == 1
+
+
+@pytest.mark.parametrize("change", ["pending", "completed", "failed again", "replaced"])
+def test_an_original_that_has_changed_is_not_deleted(operator, bench, inspector, change):
+    ended(bench, fields={"enqueued_at": 1})
+    bench.redis.zadd(bench.queue.archived, {"original": 1})
+    form = filled(press_copy(operator), "{}", DELETE)
+    if change == "replaced":
+        ended(bench)
+    else:
+        inspector.run_task("original", "q")
+    if end := {"completed": retain, "failed again": archive}.get(change):
+        bench.run(end(bench, bench.fetch()[0], bench.stored("original")))
+    task_of(operator.post("/do", form), inspector)
+    assert "has changed in the meantime, and is kept" in operator.get("/actions").text
+    assert inspector.show_task("q", "original").message
+
+
+def test_a_completed_task_is_copied_and_kept(operator, bench, inspector):
+    ended(bench, end=retain)
+    question = press_copy(operator)
+    assert "delete-original" not in question.text
+    task_of(operator.post("/do", filled(question, "{}", DELETE)), inspector)
+    assert inspector.queue_stats("q").completed == 1
+
+
+def test_a_key_comes_only_from_the_stored_original(operator, bench, inspector):
+    ended(bench, fields={"key": "acme"})
+    forged = [("kept-key", "other"), ("option-key", "other"), *filled(press_copy(operator), "{}")]
+    late = filled(press_copy(operator), "{}")
+    assert task_of(operator.post("/do", forged), inspector).key == "acme"
+    inspector.delete_task("original", "q")
+    assert "would lose its key" in problem(operator.post("/do", late))
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload", "fields"),
+    [
+        ("form.django", b'{"kwargs":{"days":3},"priority":5,"sent_at":"2026-02-28T09:30:00Z"}', {}),
+        ("form.celery", b'{"kwargs":{"days":3}}', {"headers": '{"chronosd:form":"1"}'}),
+    ],
+)
+def test_a_call_is_copied_without_what_its_sender_has_added(
+    operator, bench, inspector, kind, payload, fields
+):
+    ended(bench, kind, payload=payload, fields=fields)
+    question = press_copy(operator)
+    copy = task_of(operator.post("/do", filled(question, text_area(question))), inspector)
+    assert copy.args == {"kwargs": {"days": 3}}
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        pytest.param({"kind": "form:unlisted"}, id="unlisted"),
+        pytest.param({"end": retry_later}, id="not ended"),
+        pytest.param({"fields": {"steps": 1, "step:charge": "7"}}, id="steps"),
+        pytest.param({"fields": {"steps": 1, "cursor": "0"}}, id="cursor"),
+        pytest.param({"fields": {"headers": '{"tenant":"acme"}'}}, id="headers"),
+        pytest.param({"workflow": {"chain_id": "c", "chain_index": 1}}, id="chain"),
+        pytest.param({"task_id": "00000000-0000-4000-8000-000000000000:0"}, id="subtask"),
+        pytest.param({"payload": b'{"args":[],"chronosd:opaque":"x"}'}, id="Celery's message"),
+        pytest.param({"payload": b"{"}, id="damaged"),
+        pytest.param({"payload": b'"%s"' % (b"x" * 60_000)}, id="too long"),
+    ],
+)
+def test_a_task_that_a_copy_cannot_replace_has_no_button_and_no_form(operator, bench, task):
+    ended(bench, **task)
+    task_id = task.get("task_id", "original")
+    page = operator.get(f"/tasks/q/{task_id}")
+    assert (page.status, "Enqueue a copy" in page.text) == (200, False)
+    assert press(operator, "form:kept", ("queue", "q"), ("task", task_id)).status == 303

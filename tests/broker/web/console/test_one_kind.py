@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
+import signal
+from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
 
-from chronosd import State
+from chronosd import Inspector, State
 from chronosd.broker import server
 from chronosd.broker.admin.kinds import Publication, PublishedKind
+from chronosd.broker.keys import Namespace
 from chronosd.broker.message import encode as encode_message
+from chronosd.inspector.ended import before
 from chronosd.web.console.render import encode
-from tests.support.interfaces.views import page
+from tests.support.interfaces.views import get_complete, page, visitor
 from tests.support.queues.bench import Bench
 from tests.support.queues.ended import add, record
+from tests.support.servers.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 def section(text: str, name: str) -> str:
@@ -87,3 +95,26 @@ def test_it_lists_only_the_errors_of_its_kind(bench: Bench, bench_url: str, stat
 def test_the_navigation_highlights_the_kinds(bench: Bench, bench_url: str) -> None:
     text = page(bench_url, bench.namespace.prefix, "/kinds/k")
     assert re.findall(r'<a href="[./]*(\w*)" aria-current', text.partition("</nav>")[0]) == ["kinds"]
+
+
+def test_the_search_for_a_rare_kind_can_begin_in_the_past(bench: Bench, inspector: Inspector) -> None:
+    for second, task_id in enumerate(("older", "wanted", "newer"), 1_800_000_000):
+        bench.redis.xadd(bench.queue.ended, {"records": record(task_id)}, f"{second}000-7")
+    found = inspector.ended_tasks("q", after=before(1_800_000_001))
+    assert (sorted(task.id for task in found.tasks), found.seen) == (["older", "wanted"], 2)
+
+
+@pytest.mark.slow
+def test_the_page_has_the_records_of_the_other_nodes_while_one_is_frozen(tmp_path: Path) -> None:
+    with Cluster(tmp_path, extra_args=["--cluster-require-full-coverage", "no"]) as cluster:
+        _, frozen, healthy = cluster.primaries
+        namespace = Namespace(cluster.namespace_with(frozen, 0))
+        queues = [cluster.queue_on(node) for node in (frozen, healthy)]
+        cluster.primary_of(namespace.queues).redis.sadd(namespace.queues, *queues)
+        healthy.redis.xadd(namespace.queue(queues[1]).ended, {"records": record("ours", kind="k")})
+        browser = visitor(cluster.url, namespace.prefix)
+        os.kill(frozen.server.pid, signal.SIGSTOP)
+        try:
+            wait_until(lambda: "id=ours" in asyncio.run(get_complete(browser, "/kinds/k")).text)
+        finally:
+            os.kill(frozen.server.pid, signal.SIGCONT)

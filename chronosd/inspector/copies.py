@@ -1,0 +1,55 @@
+"""Decides which tasks an operator may copy, and deletes the original of a copy.
+
+A copy is a new task of a kind under ``http.enqueue``. It has another id and no steps, and no workflow waits
+for it. The original is never edited.
+"""
+
+from __future__ import annotations
+
+from chronosd.broker.admin.action_log import Action
+from chronosd.broker.admin.actions import ToDelete, delete_tasks
+from chronosd.broker.commands import send
+from chronosd.errors import TaskNotFound
+from chronosd.inspector.inspector import Inspector, TaskDetails
+from chronosd.inspector.workflows import workflow_of
+from chronosd.task import FINAL_SETS, State
+from chronosd.values.opaque import FROM_FORM, has_opaque
+
+_MAX_PAYLOAD = 50_000
+"""Longer arguments might not fit into a form once they are indented and encoded."""
+
+
+def can_copy(task: TaskDetails) -> bool:
+    """Whether a task has ended, and a new task with its arguments and key can take its place."""
+    message = task.message
+    if message is None or task.problem or task.state not in FINAL_SETS:
+        return False
+    has_done_work = task.has_steps or task.cursor is not None or task.decision in ("done", "compensated")
+    is_in_workflow = message.workflow or workflow_of(task.id)
+    has_headers = task.headers.keys() - {FROM_FORM}  # the form sets that header itself
+    is_editable = len(message.payload) <= _MAX_PAYLOAD and not has_opaque(message.payload)
+    return is_editable and not (has_done_work or is_in_workflow or has_headers)
+
+
+def version_of(letter: TaskDetails) -> str:
+    """A text that changes when a dead letter runs again, even if it fails again, or is replaced."""
+    failed_at = letter.attempts[-1].at if letter.attempts else None
+    return f"{letter.enqueued_at} {letter.places.get(State.ARCHIVED)} {failed_at}"
+
+
+def delete_original(inspector: Inspector, queue: str, task_id: str, version: str) -> bool:
+    """Deletes a dead letter if it still has this `version_of`. Returns whether it is gone.
+
+    Raises BrokerError.
+    """
+    try:
+        letter = inspector.show_task(queue, task_id, brief=True)
+    except TaskNotFound:
+        return True
+    if version_of(letter) != version or not can_copy(letter):
+        return False
+    deletion = delete_tasks(inspector.core.namespace.queue(queue), [ToDelete(task_id, state=State.ARCHIVED)])
+    (word,) = inspector.core.drive(send(deletion))
+    if word == "deleted":
+        inspector._log(Action("task rm", queue, task=task_id))
+    return word in ("deleted", "absent")

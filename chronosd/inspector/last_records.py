@@ -1,0 +1,83 @@
+"""Finds the history's records of tasks whose time of enqueueing is known, such as those of schedules.
+
+The history has no index. Each search therefore reads forward from that time, for a moment only, and the next
+call continues where it has stopped. A record that was found is not read again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from chronosd.broker.commands import Command, Operation, redis_command, send_all
+from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.broker.tasks.ended import EndedTask, Entry, decode, read_entries
+from chronosd.inspector.ended import as_in_line
+
+_ENTRIES = 256
+"""How many entries one round trip reads, for all tasks together."""
+_MIN_ENTRIES = 4
+
+Searches = Mapping[tuple[str, str], "Search"]
+"""By the queue and id of a task."""
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """How far the search for one task has come."""
+
+    start: str
+    """Where it continues, as XRANGE takes it."""
+    record: EndedTask | None = None
+    """The latest record so far."""
+    stored_at: float = 0.0
+    """When that record was added to the history, in unix seconds."""
+    has_more: bool = True
+
+    @classmethod
+    def since(cls, at: float) -> Search:
+        """A new search for a task that was not enqueued before this unix time."""
+        return cls(str(int(at * 1000)))
+
+    @property
+    def is_final(self) -> bool:
+        """Whether no later record is expected. A dead letter may have been run again."""
+        return self.record is not None and self.record.outcome != "archived"
+
+    @property
+    def last_record(self) -> EndedTask | None:
+        """The task's last record; None if it has none, or a later one may still be found."""
+        return self.record if self.is_final or not self.has_more else None
+
+
+def continue_searches(namespace: Namespace, searches: Searches, within_s: float) -> Operation[Searches]:
+    """Advances the searches in shared round trips, until the time is over. Raises BrokerError."""
+    found, until = dict(searches), time.monotonic() + within_s
+    due = [task for task, search in found.items() if not search.is_final]
+    while due:
+        count = max(_ENTRIES // len(due), _MIN_ENTRIES)
+        reads = [_read(namespace.queue(queue), found[queue, task_id].start, count) for queue, task_id in due]
+        for task, entries in zip(due, (yield from send_all(reads)), strict=True):
+            found[task] = _advanced(found[task], task[1], entries, has_more=len(entries) == count)
+        due = [task for task in due if found[task].has_more and not found[task].is_final]
+        if time.monotonic() >= until:
+            break
+    return found
+
+
+def _read(queue: QueueKeys, start: str, count: int) -> Command[list[Entry]]:
+    """Like `read_entries`, but oldest first."""
+    parse = read_entries(queue, start, count).parse
+    return redis_command("XRANGE", queue.ended, start, "+", "COUNT", count, parse=parse)
+
+
+def _advanced(search: Search, task_id: str, entries: list[Entry], *, has_more: bool) -> Search:
+    start, record, stored_at, needle = search.start, search.record, search.stored_at, as_in_line(task_id)
+    for entry in entries:
+        start = f"({entry.milliseconds}-{entry.sequence}"
+        if needle in entry.records.casefold():
+            for line in entry.records.split("\n"):
+                if (task := decode(entry.queue, line)) and task.id == task_id:
+                    record, stored_at = task, entry.milliseconds / 1000
+    return Search(start, record, stored_at, has_more)
