@@ -9,6 +9,7 @@ from chronosd.broker.admin.kinds import RENEWED_S, Publication, PublishedKind, r
 from chronosd.client.catalog import describe
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.handlers.handler import Handler
+from chronosd.handlers.parameter_types import parameter_types
 from chronosd.log import get_logger
 from chronosd.worker.state.worker import WorkerState
 
@@ -39,4 +40,9 @@ async def keep_published(worker: WorkerState) -> None:
 def _published(handler: Handler) -> PublishedKind:
     declaration = handler.declaration
     django_options = declaration.django_options if declaration else None
-    return replace(describe(declaration), django_options=django_options, serialized=handler.serialized)
+    return replace(
+        describe(declaration),
+        django_options=django_options,
+        serialized=handler.serialized,
+        types=parameter_types(handler),
+    )

@@ -194,12 +194,13 @@ def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path
         assert client.result(task, timeout=LONG_S) is None
 
 
-def test_a_worker_publishes_the_fields_whose_serializers_the_form_bypasses(daemon, inspector):
+def test_a_worker_publishes_the_fields_whose_serializers_the_form_bypasses_and_the_types(daemon, inspector):
     one = daemon()
     one.write_handlers(SERIALIZED)
     one.write_config({"handlers": ["handlers"]})
     one.start()
-    assert wait_until(lambda: declared_kinds(inspector))["verify"].serialized == ("Account.iban",)
+    published = wait_until(lambda: declared_kinds(inspector))["verify"]
+    assert (published.serialized, published.types) == (("Account.iban",), {"account": "Account"})
 
 
 @pytest.mark.django6
