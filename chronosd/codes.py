@@ -202,7 +202,7 @@ CODES: dict[str, Code] = {
     ),
     "starting": Code("The daemon is not ready yet.", When.NEVER, reason=_BY_BACKLOG),
     "quiet": Code(
-        "The daemon fetches no tasks, after `chronosd quiet`.",
+        "The daemon fetches no tasks, after the command `quiet`.",
         When.NEVER,
         reason=_BY_BACKLOG,
         harm=Harm.NEEDS_OPERATOR,
@@ -297,6 +297,7 @@ CODES: dict[str, Code] = {
         "A queue is paused.",
         When.AFTER_HOUR,
         "Tasks have waited for over an hour in a paused queue",
+        min_count=1,
         family=Family.BACKLOG,
     ),
     "unserved": Code(
@@ -460,7 +461,6 @@ CODES: dict[str, Code] = {
         " will be retried.",
         When.AT_ONCE,
         "Tasks keep failing",
-        same_as="failing",
         family=Family.FAILURES,
         counted_in=State.RETRY,
     ),

@@ -25,6 +25,8 @@ class PassSpec:
     """The daemon's answer to the command ``measures``."""
     memory: dict[str, Any]
     """The `PassReport.memory` of the previous pass; empty for the first."""
+    failure: str = ""
+    """Why the previous pass has ended without a report. If set, this pass only reports that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,3 +38,5 @@ class PassReport:
     """The lines that at least one URL has accepted."""
     error: str = ""
     """Why alerts do not arrive; empty if they do."""
+    failure: str = ""
+    """As `Daemon.alert_failure`."""

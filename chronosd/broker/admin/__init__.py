@@ -10,6 +10,7 @@ and are in :mod:`chronosd.inspector`::
     timetable         the last and next occurrences of schedules
     stale_schedules   stored schedules that no longer fit the daemons
     partial           reads the remaining data while a cluster node is down
+    loads             estimates what a read asks of the server
     actions           runs, deletes or cancels tasks by id
     overrides         limits and pauses single keys
     orders            quiet and resume for a daemon on any host

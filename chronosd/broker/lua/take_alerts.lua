@@ -2,9 +2,9 @@
 --          the alerts.
 -- KEYS     1 alerts (hash: sender, until, ledger, and "daemon NAME" for each daemon with alerts)
 -- ARGV     1 daemon  2 its own problems  3 the length of the lease in milliseconds  4 seconds to keep the hash
---          then the running daemons (none = they are not known)
+--          then the running daemons, except others whose passes fail (none = they are not known)
 -- Returns  {now in milliseconds, the fields and values of the hash}
--- Note     The lease of a daemon that no longer runs is void, and so is one that would last far beyond its length, as
+-- Note     The lease of a daemon that is not among those is void, and so is one that would last far beyond its length, as
 --          after the clock was set back.
 --#include clock
 local key, daemon, problems, length, kept_s = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]

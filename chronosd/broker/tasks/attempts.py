@@ -17,6 +17,8 @@ from chronosd.broker.keys import Field
 from chronosd.compat import crash_evidence
 from chronosd.wording import shortened
 
+MAX_ATTEMPTS = 10
+"""How many attempts a task keeps: see ``parts/write.lua``."""
 _MAX_ERROR = 500
 
 AttemptOutcome = Literal["succeeded", "failed", "postponed", "cancelled", "crashed", "interrupted"]

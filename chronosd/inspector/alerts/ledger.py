@@ -1,21 +1,31 @@
-"""Decides which problems have begun, grown or ended, and remembers which URLs have yet to be told.
+"""Decides which problems have begun, grown or ended, and when each URL is told.
 
-It does no I/O. Instants are unix seconds.
+It does no I/O. Instants are unix seconds. Version 1.2 reads and rewrites a stored ledger, so every field that
+it does not know has a default.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
+
+from chronosd.codes import row_of
 
 ENDED_AFTER = 3
 """A problem has ended if so many passes in a row have not found it."""
 _REPEAT_S = 86_400.0
-_SAME_AS = {"no-group": "behind", "unserved": "behind"}
-"""A backlog does not end when its queue loses its workers."""
 _GROWTH = 10
 """A reported problem hides further failures of its kind, so it is repeated after this growth."""
+_RETURNS, _CALM_S = 2, 8 * 3600.0
+"""A problem is recurring once it has returned so often, each time within this period of its end. It then ends
+only after it has been absent for the period. At any steady rhythm, that makes at most six messages a day."""
+_RETRY_S, _RETRY_SHARE = 60.0, 0.9
+"""The wait before news is sent again is this share of its age, which counts as a minute at least. That makes
+at most 14 attempts a day. A URL may report a failure although some of its recipients have the message."""
+_MAX_GENERAL = 40
+"""The supervisor keeps these problems between passes, and reads them from a pipe with room for 64 KB."""
 
 News = Literal["New", "Still", "Ended"]
 
@@ -25,7 +35,7 @@ class Alert:
     """A problem, without an error's text, an argument or a key."""
 
     code: str
-    """That of the finding."""
+    """The finding's code."""
     queue: str = ""
     kind: str = ""
     host: str = ""
@@ -37,32 +47,97 @@ class Alert:
     """The most frequent type of the tasks' exceptions, if that is known."""
     sample: str = ""
     """The id of one of the tasks. No message shows it: a producer may have chosen it."""
+    pool: str = ""
+    detail: str = ""
+    """A further fact, such as a backlog's main kind. Its change is no new problem."""
+    total: int = 0
+    """The size of the set in which the tasks were counted."""
+    read: int = 0
+    """How many tasks of that set were read."""
+
+    @property
+    def subject(self) -> tuple[str, ...]:
+        """What has the problem. A part is empty if the problem is not limited to one."""
+        return self.queue, self.kind, self.host, self.pool
 
     @property
     def name(self) -> tuple[str, ...]:
         """Identifies the problem from one pass to the next."""
-        return _SAME_AS.get(self.code, self.code), self.queue, self.kind, self.host
+        return row_of(self.code).same_as or self.code, *self.subject
+
+    def can_become(self, other: Alert) -> bool:
+        """Whether the other problem may be a later form of this one."""
+        if other.code == "data-lost":
+            return bool(self.queue)
+        family = row_of(self.code).family
+        is_related = self.code == other.code or (family is not None and family is row_of(other.code).family)
+        parts = zip(self.subject, other.subject, strict=True)
+        return is_related and all(own == its or not (own and its) for own, its in parts)
 
 
-Sighting = tuple[Alert, float]
-"""A problem, and when it was seen."""
+class Sighting(NamedTuple):
+    """A problem that a pass has found."""
+
+    alert: Alert
+    at: float
+    delay_s: float = 0.0
+    """For how long passes must find it before it is reported. If infinite, it only keeps a problem open."""
+    is_certain: bool = False
+    """Whether it needs no second look."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """A problem that a pass has found."""
+    """What is known and has been said of one problem."""
 
     alert: Alert
     at: float
     """When its ``news`` arose; without news, when it was first seen."""
     news: News | None = None
-    """The last thing that was to be said of it; None until it has been seen twice."""
+    """The last thing that was to be said of it; None until it is reported."""
     count: int = 0
-    """Its count at that time."""
+    """Its count at that time; an estimate, if it had outgrown the sample."""
     missed: int = 0
     """How many passes in a row have not found it."""
     untold: list[int] = field(default_factory=list)
     """The positions of the URLs that have not accepted the news yet."""
+    total: int = 0
+    """Its `Alert.total` when the news arose."""
+    first_seen_at: float = 0.0
+    last_seen_at: float = 0.0
+    returns: int = 0
+    """How many times in a row it has begun again soon after its end."""
+    retry_at: float = 0.0
+    """When the news is next sent to the URLs that have not accepted it."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the problem has been reported, and has not ended."""
+        return self.news in ("New", "Still")
+
+    @property
+    def is_recurring(self) -> bool:
+        """Whether it has returned so often that it stays open between its occurrences."""
+        return self.returns >= _RETURNS
+
+    @property
+    def estimate(self) -> int:
+        """How many tasks have the problem. Beyond the sample, it has its share of the set's growth."""
+        alert = self.alert
+        if alert.total <= alert.read or not alert.read or not self.is_open:
+            return alert.count
+        share = min(alert.count / alert.read, 1.0)
+        return max(alert.count, round(self.count + share * (alert.total - self.total)))
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """A problem that has ended recently."""
+
+    name: tuple[str, ...]
+    """Its `Alert.name`: the code, the queue, and the rest of its subject."""
+    at: float
+    returns: int
 
 
 @dataclass(slots=True)
@@ -70,6 +145,7 @@ class Ledger:
     """The current problems, and the ended problems of which a URL has yet to be told."""
 
     entries: list[Entry] = field(default_factory=list)
+    endings: list[Ending] = field(default_factory=list)
 
     def advance(self, sightings: Iterable[Sighting], now: float, urls: int, *, is_partial: bool) -> None:
         """Takes in the result of a pass.
@@ -78,28 +154,76 @@ class Ledger:
             urls: how many there are.
             is_partial: a part of Redis could not be read, so the absence of a problem proves nothing.
         """
-        found = {alert.name: (alert, at) for alert, at in sightings}
-        kept = []
-        for entry in self.entries:
-            sighting = found.pop(entry.alert.name, None)
-            if sighting is not None and entry.news == "Ended":
-                entry = Entry(*sighting)
-            news = _news_of_absent(entry, is_partial) if sighting is None else _news(entry, *sighting)
-            if news:
-                entry.news, entry.at, entry.count, entry.untold = news, now, entry.alert.count, [*range(urls)]
+        found = {sighting.alert.name: sighting for sighting in sightings}
+        self.endings = [ending for ending in self.endings if now - ending.at < _CALM_S]
+        entries = {entry.alert.name: entry for entry in self.entries}
+        for name, sighting in found.items():
+            if name not in entries or entries[name].news == "Ended":
+                entries[name] = Entry(sighting.alert, sighting.at, first_seen_at=sighting.at)
+            if news := _news(entries[name], sighting):
+                self._announce(entries[name], news, now, urls)
+        present = [entries[name] for name in found]
+        for name, entry in entries.items():
+            if name not in found and entry.is_open and not is_partial:
+                self._note_absence(entry, present, now, urls)
             entry.untold = [url for url in entry.untold if url < urls]
-            if sighting is not None or _is_still_needed(entry, now):
-                kept.append(entry)
-        self.entries = kept + [Entry(*sighting) for sighting in found.values()]
+        self.entries = [entry for name, entry in entries.items() if name in found or _is_needed(entry, now)]
 
-    def news_for(self, url: int) -> list[Entry]:
-        """What the URL at this position has yet to be told."""
-        return [entry for entry in self.entries if url in entry.untold]
+    def _note_absence(self, entry: Entry, present: Collection[Entry], now: float, urls: int) -> None:
+        """Ends a problem that stays absent: in silence, if it was an event or has only changed its form."""
+        entry.missed += 1
+        entry.last_seen_at = entry.last_seen_at or now  # version 1.2 does not store it
+        if entry.missed < ENDED_AFTER or (entry.is_recurring and now - entry.last_seen_at < _CALM_S):
+            return
+        later_forms = [
+            other
+            for other in present
+            if other.first_seen_at >= entry.last_seen_at and entry.alert.can_become(other.alert)
+        ]
+        if later_forms and not any(other.is_open for other in later_forms):
+            return  # until the later form is reported, or is gone too
+        is_event = row_of(entry.alert.code).is_event
+        if is_event and entry.untold and now - entry.at < _REPEAT_S:
+            return  # no "Ended" would tell those URLs of it
+        self._announce(entry, "Ended", now, 0 if later_forms or is_event else urls)
 
-    def note_told(self, urls: Collection[int]) -> None:
-        """These URLs have accepted all their news."""
+    def _announce(self, entry: Entry, news: News, now: float, urls: int) -> None:
+        name = entry.alert.name
+        if news == "New":
+            entry.returns = max((past.returns + 1 for past in self.endings if past.name == name), default=0)
+        elif news == "Ended":
+            self.endings.append(Ending(name, now, entry.returns))
+        entry.count, entry.total = entry.estimate, entry.alert.total
+        entry.news, entry.at, entry.untold, entry.retry_at = news, now, [*range(urls)], 0.0
+
+    def forget(self, codes: Collection[str]) -> None:
+        """Drops the problems with these codes, without any news."""
+        self.entries = [entry for entry in self.entries if entry.alert.code not in codes]
+
+    def without_queues(self) -> Ledger:
+        """The problems of the server and the daemons, which outlast a loss of Redis's data."""
+        entries = [entry for entry in self.entries if not entry.alert.queue]
+        endings = [ending for ending in self.endings if not any(ending.name[1:2])]
+        return Ledger(entries[:_MAX_GENERAL], endings[:_MAX_GENERAL])
+
+    def due(self, now: float) -> dict[int, list[Entry]]:
+        """The news to send now, by the position of the URL."""
+        due: dict[int, list[Entry]] = {}
         for entry in self.entries:
-            entry.untold = [url for url in entry.untold if url not in urls]
+            if not entry.at <= now < entry.retry_at:  # the clock may have been set back
+                for url in entry.untold:
+                    due.setdefault(url, []).append(entry)
+        return due
+
+    def note_sent(self, accepted: Collection[int], now: float) -> None:
+        """Records that the `due` news was sent, and which URLs have accepted it."""
+        for entry in self.entries:
+            if not entry.at <= now < entry.retry_at:
+                entry.untold = [url for url in entry.untold if url not in accepted]
+                is_first = not entry.retry_at  # a single failure is often a hiccup
+                entry.retry_at = now + (0.0 if is_first else _RETRY_SHARE * max(now - entry.at, _RETRY_S))
+            elif any(url in accepted for url in entry.untold):
+                entry.retry_at = now  # that URL works again
 
     @property
     def untold(self) -> set[int]:
@@ -107,22 +231,19 @@ class Ledger:
         return {url for entry in self.entries for url in entry.untold}
 
 
-def _news(entry: Entry, alert: Alert, seen_at: float) -> News | None:
-    entry.alert, entry.missed = alert, 0
-    if entry.news is None:  # much of what a single look finds, as during a reload, resolves by itself
-        return "New" if seen_at != entry.at else None
-    has_grown = alert.count >= _GROWTH * entry.count > 0
-    return "Still" if has_grown or seen_at - entry.at >= _REPEAT_S else None
-
-
-def _news_of_absent(entry: Entry, is_partial: bool) -> News | None:
-    if is_partial or entry.news in (None, "Ended"):
+def _news(entry: Entry, sighting: Sighting) -> News | None:
+    """Updates the entry of a problem that was found, and returns what is to be said of it."""
+    entry.alert, entry.missed, entry.last_seen_at = sighting.alert, 0, sighting.at
+    if sighting.delay_s == math.inf:
         return None
-    entry.missed += 1
-    return "Ended" if entry.missed >= ENDED_AFTER else None
+    if entry.news is None:  # much of what a single look finds, as during a reload, resolves by itself
+        is_confirmed = sighting.is_certain or sighting.at != entry.at
+        return "New" if is_confirmed and abs(sighting.at - entry.at) >= sighting.delay_s else None
+    has_grown = entry.estimate >= _GROWTH * entry.count > 0
+    return "Still" if has_grown or sighting.at - entry.at >= _REPEAT_S else None
 
 
-def _is_still_needed(absent: Entry, now: float) -> bool:
+def _is_needed(absent: Entry, now: float) -> bool:
     if absent.news == "Ended":  # a URL may be broken for good
         return bool(absent.untold) and now - absent.at < _REPEAT_S
-    return absent.news is not None
+    return absent.is_open

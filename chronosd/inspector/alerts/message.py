@@ -3,69 +3,15 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from chronosd.codes import row_of
 from chronosd.config.schema import Config
-from chronosd.inspector.alerts.ledger import Alert, Entry
+from chronosd.inspector.alerts.ledger import Entry
 from chronosd.wording import counted, shortened
-
-OUTAGE = "daemon-without-redis"
-REFUSAL = "daemon-refused"
-
-SENTENCES = {
-    "beat-failed": "Celery's beat has failed",
-    "beat-without-leader": "Celery's beat has no leader, so no periodic task is sent",
-    "behind": "Tasks wait too long for their start",
-    "blocked-loop": "A worker's event loop is blocked",
-    "cannot-confirm": "Redis cannot confirm writes",
-    "cannot-persist": "Redis cannot write to its disk",
-    "daemon-failing": "One daemon fails tasks far more often than the others",
-    REFUSAL: "Redis refuses a daemon's commands, as when it is full",
-    "daemon-stuck": "A daemon's maintenance makes no progress",
-    "daemon-vanished": "A daemon has vanished without stopping",
-    OUTAGE: "Redis is unreachable",
-    "deadlock": "Tasks wait for each other's ordered keys",
-    "diverged-replays": "Tasks were archived because a replay took another path",
-    "eviction": "Redis may evict tasks",
-    "failed-after-work": "Tasks have failed after their work was done",
-    "failing": "Tasks keep failing",
-    "follow-ups": "Tasks of workflows do not reach another node of the cluster",
-    "hidden-backlog": "No daemon serves a queue whose tasks chronos-go cannot see",
-    "late": "Delayed tasks or retries are overdue",
-    "main-process-failed": "The process for Celery's bootsteps has failed",
-    "memory": "Redis is nearly full",
-    "min-idle-differs": "Daemons differ in recover_min_idle, so tasks may run twice",
-    "missing-command": "Redis lacks a required command",
-    "new-dead-letters": "Tasks were archived after failures in the last 24 hours",
-    "no-group": "No daemon has ever served a queue with pending tasks",
-    "no-permission": "The Redis user lacks a permission",
-    "old-daemon": "A daemon is too old for a feature that is in use",
-    "outbox-failed": "The outbox cannot be relayed",
-    "outbox-not-checked": "The outbox has not been checked recently",
-    "outbox-refused": "Tasks in the outbox cannot be enqueued",
-    "poison": "Tasks crash their workers",
-    "pool-not-running": "No daemon runs one of the pools",
-    "redis-unavailable": "A node of the cluster is unavailable",
-    "reload-failed": "A reload has failed, so the previous code still runs",
-    "replica": "Redis is a read-only replica",
-    "schedule-mark": "A schedule does not fire, because its stored time is wrong",
-    "schedule-overdue": "A stored schedule is overdue",
-    "schedule-twice": "A schedule is stored in two queues, and fires in both",
-    "schedule-unreadable": "No daemon can read a stored schedule",
-    "schedule-unserved": "No daemon serves the queue of stored schedules",
-    "stream-exhausted": "A queue cannot accept further tasks",
-    "stuck": "The tasks of a silent worker are not recovered",
-    "tasks-in-database-0": "Tasks remain in database 0",
-    "unregistered": "A queue has tasks, but is missing from the set of queues",
-    "unreported-failures": "Groups wait for failed members that no daemon reports",
-    "unserved": "No worker serves a queue with pending tasks",
-    "worker-stopped": "A worker process is suspended",
-    "workers-missing": "Workers are missing, or cannot work",
-    "wrong-type": "Another program has overwritten a key",
-}
-"""By the code of a finding."""
 
 _MAX_NAME = 100
 
@@ -99,21 +45,26 @@ def compose_test(config: Config) -> Message:
 
 
 def _title(config: Config, summary: str) -> str:
-    return f"chronosd {inert(config.namespace)}: {summary}"
+    """Names the sending host, because the stages of one application often share a namespace."""
+    sender = f"chronosd {inert(config.namespace)} on {inert(socket.gethostname())}"
+    return f"{config.title}: {summary} ({sender})" if config.title else f"{sender}: {summary}"
 
 
 def _line(entry: Entry) -> str:
     alert = entry.alert
-    names = {"queue": alert.queue, "kind": alert.kind, "host": alert.host}
+    names = {"pool": alert.pool, "queue": alert.queue, "kind": alert.kind, "host": alert.host}
     facts = [f"{label} {inert(name)}" for label, name in names.items() if name]
-    facts += [] if entry.news == "Ended" else _numbers(alert)
-    sentence = SENTENCES.get(alert.code, "An error was found")
-    return f"{entry.news}: {sentence} ({', '.join([inert(alert.code), *facts])})"
+    if entry.news != "Ended":
+        recurring = "recurring" if entry.is_recurring else ""
+        facts += filter(None, (_count(entry), inert(alert.exception), inert(alert.detail), recurring))
+    return f"{entry.news}: {row_of(alert.code).sentence} ({', '.join([inert(alert.code), *facts])})"
 
 
-def _numbers(alert: Alert) -> list[str]:
-    count = f"{'at least ' if alert.is_estimate else ''}{counted(alert.count, 'task')}" if alert.count else ""
-    return [*filter(None, (count, inert(alert.exception)))]
+def _count(entry: Entry) -> str:
+    alert = entry.alert
+    if entry.count > alert.count and alert.total > alert.read:
+        return f"about {counted(entry.count, 'task')}"
+    return f"{'at least ' if alert.is_estimate else ''}{counted(alert.count, 'task')}" if alert.count else ""
 
 
 def inert(name: str) -> str:

@@ -1,11 +1,13 @@
 """Chooses the findings that are worth a message, and turns them into alerts.
 
-A finding's text may quote the application, so an alert takes only its code, its names and its count.
+:mod:`chronosd.codes` decides that. A finding's text may quote the application, so an alert takes only its
+code, its names and its count.
 """
 
 from __future__ import annotations
 
 import builtins
+import math
 import re
 import sys
 from collections import Counter, defaultdict
@@ -13,39 +15,24 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
+from itertools import compress
+from typing import NamedTuple
 
 from chronosd.broker.admin.daemons import Daemon
-from chronosd.broker.admin.facts import ListedTask
-from chronosd.broker.admin.inspect import queue_stats
 from chronosd.broker.admin.partial import if_reachable
-from chronosd.broker.commands import Operation, redis_command, send_all
-from chronosd.broker.keys import Namespace
-from chronosd.inspector.alerts.ledger import Alert, Ledger
+from chronosd.broker.commands import Operation
+from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.broker.together import together
+from chronosd.codes import Family, When, row_of
+from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
 from chronosd.inspector.doctor.daemon import NameOf, daemon_findings
-from chronosd.inspector.doctor.finding import Expected, Finding, without_held_backlogs
-from chronosd.inspector.doctor.hosts import check_hosts
-from chronosd.inspector.doctor.tasks import MANY_FAILURES, is_reported, is_unread_failure, recent_dead_letters
+from chronosd.inspector.doctor.finding import Expected, Finding, is_alerted, without_held_backlogs
+from chronosd.inspector.doctor.hosts import PUBLISHED, check_hosts
+from chronosd.inspector.doctor.tasks import is_reported, is_unread_failure, recent_dead_letters, sample_sizes
 from chronosd.inspector.reasons import NO_FAILURES, pattern_of
 from chronosd.ipc.control_client import DaemonStatus
 
-_WARNINGS = {
-    "behind",
-    "daemon-vanished",
-    "diverged-replays",
-    "failed-after-work",
-    "memory",
-    "poison",
-    "pool-not-running",
-    "reload-failed",
-    "retrying",
-}
-"""The warnings that are reported, besides dead letters and all errors."""
-_IN_REDIS = {"workers-missing", "reload-failed"}
-"""A daemon's problems that `check_hosts` finds too, even if that daemon has no alerts."""
-_OF_BACKLOG = {"behind", "late", "no-group", "unserved"}
-"""These are reported once a task has waited for ``wait``."""
-_IGNORED = {"blocking", "recycling-waits", "reload-waits"}
-"""Errors that need not delay any task now. If they do, a blocked loop or a backlog is reported."""
+_HOUR_S = 3600.0
 
 _SUBTASK = re.compile(r"\btask ([0-9a-f-]{36}:\S+) failed: ")
 """How the error of a parent names its failed subtask."""
@@ -54,34 +41,51 @@ _QUALIFIED_TYPE = re.compile(
 )
 
 
+class _Failure(NamedTuple):
+    """What an alert needs of a dead letter. Whole tasks of many queues would take too much memory."""
+
+    queue: str
+    kind: str
+    id: str
+    exception: str
+    subtasks: list[str]
+    """The ids of the failed subtasks that its error names."""
+    has_crashed: bool
+    is_of_sample: bool
+
+
 def own_alerts(measures: DaemonStatus, name_of: NameOf) -> list[Alert]:
     """The problems that only a daemon itself can see, such as a blocked event loop."""
-    findings = (one for one in daemon_findings(measures, name_of) if one.code not in _IN_REDIS)
-    return _merged(alert for one in findings for alert in _alerts_of(replace(one, daemon=measures["name"])))
+    findings = (found for found in daemon_findings(measures, name_of) if found.code not in PUBLISHED)
+    return _merged(
+        _alert_of(replace(finding, daemon=measures["name"])) for finding in findings if is_alerted(finding)
+    )
 
 
-def shared_alerts(
+def shared_sightings(
     namespace: Namespace,
     findings: Sequence[Finding],
-    daemons: Iterable[Daemon],
+    daemons: Sequence[Daemon],
     expected: Expected,
     now: float,
-) -> Operation[list[Alert]]:
+) -> Operation[list[Sighting]]:
     """The problems among the ``findings`` of an examination. Raises BrokerError."""
-    # an examination names only the first few daemons with a problem
-    chosen = [
-        one for one in without_held_backlogs(findings) if not one.daemon or one.code == "daemon-failing"
-    ]
-    chosen += [finding for daemon in daemons for finding in check_hosts([daemon], now)]
-    alerts: list[Alert] = []
-    for finding in chosen:
-        if finding.code not in _OF_BACKLOG or (yield from _exceeds_wait(namespace, finding, expected, now)):
-            alerts += _alerts_of(finding)
-    alerts += yield from _dead_letters(namespace, findings)
+    alerts = yield from _dead_letters(namespace, findings)
+    delays_s: dict[tuple[str, ...], float] = {}
+    for finding in _chosen(findings, daemons, now):
+        if (delay_s := _delay_s(finding, expected)) is not None:
+            alerts.append(alert := _alert_of(finding))
+            delays_s[alert.name] = min(delay_s, delays_s.get(alert.name, math.inf))
+    for daemon in daemons:
+        if daemon.alert_failure == "reported":
+            delays_s[Alert("alerts-failed", host=daemon.name.rpartition("-")[0]).name] = math.inf
     pythonpath = expected.config.pythonpath if expected.config else ()
-    return [
+    alerts = [
         alert if is_in_a_module(alert.exception, pythonpath) else replace(alert, exception="")
-        for alert in _merged(alerts)
+        for alert in (yield from together(_with_total(namespace, alert) for alert in _merged(alerts)))
+    ]
+    return [
+        Sighting(alert, now, delays_s.get(alert.name, 0.0), row_of(alert.code).is_event) for alert in alerts
     ]
 
 
@@ -89,49 +93,73 @@ def unread_alerts(namespace: Namespace, ledger: Ledger, found: Iterable[Alert]) 
     """The current problems that were not ``found`` only because other tasks have displaced theirs from
     doctor's sample. Raises BrokerError."""
     names = {alert.name for alert in found}
-    unread = []
-    for entry in ledger.entries:
-        alert = entry.alert
-        if alert.sample and entry.news != "Ended" and alert.name not in names:
-            lasts = is_unread_failure(namespace.queue(alert.queue), alert.sample)
-            unread += [alert] if (yield from if_reachable(namespace, lasts)) else []
-    return unread
+    absent = [
+        entry.alert
+        for entry in ledger.entries
+        if entry.alert.sample and entry.news != "Ended" and entry.alert.name not in names
+    ]
+    are_unread = yield from together(
+        if_reachable(namespace, is_unread_failure(namespace.queue(alert.queue), alert.sample))
+        for alert in absent
+    )
+    return list(compress(absent, are_unread))
 
 
-def _exceeds_wait(namespace: Namespace, finding: Finding, expected: Expected, now: float) -> Operation[bool]:
-    """Doctor reports a queue sooner if no worker serves it, or if one kind holds its slots."""
-    queue, wait_s = namespace.queue(finding.queue), expected.wait_s(finding.queue)
-    if wait_s is None:
-        return False
-    if finding.code == "late":
-        keys = queue.scheduled, queue.retry
-        due = [redis_command("ZCOUNT", key, "-inf", now - wait_s, parse=int) for key in keys]
-        return any((yield from if_reachable(namespace, send_all(due))) or ())
-    stats = yield from if_reachable(namespace, queue_stats(queue))
-    return stats is not None and (stats.oldest_pending_s or 0.0) > wait_s
+def _chosen(findings: Sequence[Finding], daemons: Iterable[Daemon], now: float) -> Iterator[Finding]:
+    """The findings that alerts report, except dead letters."""
+    # an examination names only the first few daemons with a problem
+    current = [
+        finding
+        for finding in without_held_backlogs(findings)
+        if not finding.daemon or finding.code == "daemon-failing"
+    ]
+    current += [finding for daemon in daemons for finding in check_hosts([daemon], now)]
+    return (finding for finding in current if is_alerted(finding) and finding.code != "new-dead-letters")
 
 
-def _is_worth_a_message(finding: Finding) -> bool:
-    if finding.code == "failing":  # a warning for Celery's tasks, which also raise an error to poll
-        return finding.is_error or finding.count >= MANY_FAILURES
-    return finding.code not in _IGNORED and (finding.is_error or finding.code in _WARNINGS)
+def _delay_s(finding: Finding, expected: Expected) -> float | None:
+    """The `Sighting.delay_s` of a finding; None if it is no problem for alerts.
+
+    Doctor reports a queue before its ``wait``, for example if no worker serves it.
+    """
+    row = row_of(finding.code)
+    if expected.config and expected.config.alerts and finding.code in expected.config.alerts.ignore:
+        return None
+    if row.when is When.AT_ONCE:
+        return 0.0
+    if row.family is Family.BACKLOG and expected.wait_s(finding.queue) is None:
+        return None
+    limit_s = max(expected.behind_s(finding.queue), _HOUR_S if row.when is When.AFTER_HOUR else 0.0)
+    if finding.waited_s is None:
+        return limit_s
+    if finding.waited_s > limit_s:
+        return 0.0
+    return math.inf if row.when is When.AFTER_HOUR else None  # a pause does not end the backlog in it
 
 
-def _alerts_of(finding: Finding) -> Iterator[Alert]:
-    if not _is_worth_a_message(finding):
-        return
-    code = "failing" if finding.code == "retrying" else finding.code  # two stages of one problem
-    has_one_kind = len(finding.kinds) == 1 and code != "behind"  # whose kind may come and go
-    yield Alert(
-        code,
-        queue="" if code == "redis-unavailable" else finding.queue,  # one node may have many queues
+def _alert_of(finding: Finding) -> Alert:
+    has_one_kind = len(finding.kinds) == 1 and finding.code != "behind"  # whose kind may come and go
+    return Alert(
+        "failing" if finding.code == "retrying" else finding.code,  # version 1.2 knows only that name
+        queue="" if finding.code == "redis-unavailable" else finding.queue,  # one node may have many queues
         kind=finding.kinds[0] if has_one_kind else "",
         host=finding.daemon.rpartition("-")[0],
         count=finding.count,
         is_estimate=finding.is_estimate,
         exception=exception_in(finding.pattern.text) if finding.pattern else "",
         sample=finding.sample or finding.task_id,
+        pool=finding.pool,
+        detail=f"main kind {finding.main_kind}" if finding.main_kind else "",
     )
+
+
+def _with_total(namespace: Namespace, alert: Alert) -> Operation[Alert]:
+    """Adds the size of the set whose sample was counted, so that growth beyond the sample shows."""
+    state = row_of(alert.code).counted_in
+    if state is None:
+        return alert
+    sizes = yield from if_reachable(namespace, sample_sizes(namespace.queue(alert.queue), state))
+    return alert if sizes is None else replace(alert, total=sizes[0], read=sizes[1])
 
 
 def _merged(alerts: Iterable[Alert]) -> list[Alert]:
@@ -151,31 +179,46 @@ def _merged(alerts: Iterable[Alert]) -> list[Alert]:
 
 def _dead_letters(namespace: Namespace, findings: Sequence[Finding]) -> Operation[list[Alert]]:
     """One alert for each queue and kind. It reads the tasks again, because findings group them by error."""
-    poison = {(one.queue, kind) for one in findings if one.code == "poison" for kind in one.kinds}
-    letters: list[ListedTask] = []
-    partly_read: set[str] = set()
-    for queue in dict.fromkeys(one.queue for one in findings if one.code in ("new-dead-letters", "poison")):
-        read = yield from if_reachable(namespace, recent_dead_letters(namespace.queue(queue)))
-        unread, newest = read or (0, [])
-        letters += [task for task in newest if is_reported(task) and pattern_of(task) not in NO_FAILURES]
-        partly_read.update([queue] if unread else [])
-    ids = {task.id for task in letters}
-    by_kind: defaultdict[tuple[str, str], list[ListedTask]] = defaultdict(list)
-    for task in letters:
-        is_poison = task.crashes and (task.queue, task.kind) in poison
-        if not is_poison and ids.isdisjoint(_SUBTASK.findall(task.last_err)):
-            by_kind[task.queue, task.kind].append(task)
+    poison = {(found.queue, kind) for found in findings if found.code == "poison" for kind in found.kinds}
+    queues = [
+        *dict.fromkeys(found.queue for found in findings if found.code in ("new-dead-letters", "poison"))
+    ]
+    read = yield from together(if_reachable(namespace, _failures(namespace.queue(name))) for name in queues)
+    letters = [letter for some in read for letter in some or ()]
+    ids = {letter.id for letter in letters}
+    by_kind: defaultdict[tuple[str, str], list[_Failure]] = defaultdict(list)
+    for letter in letters:
+        is_poison = letter.has_crashed and (letter.queue, letter.kind) in poison
+        if not is_poison and ids.isdisjoint(letter.subtasks):
+            by_kind[letter.queue, letter.kind].append(letter)
     return [
         Alert(
             "new-dead-letters",
             queue,
             kind,
-            count=len(tasks),
-            is_estimate=queue in partly_read,
-            exception=Counter(exception_in(task.last_err) for task in tasks).most_common(1)[0][0],
-            sample=tasks[0].id,
+            count=len(alike),
+            is_estimate=alike[0].is_of_sample,
+            exception=Counter(letter.exception for letter in alike).most_common(1)[0][0],
+            sample=alike[0].id,
         )
-        for (queue, kind), tasks in by_kind.items()
+        for (queue, kind), alike in by_kind.items()
+    ]
+
+
+def _failures(queue: QueueKeys) -> Operation[list[_Failure]]:
+    unread, newest = yield from recent_dead_letters(queue)
+    return [
+        _Failure(
+            task.queue,
+            task.kind,
+            task.id,
+            exception_in(task.last_err),
+            _SUBTASK.findall(task.last_err),
+            has_crashed=bool(task.crashes),
+            is_of_sample=bool(unread),
+        )
+        for task in newest
+        if is_reported(task) and pattern_of(task) not in NO_FAILURES
     ]
 
 

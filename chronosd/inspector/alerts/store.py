@@ -38,6 +38,8 @@ class Shared:
     ledger: Ledger = field(default_factory=Ledger)
     daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
     """For each daemon with alerts, the time of its last pass and its own problems."""
+    has_ledger: bool = False
+    """False if none is stored, as after a loss of the data."""
 
     @property
     def deputy(self) -> str:
@@ -50,7 +52,7 @@ class Shared:
 def take_alerts(
     namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]
 ) -> Command[Shared]:
-    """Stores a daemon's own problems, makes it the sender unless a running daemon is, and reads the hash."""
+    """Stores a daemon's own problems, makes it the sender unless one of ``running`` is, then reads all."""
     args = [daemon, orjson.dumps(own), math.ceil(lease_s * 1000), _KEPT_S, *running]
     return call("take_alerts", (namespace.alerts,), args, _shared)
 
@@ -70,6 +72,7 @@ def _shared(reply: Any) -> Shared:
     shared = Shared(int(reply[0]) / 1000, text(fields["sender"]))
     with suppress(KeyError, ValueError):
         shared.ledger = TypeAdapter(Ledger).validate_json(fields["ledger"])
+        shared.has_ledger = True
     read_alerts = TypeAdapter(list[Alert]).validate_json
     for name, value in fields.items():
         if name.startswith(_DAEMON):

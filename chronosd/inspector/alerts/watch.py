@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pydantic import TypeAdapter
 
 from chronosd.broker.admin.daemons import Daemon
 from chronosd.broker.admin.partial import if_reachable
+from chronosd.broker.connection.credentials import NoPassword
+from chronosd.broker.connection.replies import LoginRejected
 from chronosd.config.alerts import check_urls, key_of
 from chronosd.config.schema import AlertsConfig
 from chronosd.errors import BrokerError, BrokerRefused, ConfigError
 from chronosd.handlers.loading.credentials import password_of
+from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts.delivery import MAX_LINES, deliver
-from chronosd.inspector.alerts.ledger import Alert, Ledger
-from chronosd.inspector.alerts.message import OUTAGE, REFUSAL, compose
-from chronosd.inspector.alerts.selection import own_alerts, shared_alerts, unread_alerts
+from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
+from chronosd.inspector.alerts.message import compose
+from chronosd.inspector.alerts.selection import own_alerts, shared_sightings, unread_alerts
 from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
 from chronosd.inspector.doctor.daemon import Entry as StreamEntry
 from chronosd.inspector.doctor.finding import Expected
@@ -30,6 +34,10 @@ from chronosd.ipc.control_client import DaemonStatus
 
 DEPUTY_S = 900.0
 """How long an outage of Redis lasts before the deputy reports it too."""
+_FAILURE_DELAYS_S = {"sender": 0.0, "deputy": DEPUTY_S, "other": 3600.0}
+"""When a daemon itself reports that its passes fail. The sender, on which it relies, may be gone."""
+
+_OUTAGE, _REFUSAL, _FAILED = "daemon-without-redis", "daemon-refused", "alerts-failed"
 
 _ROUND_TRIP_S = 3.0
 
@@ -41,10 +49,25 @@ class _Memory:
     role: Literal["sender", "deputy", "other"] = "sender"
     """As of the last pass with Redis. Before the first, a second message is better than none."""
     outage_since: float | None = None
+    """Since when its passes have been failing, for any reason."""
     outage: Ledger = field(default_factory=Ledger)
+    """What it has said of that."""
+    general: Ledger = field(default_factory=Ledger)
+    """A part of the shared ledger, in case Redis loses it. Otherwise each flush would repeat all messages."""
+    refusals: dict[int, str] = field(default_factory=dict)
+    """Why each URL has last refused a message."""
     untold: list[int] = field(default_factory=list)
     """`Ledger.untold` of the shared ledger, as of the last pass with Redis."""
     has_valid_urls: bool = False
+
+
+class _Trouble(NamedTuple):
+    """Why a pass could not look for problems."""
+
+    alert: Alert
+    error: str = ""
+    """For the status and the log, if the cause may lie in this daemon; empty for an outage of Redis."""
+    is_certain: bool = False
 
 
 def run_pass(spec: PassSpec) -> PassReport:
@@ -60,22 +83,46 @@ class _Pass:
         # through JSON, as from the control socket
         self._measures = DaemonStatus(json.loads(json.dumps(spec.measures)))
         self._name: str = spec.measures["name"]
+        self._failed = Alert(_FAILED, host=self._name.rpartition("-")[0])
+        self._urls = len(alerts.to)
         self._lease_s = alerts.every + 2 * PASS_S
         """Outlasts a pass that hangs, and the wait for the next."""
         self._sent: list[str] = []
 
     def run(self) -> PassReport:
-        memory, code = self._memory, OUTAGE
+        memory = self._memory
+        trouble = (
+            _Trouble(self._failed, self._spec.failure, is_certain=True)
+            if self._spec.failure
+            else self._look()
+        )
+        now = time.time()
+        memory.outage_since = (memory.outage_since or now) if trouble else None
+        self._report_trouble(trouble, now)
+        failure = ""
+        if trouble and trouble.error:
+            is_told = any(entry.is_open and len(entry.untold) < self._urls for entry in memory.outage.entries)
+            failure = "reported" if is_told else "unreported"
+        error = (trouble and trouble.error) or self._url_problem() or self._delivery_problem()
+        return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error, failure)
+
+    def _look(self) -> _Trouble | None:
+        """Does the pass's work in Redis. Returns what has prevented that, if anything."""
         try:
             with self._connect() as inspector:
                 self._use_redis(inspector)
-            memory.outage_since = None
-        except BrokerError as failure:
-            memory.outage_since = memory.outage_since or time.time()
-            code = REFUSAL if isinstance(failure, BrokerRefused) else OUTAGE
-        self._report_outage(code, time.time())
-        error = self._url_problem() or self._delivery_problem()
-        return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error)
+        except LoginRejected:
+            error = "cannot look for problems: Redis has rejected the login"
+            return _Trouble(Alert(_REFUSAL, detail="wrong user or password"), error)
+        except NoPassword as error:  # a provider may fail once
+            return _Trouble(self._failed, f"cannot look for problems: {error}")
+        except BrokerRefused as error:
+            return _Trouble(Alert(_REFUSAL, detail="out of memory" if str(error).startswith("OOM") else ""))
+        except BrokerError:
+            return _Trouble(Alert(_OUTAGE))
+        except Exception as error:  # such as a missing password file; silence would pass for health
+            return _Trouble(self._failed, f"cannot look for problems: {describe(error)}", is_certain=True)
+        return None
 
     def _connect(self) -> Inspector:
         config = self._config
@@ -92,7 +139,10 @@ class _Pass:
         daemons = runner.drive(if_reachable(namespace, with_vanished(namespace))) or ()
         running = [daemon.name for daemon in daemons if daemon.state != "vanished"]
         own = own_alerts(self._measures, lambda entries: _names_if_reachable(inspector, entries))
-        shared = runner.run(take_alerts(namespace, name, own, self._lease_s, running))
+        failing = {daemon.name for daemon in daemons if daemon.alert_failure} - {name}
+        shared = runner.run(take_alerts(namespace, name, own, self._lease_s, {*running} - failing))
+        if not shared.has_ledger:
+            shared.ledger = self._memory.general
         gone = self._gone(shared, running)
         shared.daemons = {daemon: seen for daemon, seen in shared.daemons.items() if daemon not in gone}
         if name == shared.sender:
@@ -103,6 +153,7 @@ class _Pass:
         else:
             self._memory.role = "deputy" if name == shared.deputy else "other"
         self._memory.untold = sorted(shared.ledger.untold)
+        self._memory.general = shared.ledger.without_queues()
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
         """The daemons in the hash that have ended, or no longer have alerts."""
@@ -118,26 +169,37 @@ class _Pass:
         runner, namespace = inspector.core.sender.runner, inspector.core.namespace
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
-        alerts = runner.drive(shared_alerts(namespace, findings, daemons, expected, shared.now))
-        alerts += runner.drive(unread_alerts(namespace, shared.ledger, alerts))
-        sightings = [(alert, at) for at, own in shared.daemons.values() for alert in own]
-        sightings += [(alert, shared.now) for alert in alerts]
+        sightings = [Sighting(alert, at) for at, own in shared.daemons.values() for alert in own]
+        sightings += runner.drive(shared_sightings(namespace, findings, daemons, expected, shared.now))
+        unread = runner.drive(unread_alerts(namespace, shared.ledger, (seen.alert for seen in sightings)))
+        sightings += [Sighting(alert, shared.now) for alert in unread]
+        if self._memory.outage.entries:  # daemons that have failed along with this one recover a little later
+            sightings = [
+                seen._replace(delay_s=math.inf) if seen.alert.code == _FAILED else seen for seen in sightings
+            ]
         is_partial = any(finding.code == "redis-unavailable" for finding in findings)
-        shared.ledger.advance(sightings, shared.now, len(self._alerts.to), is_partial=is_partial)
-        self._tell(shared.ledger)
+        self._tell(shared.ledger, sightings, shared.now, is_partial=is_partial)
         runner.run(store_ledger(namespace, shared.ledger))
 
-    def _report_outage(self, code: str, now: float) -> None:
-        memory, since = self._memory, self._memory.outage_since
-        is_ours = memory.role == "sender" or (memory.role == "deputy" and now - (since or now) >= DEPUTY_S)
-        sightings = [(Alert(code), now)] if since and is_ours else []
-        memory.outage.advance(sightings, now, len(self._alerts.to), is_partial=bool(since))
-        self._tell(memory.outage)
+    def _report_trouble(self, trouble: _Trouble | None, now: float) -> None:
+        """Reports, without Redis, that passes fail or work again."""
+        memory, sightings = self._memory, []
+        has_lasted = now - (memory.outage_since or now) >= _FAILURE_DELAYS_S[memory.role]
+        if trouble and has_lasted and (memory.role != "other" or trouble.alert.code == _FAILED):
+            sightings.append(Sighting(trouble.alert, now, is_certain=trouble.is_certain))
+        self._tell(memory.outage, sightings, now, is_partial=bool(trouble) and not sightings)
 
-    def _tell(self, ledger: Ledger) -> None:
-        if messages := {url: compose(self._config, ledger.news_for(url)) for url in ledger.untold}:
-            accepted = messages.keys() - deliver(self._config, messages).keys()
-            ledger.note_told(accepted)
+    def _tell(self, ledger: Ledger, sightings: Iterable[Sighting], now: float, *, is_partial: bool) -> None:
+        """Advances a ledger, and sends the news that is due."""
+        ignored = self._alerts.ignore
+        ledger.forget(ignored)
+        heeded = [seen for seen in sightings if seen.alert.code not in ignored]
+        ledger.advance(heeded, now, self._urls, is_partial=is_partial)
+        if messages := {url: compose(self._config, news) for url, news in ledger.due(now).items()}:
+            refusals = deliver(self._config, messages)
+            accepted = messages.keys() - refusals.keys()
+            ledger.note_sent(accepted, now)
+            self._memory.refusals |= refusals
             self._sent += next((messages[url].lines[:MAX_LINES] for url in accepted), [])
 
     def _url_problem(self) -> str:
@@ -151,7 +213,12 @@ class _Pass:
         return ""
 
     def _delivery_problem(self) -> str:
-        keys = [key_of(url) for url in sorted({*self._memory.untold, *self._memory.outage.untold})]
+        memory = self._memory
+        urls = sorted({*memory.untold, *memory.outage.untold})
+        memory.refusals = {url: why for url, why in memory.refusals.items() if why and url in urls}
+        keys = [
+            key_of(url) + (f" ({memory.refusals[url]})" if url in memory.refusals else "") for url in urls
+        ]
         return f"{' and '.join(keys)} did not accept a message, which will be sent again" if keys else ""
 
 

@@ -12,7 +12,7 @@ from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import end_wait_for
 
 _OUTAGE_S = 300.0
-"""A longer wait is an error. The supplied alert has the same limit."""
+"""A longer wait is an error. The supplied rule has the same limit."""
 
 
 def awaited_findings(status: Mapping[str, Any]) -> list[Finding]:

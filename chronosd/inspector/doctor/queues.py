@@ -6,15 +6,17 @@ paused or lacks workers; and, on a cluster, whether its follow-ups reach the oth
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from chronosd.broker import server
 from chronosd.broker.admin.action_log import KEPT, Action, read_actions
 from chronosd.broker.admin.consumers import SILENT_S, Consumer, maps, queue_details
-from chronosd.broker.admin.inspect import QueueStats
+from chronosd.broker.admin.inspect import QueueStats, queue_stats
 from chronosd.broker.admin.partial import ask_reachable
 from chronosd.broker.commands import BATCH, Command, Operation, redis_command, send, send_all, send_each, text
 from chronosd.broker.keys import GROUP, QueueKeys
@@ -109,7 +111,10 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Operation[
     length = yield from send(redis_command("XLEN", queue.stream, parse=int))
     group = next((group for group in groups if text(group["name"]) == GROUP), None)
     if group is None:
-        return [_no_group(queue, length, expected)] if length else []
+        if not length:
+            return []
+        stats = yield from queue_stats(queue)
+        return [replace(_no_group(queue, length, expected), waited_s=stats.oldest_pending_s or 0.0)]
     found = []
     if text(group["last-delivered-id"]) == _LAST_ID:
         found.append(
@@ -202,14 +207,19 @@ def _sets(queue: QueueKeys, states: Sequence[State], now: float) -> Operation[li
         until = "(-inf" if late_s is None else f"({now - late_s:.6f}"
         commands.append(redis_command("ZCOUNT", queue.set_of(state), "-inf", until))
         commands.append(redis_command("ZCOUNT", queue.set_of(state), f"({now + _FAR_S:.0f}", "+inf"))
-    counts = yield from send_all(commands)
+        commands.append(redis_command("ZRANGE", queue.set_of(state), 0, 0, "WITHSCORES", parse=_first_score))
+    replies = yield from send_all(commands)
     found: list[Finding] = []
-    for state, late, far in zip(states, counts[::2], counts[1::2], strict=True):
-        found += _in_set(queue, state, late, far)
+    for state, late, far, first_at in zip(states, replies[::3], replies[1::3], replies[2::3], strict=True):
+        found += _in_set(queue, state, late, far, min(now - first_at, _FAR_S))
     return found
 
 
-def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Finding]:
+def _first_score(reply: Any) -> float:
+    return float(reply[1]) if reply else math.inf
+
+
+def _in_set(queue: QueueKeys, state: State, late: int, far: int, late_s: float) -> Iterator[Finding]:
     if late and state is State.COMPLETED:
         yield Finding(
             "expired",
@@ -223,6 +233,7 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int) -> Iterator[Fin
             f"{counted(late, f'{state.label} task', 'is')} overdue by more than {span(_LATE_S)}",
             "start a daemon that serves this queue; it will make due tasks pending",
             count=late,
+            waited_s=late_s,
         )
     if far:
         newest = redis_cli("ZRANGE", queue.set_of(state), -far, -1, "WITHSCORES")
@@ -275,6 +286,7 @@ def check_pools(expected: Expected) -> list[Finding]:
             f"no running daemon serves {', '.join(queues)} of pool {pool}",
             _start_pool(pool),
             is_error=False,
+            pool=pool,
         )
         for pool, queues in missing.items()
     ]
@@ -333,6 +345,7 @@ def _paused(stats: QueueStats, by: str) -> Finding:
         "to resume it: " + command("queue resume", stats.queue),
         is_error=False,
         count=stats.pending,
+        waited_s=stats.oldest_pending_s or 0.0,
     )
 
 
@@ -349,6 +362,7 @@ def _unserved(stats: QueueStats, consumers: tuple[Consumer, ...], pool: str | No
         + "), add the queue to its configuration, then: "
         + command("reload", wait=True),
         count=stats.pending,
+        waited_s=stats.oldest_pending_s or 0.0,
     )
 
 
@@ -362,6 +376,7 @@ def _behind(stats: QueueStats, pool: str | None) -> Finding:
         + command("top", pool=pool),
         is_error=False,
         count=stats.pending,
+        waited_s=stats.oldest_pending_s or 0.0,
     )
 
 

@@ -33,6 +33,7 @@ from chronosd.errors import BrokerError
 from chronosd.ipc.board import Cell
 from chronosd.ipc.metrics import BOUNDS_S, LATENCY, PROCESSED, RELOADS
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Values
+from chronosd.supervisor.maintenance.incidents import IncidentLog
 from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.recent_attempts import RecentAttempts
 from chronosd.supervisor.processes.worker import SupervisedWorker
@@ -98,6 +99,7 @@ class Announcer:
         publication = self._publication  # it may be replaced before the reply
         announced, *published = yield [self.announcement, *publication]
         (found,) = checked([announced])
+        self._console.incidents.note_announcement(found)
         refusals = [reply for reply in published if isinstance(reply, BrokerError)]
         errors = {"": refusals[0]} if refusals else {}
         if not errors and not self._is_repeated and publication is self._publication:
@@ -133,6 +135,7 @@ class ConsoleData:
         self._workers = workers
         self._hostname = printable(socket.gethostname()) or "host"
         self._recent = RecentAttempts()
+        self.incidents = IncidentLog()
         self._missing_since: float | None = None
         self._has_started = self._is_quiet = False
         self._last_order = ""
@@ -252,6 +255,7 @@ class ConsoleData:
             failures=sum(kind.failures for kind in kinds),
             kinds=tuple(kinds[:MAX_KINDS]),
             last_order=self._last_order,
+            incidents=self.incidents.recent(values),
         )
 
     def _queues_with(self, flag: Cell) -> tuple[str, ...]:

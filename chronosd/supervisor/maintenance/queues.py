@@ -21,11 +21,13 @@ from chronosd.broker.connection.replies import DATA_LOST, refuses_writes
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import consume, enqueue, limits
 from chronosd.errors import BrokerError, ErrorClass
+from chronosd.ipc.board import Board, Cell
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult, succeeded
 from chronosd.supervisor.maintenance.sleep import Sleep, Sleeps, never
 from chronosd.supervisor.processes.fleet import Fleet
+from chronosd.supervisor.processes.worker import SupervisedWorker
 
 log = get_logger("chronosd.supervisor")
 
@@ -60,7 +62,9 @@ class ServedQueues:
         self.names = tuple(names)
         self.ever = set(self.names)
         """Every queue that was served since the start."""
-        self.setup = QueueSetup(namespace, self.keys(self.names), grace, on_clock=on_clock, sleeps=skips)
+        self.setup = QueueSetup(
+            namespace, self.keys(self.names), grace, on_clock=on_clock, sleeps=skips, workers=fleet
+        )
         self.pauses = Pauses(namespace, self.names, on_change=fleet.pause)
         self.setup_loop = MaintenanceLoop(self.setup, now=now)
         self.pauses_loop = MaintenanceLoop(self.pauses, now=now)
@@ -136,8 +140,10 @@ class QueueSetup:
         clock: Callable[[], float] = time.monotonic,
         on_clock: Callable[[float], None] = lambda _: None,
         sleeps: Sleeps = never,
+        workers: Iterable[SupervisedWorker] = (),
     ) -> None:
         self._sleeps = sleeps
+        self._workers = workers
         self._namespace = namespace
         self._queues = tuple(queues)
         self._grace = grace
@@ -149,6 +155,10 @@ class QueueSetup:
         """Set on every new connection, which may lead to another server."""
         self.ready: set[str] = set()
         """Queues that have had their group."""
+        self._grown_at = 0.0
+        """When a queue last became ready."""
+        self.on_lost_group: Callable[[float], None] = lambda _: None
+        """Called with an instant at which the group of a ready queue had to be created again."""
         self.is_ready = False
         """Whether one queue at least has had its group since the daemon started."""
         self.write_error = ""
@@ -159,7 +169,15 @@ class QueueSetup:
         self._queues = tuple(queues)
         self.ready &= {queue.name for queue in queues}
 
+    def note_created_by(self, board: Board) -> None:
+        """Reports a group that a worker has created, unless it may be the first group of its queue."""
+        created_at = board.cells[Cell.GROUP_CREATED] / 1e9
+        if created_at > self._grown_at and self.ready.issuperset(board.queues):
+            self.on_lost_group(created_at)
+
     def run_once(self) -> Operation[PassResult]:
+        for worker in self._workers:
+            self.note_created_by(worker.board)
         served = [queue.name for queue in self._queues]  # they may change while the replies are on their way
         # A queue falls asleep only if it has its group.
         names = [name for name in served if name not in self.ready or not self._sleeps(name)]
@@ -187,7 +205,10 @@ class QueueSetup:
         for name, is_created in succeeded(names, replies[: len(names)], errors):
             if is_created and name in self.ready:
                 log.warning("consumer group had vanished, created again", queue=name, reason=DATA_LOST)
-            self.ready.add(name)
+                self.on_lost_group(sent_at)
+            elif name not in self.ready:
+                self.ready.add(name)
+                self._grown_at = self._clock()
         # One queue is enough: a key of the wrong type under another must not keep the daemon from starting.
         is_any_ready = any(name not in errors for name in served)
         self.is_ready = self.is_ready or is_any_ready

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter, deque
 
 from chronosd.broker.admin.daemons import RECENT_S, DaemonKind
-from chronosd.ipc.metrics import PROCESSED
+from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Labels, Values
 
 _LATEST, _FAILING_SHARE = 10, 0.75
 """A kind is failing if more than this share of at least so many latest attempts has failed."""
+_SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDED.label
 
 
 class RecentAttempts:
@@ -19,6 +20,8 @@ class RecentAttempts:
         self._totals: Counter[Labels] = Counter()
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
+        self._discarded: Counter[tuple[str, str]] = Counter()
+        """By queue and kind. It outlasts the window, which holds too few attempts of a rare kind."""
 
     @property
     def total(self) -> int:
@@ -29,6 +32,7 @@ class RecentAttempts:
         """Forgets the attempts that it has counted."""
         self._increments.clear()
         self._recent.clear()
+        self._discarded.clear()
 
     def count(self, at: float, values: Values) -> list[DaemonKind]:
         """The attempts of the `RECENT_S` before ``at``, sorted by failures and then by attempts."""
@@ -44,16 +48,33 @@ class RecentAttempts:
         self._recent += increment
         while not 0 <= at - self._increments[0][0] < RECENT_S:  # below 0 if the clock was set back
             self._recent -= self._increments.popleft()[1]
+        self._count_discarded(increment)
         attempts: Counter[tuple[str, str]] = Counter()
         failures: Counter[tuple[str, str]] = Counter()
         for (queue, kind, outcome), count in self._recent.items():
             attempts[queue, kind] += count
             failures[queue, kind] += count if outcome in FAILED else 0
         kinds = [
-            DaemonKind(*pair, count, failures[pair], failures[pair] > 0 and self._is_failing(*pair))
+            DaemonKind(
+                *pair,
+                count,
+                failures[pair],
+                is_failing=failures[pair] > 0 and self._is_failing(*pair),
+                discarded=self._discarded[pair],
+                expired=self._recent[*pair, CountedOutcome.EXPIRED.label],
+            )
             for pair, count in attempts.items()
         ]
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
+
+    def _count_discarded(self, increment: Counter[Labels]) -> None:
+        """Adds the newly discarded tasks, and resets the count of each kind that works again."""
+        for (queue, kind, outcome), count in increment.items():
+            if outcome == _DISCARDED:
+                self._discarded[queue, kind] += count
+        for queue, kind in list(self._discarded):
+            if increment[queue, kind, _SUCCEEDED] and not self._is_failing(queue, kind):
+                del self._discarded[queue, kind]
 
     def _is_failing(self, queue: str, kind: str) -> bool:
         """Reads backwards, because a busy kind's earlier successes would hide an outage for minutes."""

@@ -1,7 +1,8 @@
 """Forks a process for each pass of ``alerts``: see :mod:`chronosd.inspector.alerts`.
 
 A short-lived process takes no memory between passes, and a chat or a server that hangs delays nothing else. A
-reload does not end it, so it notes each message that it has sent.
+reload does not end it, so it notes each message that it has sent. If a pass dies or is killed, the next
+follows at once, and only reports that.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import math
 import os
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -57,22 +58,28 @@ class Alerts:
         self._pipe = -1
         self._began_at = time.monotonic()
         self._is_overdue = False
+        self._failure = ""
+        """Why the last pass has died, until the pass that reports it has ended."""
         self._may_use_new_libraries = True
         selector.on_fork(self._close)
 
+    def trouble(self) -> tuple[str, str]:
+        """The ``error`` and the ``failure`` of the last `PassReport`; both are empty while alerts are off."""
+        return (self._report.error, self._report.failure) if self._is_on else ("", "")
+
     @property
-    def error(self) -> str:
-        """Why alerts do not arrive; empty if they do."""
-        return self._report.error if self._fleet.config.alerts else ""
+    def _is_on(self) -> bool:
+        alerts = self._fleet.config.alerts
+        return alerts is not None and bool(alerts.to)
 
     @property
     def due_at(self) -> float:
         if self._child is not None:
             return math.inf if self._is_overdue else self._began_at + PASS_S
         alerts = self._fleet.config.alerts
-        if alerts is None or self._fleet.stopping or not self._fleet.gate_open:
+        if alerts is None or not self._is_on or self._fleet.stopping or not self._fleet.gate_open:
             return math.inf
-        return self._began_at + alerts.every
+        return self._began_at + (0.0 if self._failure else alerts.every)
 
     def tick(self, now: float) -> None:
         """Forks the next pass, or kills the present one at its time limit."""
@@ -81,7 +88,8 @@ class Alerts:
             self._child.kill()
             return
         self._began_at, self._is_overdue = now, False
-        spec = PassSpec(self._fleet.config, self._redis_url, self._measures(), self._report.memory)
+        memory = self._report.memory
+        spec = PassSpec(self._fleet.config, self._redis_url, self._measures(), memory, self._failure)
         python = self._fleet.libraries().new_interpreter if self._may_use_new_libraries else None
         try:
             self._child, self._pipe = fork.fork_with_pipe(
@@ -90,22 +98,27 @@ class Alerts:
                 selector=self._selector,
             )
         except OSError as error:
-            self._take(PassReport(spec.memory, error=f"cannot fork: {error}"))
+            self._failure = ""
+            self._take(PassReport(memory, error=f"cannot fork: {error}", failure="unreported"))
         else:
             self._selector.watch(self._child, partial(self._handle_exit, self._child))
 
     def _handle_exit(self, child: Child) -> None:
         self._selector.unwatch(child)
         exit_ = child.reap()
+        how = f"took longer than {span(PASS_S)}" if self._is_overdue else str(exit_)
         try:
-            report = PassReport(**json.loads(os.read(self._pipe, _PIPE_BYTES)))
+            report, failure = PassReport(**json.loads(os.read(self._pipe, _PIPE_BYTES))), ""
         except (BlockingIOError, ValueError):
-            how = f"took longer than {span(PASS_S)}" if self._is_overdue else str(exit_)
-            report = PassReport(self._report.memory, error=f"the process that looks for problems {how}")
+            failure = f"the process that looks for problems {how}"
+            report = PassReport(self._report.memory, error=failure, failure="reported")
         self._close()
         if exit_ is not None and exit_.code in interpreter.UNUSABLE and self._may_use_new_libraries:
             self._may_use_new_libraries = False  # as after an upgrade of chronosd; the supervisor's will do
         elif not self._fleet.stopping:  # some platforms stop a daemon by sending SIGTERM to every process
+            if failure and self._failure:  # the pass that was to report a death has died too
+                report, failure = replace(report, failure="unreported"), ""
+            self._failure = failure
             self._take(report)
 
     def _take(self, report: PassReport) -> None:
@@ -130,6 +143,8 @@ def _run(target: AlertTarget, spec: PassSpec, pipe: int) -> int:
     try:
         report = target(spec)
     except Exception as error:
-        report = PassReport(spec.memory, error=f"cannot look for problems: {describe(error)}")
+        report = PassReport(
+            spec.memory, error=f"cannot look for problems: {describe(error)}", failure="unreported"
+        )
     os.write(pipe, json.dumps(asdict(report)).encode())
     return 0

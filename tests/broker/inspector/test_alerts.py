@@ -1,15 +1,20 @@
 """Which findings become alerts, and which daemon sends them."""
 
+import math
 import time
 from pathlib import Path
 
+import orjson
 import pytest
 
 from chronosd.broker.admin.daemons import AwaitedTask, Daemon
+from chronosd.broker.message import Message, encode
+from chronosd.broker.tasks.attempts import TaskAttempt
 from chronosd.config.load import parse
 from chronosd.inspector.alerts.ledger import Alert, Entry, Ledger
-from chronosd.inspector.alerts.selection import shared_alerts, unread_alerts
+from chronosd.inspector.alerts.selection import shared_sightings, unread_alerts
 from chronosd.inspector.alerts.store import Shared, take_alerts
+from chronosd.inspector.doctor.examine import examine
 from chronosd.inspector.doctor.finding import Expected, Finding
 from chronosd.inspector.doctor.tasks import check_tasks
 from chronosd.task import State
@@ -17,10 +22,23 @@ from tests.support.queues.task_states import put_in
 from tests.support.waiting import wait_until
 
 
-def alerts_of(bench, *findings, wait="1h", daemons=(), now=None):
-    text = f"queues: [q]\nhandlers: [tasks]\nalerts: {{to: 'json://chat', wait: {wait}}}"
-    expected = Expected.of(parse(text, source="chronos.yaml", base=Path("/"), env={}))
-    return bench.runner.drive(shared_alerts(bench.namespace, findings, daemons, expected, now or time.time()))
+def expected_with(alerts):
+    text = f"queues: [q]\nhandlers: [tasks]\nalerts: {{to: 'json://chat', {alerts}}}"
+    return Expected.of(parse(text, source="chronos.yaml", base=Path("/"), env={}))
+
+
+def sightings_of(bench, *findings, wait="1h", daemons=(), ignore="[]"):
+    expected = expected_with(f"wait: {wait}, ignore: {ignore}")
+    return bench.runner.drive(shared_sightings(bench.namespace, findings, daemons, expected, time.time()))
+
+
+def alerts_of(bench, *findings, **options):
+    return [seen.alert for seen in sightings_of(bench, *findings, **options) if not seen.delay_s]
+
+
+def examined(bench, *codes, wait="1s"):
+    found = examine(bench.runner, bench.namespace, expected_with(f"wait: {wait}")).findings
+    return [finding for finding in found if finding.code in codes]
 
 
 def finding(code, **fields):
@@ -48,22 +66,111 @@ def test_a_wait_for_a_long_task_is_no_alert_without_a_backlog(bench, is_reload):
     assert alerts_of(bench, daemons=[Daemon("web-7", "reloading", awaited_task=task)]) == []
 
 
-@pytest.mark.parametrize("code", ["behind", "unserved", "no-group"])
+def add_waiting(bench, waited_s, *kinds):
+    """Pending tasks whose entries are so old."""
+    for number, kind in enumerate(kinds):
+        message = encode(Message(f"t{number}", kind, "q", b"{}"), State.PENDING)
+        bench.redis.hset(bench.queue.task(f"t{number}"), mapping={"msg": message, "state": 1})
+        entry = f"{int(time.time() - waited_s) * 1000}-{number}"
+        bench.redis.xadd(bench.queue.stream, {"task_id": f"t{number}"}, id=entry)
+
+
+@pytest.mark.parametrize("code", ["unserved", "no-group"])
 def test_a_backlog_is_reported_only_after_its_wait(bench, code):
     if code != "no-group":
         bench.group()
-    bench.add("a")
-    backlog = finding(code, count=1, kinds=("mail:send",) * (code == "behind"))
-    assert wait_until(lambda: alerts_of(bench, backlog, wait="1s")) == [Alert(code, "q", count=1)]
-    assert alerts_of(bench, backlog) == alerts_of(bench, backlog, wait="false") == []
-    held = finding("key-paused", is_error=False, count=1)
-    assert bool(alerts_of(bench, backlog, held, wait="1s")) == (code != "behind")
+    add_waiting(bench, 600, "a")
+    (backlog,) = examined(bench, code)
+    assert alerts_of(bench, backlog, wait="9m") == [Alert(code, "q", count=1)]
+    assert sightings_of(bench, backlog, wait="11m") == sightings_of(bench, backlog, wait="false") == []
+
+
+def test_a_backlog_names_the_main_kind_of_its_oldest_tasks_which_is_no_part_of_its_name(bench):
+    bench.group()
+    add_waiting(bench, 600, *["invoice"] * 7, *["stock:push"] * 94, *["resize"] * 300)
+    bench.redis.xreadgroup("chronos", "web-1-0.1", {bench.queue.stream: ">"}, count=1)
+    (backlog,) = examined(bench, "behind")
+    assert backlog.problem.endswith("; kind 'stock:push' has 94 of the 100 oldest tasks")
+    (alert,) = alerts_of(bench, backlog, wait="9m")
+    assert (alert.detail, alert.name) == ("main kind stock:push", Alert("behind", "q").name)
+    assert alerts_of(bench, backlog, finding("key-paused", is_error=False, count=400), wait="9m") == []
 
 
 def test_overdue_tasks_are_reported_only_after_their_wait(bench):
     put_in(bench, State.SCHEDULED, "a")
-    counts = [len(alerts_of(bench, finding("late"), now=time.time() + later_s)) for later_s in (1800, 7200)]
-    assert counts == [0, 1]
+    bench.redis.zadd(bench.queue.scheduled, {"a": time.time() - 1800})
+    (late,) = examined(bench, "late")
+    assert [len(alerts_of(bench, late, wait=wait)) for wait in ("29m", "31m")] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "options", "delays_s"),
+    [
+        (2 * 86_400, {}, [0]),
+        (3500, {}, [math.inf]),
+        (2 * 86_400, {"wait": "false"}, []),
+        (2 * 86_400, {"ignore": "[paused, memory]"}, []),
+    ],
+)
+def test_tasks_in_a_paused_queue_are_reported_after_an_hour(bench, waited_s, options, delays_s):
+    bench.group()
+    add_waiting(bench, waited_s, *["a"] * 200)
+    bench.redis.sadd(bench.namespace.paused, "q")
+    seen = sightings_of(bench, *examined(bench, "paused"), **{"wait": "5m", **options})
+    assert [(found.alert, found.delay_s) for found in seen] == [
+        (Alert("paused", "q", count=200), delay_s) for delay_s in delays_s
+    ]
+
+
+@pytest.mark.parametrize(("code", "delay_s"), [("key-paused", 3600), ("schedule-no-handler", 300)])
+def test_a_problem_of_unknown_age_must_be_seen_for_its_whole_wait(bench, code, delay_s):
+    (seen,) = sightings_of(bench, finding(code, is_error=False, count=1), wait="5m")
+    assert seen.delay_s == delay_s
+
+
+@pytest.mark.parametrize(("since_s", "wait", "count"), [(40, "5m", 0), (310, "5m", 1), (310, "false", 1)])
+def test_a_kind_without_a_handler_is_reported_after_the_wait(bench, since_s, wait, count):
+    put_in(bench, State.RETRY, "a", kind="renamed")
+    bench.redis.hset(bench.queue.task("a"), "unknown_since", time.time() - since_s)
+    assert len(alerts_of(bench, *examined(bench, "unknown-kind"), wait=wait)) == count
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "gap_s", "free_starts", "postponed_s"),
+    [
+        ("p", 3600, 1, None),
+        ("pp", 600, 2, 600),
+        ("ppfp", 600, 3, None),
+        ("p" * 10, 10, 10, None),
+        ("p" * 10, 10, 61, 600),
+        ("p" * 10, 10, 0, 7200),
+    ],
+    ids=["once", "twice", "a failure between", "briefly", "beyond the stored attempts", "Celery's"],
+)
+def test_a_task_is_a_problem_if_it_is_still_postponed_after_the_wait(
+    bench, outcomes, gap_s, free_starts, postponed_s
+):
+    now, words = time.time(), {"p": "postponed", "f": "failed"}
+    attempts = [
+        TaskAttempt(1, now - gap_s * (len(outcomes) - number), 0, "w", words[letter], "busy")
+        for number, letter in enumerate(outcomes, 1)
+    ]
+    put_in(bench, State.RETRY, "a", last_err="RetryIn: busy")
+    stored = {
+        "attempts": orjson.dumps(attempts),
+        "free_starts": free_starts,
+        "enqueued_at": int(now - 7200) * 1000,
+    }
+    bench.redis.hset(bench.queue.task("a"), mapping=stored)
+    found = examined(bench, "postponed", wait="5m")
+    assert [finding.waited_s for finding in found] == pytest.approx([postponed_s] * bool(postponed_s), abs=1)
+    assert len(alerts_of(bench, *found, wait="5m")) == len(found)
+
+
+def test_an_alert_has_the_size_of_the_set_from_which_its_sample_was_taken(bench):
+    put_in(bench, State.RETRY, *(f"t{number}" for number in range(150)), retried=5, last_err="OSError: down")
+    (alert,) = alerts_of(bench, *examined(bench, "failing"))
+    assert (alert.count, alert.read, alert.total) == (100, 100, 150)
 
 
 def test_a_failing_task_is_a_problem_even_behind_a_hundred_sleeping_tasks(bench):
@@ -88,7 +195,7 @@ def test_the_crashes_of_a_poison_task_are_not_counted_as_dead_letters_too(bench)
     put_in(bench, State.ARCHIVED, "a", kind="export", last_err="crashed")
     bench.redis.hset(bench.queue.task("a"), "crashes", 3)
     poison = finding("poison", is_error=False, kinds=("export",), count=1)
-    assert alerts_of(bench, poison) == [Alert("poison", "q", "export", count=1)]
+    assert alerts_of(bench, poison) == [Alert("poison", "q", "export", count=1, total=1, read=1)]
 
 
 def test_another_daemon_takes_over_from_a_sender_that_hangs(bench):

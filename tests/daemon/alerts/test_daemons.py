@@ -6,7 +6,7 @@ Each test ends by letting further passes go by, and then counts the messages and
 import json
 import os
 import signal
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import psutil
 import pytest
@@ -18,6 +18,7 @@ from tests.support.processes import paused
 from tests.support.servers.chat import TOKEN
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.plain_client import connect
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import wait_until
 
 KEYS = {"handlers": ["handlers"], "alerts": {"to": ["${ALERT_URL}"], "every": "5s"}}
@@ -184,6 +185,62 @@ def test_a_failed_reload(deploy, tmp_path):
     (tmp_path / "broken").unlink()
     assert not any(one.run_command("reload", "--wait").returncode for one in site.daemons)
     site.end_with(["New reload-failed"], ["Ended reload-failed"])
+
+
+@slow
+def test_a_pass_that_is_killed_is_reported_by_the_next_and_another_daemon_takes_over(
+    deploy, chat, client, inspector
+):
+    site = deploy()
+    chat.mode = "hang"  # which keeps the pass alive
+    client.enqueue("send", {"token": SECRET})
+    wait_until(lambda: chat.requests)
+    first = site.sender
+    chat.mode = "accept"
+    (sending,) = first.children("alerts")
+    sending.kill()
+    wait_until(lambda: ["Ended alerts-failed"] in codes(chat))
+    site.let_pass(2)
+    assert sorted(codes(chat)) == [["Ended alerts-failed"], ["New alerts-failed"], ["New new-dead-letters"]]
+    assert "the process that looks for problems" in first.log_records("alerts failed")[0]["error"]
+
+
+@slow
+@pytest.mark.parametrize("topology", ["plain", "sentinel", "cluster"])
+def test_a_daemon_without_its_password_file_says_so_and_leaves_the_lease(
+    daemon, chat, fresh_server, tmp_path, topology
+):
+    with ExitStack() as stack:
+        if topology == "cluster":
+            cluster = stack.enter_context(Cluster(tmp_path))
+            url, redis = cluster.url, cluster.primary_of("shop:alerts").redis
+            servers = [node.redis for node in cluster.nodes]
+        else:
+            url = direct = fresh_server.url
+            if topology == "sentinel":
+                sentinels = stack.enter_context(Sentinels(tmp_path))
+                url, direct = sentinels.url, f"redis://127.0.0.1:{sentinels.primary}"
+            servers = [redis := stack.enter_context(closing(connect(direct)))]
+        for server in servers:
+            server.execute_command("ACL SETUSER", "app", "on", ">right", "~*", "+@all")
+        files = [tmp_path / name for name in ("first", "second")]
+        daemons = []
+        for file in files:
+            file.write_text("right")
+            settings = {"url": url.replace("://", "://app@"), "password_file": str(file)}
+            made = daemon(
+                handlers=HANDLERS, config=KEYS, env={"ALERT_URL": chat.url}, namespace="shop", redis=settings
+            )
+            daemons.append(made.start())
+        site = Deployment(chat, daemons, redis)
+        site.let_pass(0)
+        first = site.sender
+        file = files[daemons.index(first)]
+        file.unlink()
+        site.wait_for(["New alerts-failed"])
+        wait_until(lambda: site.sender is not first)
+        file.write_text("right")
+        site.end_with(["New alerts-failed"], ["Ended alerts-failed"])
 
 
 OUTAGE = ["New daemon-without-redis"], ["Ended daemon-without-redis"]

@@ -1,47 +1,15 @@
 """Passes against real daemons. The test runs them itself, so it need not wait for their interval."""
 
-import json
 import time
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
-from chronosd.config.load import parse
-from chronosd.inspector.alerts.watch import DEPUTY_S, run_pass
-from chronosd.ipc.alerts import PassSpec
-from tests.support.apps.troubles import HANDLERS, SECRET, codes
+from chronosd.inspector.alerts.watch import DEPUTY_S
+from tests.support.apps.troubles import SECRET, codes
 from tests.support.servers.chat import TOKEN, Chat, serving
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import wait_until
-
-
-class Watched:
-    """A daemon, and what its supervisor would keep from one pass to the next."""
-
-    def __init__(self, daemon, urls, keys):
-        self.daemon, self.memory, self.error = daemon, {}, ""
-        self.redis_url = daemon.redis_url
-        alerts = json.dumps({"to": urls, **keys})
-        text = f"{daemon.config_path.read_text()}alerts: {alerts}"
-        self._config = parse(text, source="chronos.yaml", base=Path(daemon.directory), env={})
-
-    def run(self, passes=1):
-        for _ in range(passes):
-            report = run_pass(
-                PassSpec(self._config, self.redis_url, self.daemon.ask("measures"), self.memory)
-            )
-            self.memory, self.error = json.loads(json.dumps(report.memory)), report.error
-
-
-@pytest.fixture
-def watched(daemon, chat, inspector):
-    def start(*urls, keys=None, **alerts):
-        one = daemon(handlers=HANDLERS, config={"handlers": ["handlers"], **(keys or {})}).start()
-        wait_until(lambda: any(found.name == one.name and found.ready for found in inspector.daemons()))
-        return Watched(one, [*urls] or [chat.url], alerts)
-
-    return start
 
 
 def wait_for(inspector, state, count, queue="default"):
@@ -144,15 +112,17 @@ def test_only_the_url_that_has_refused_gets_a_message_again(watched, chat, clien
         sender, other = watched(chat.url, down.url), watched(chat.url, down.url)
         client.enqueue("send", {"token": SECRET})
         wait_for(inspector, "archived", 1)
-        sender.run(3)
+        sender.run(2)
         other.run()
-        assert (
-            sender.error == other.error == "alerts.to[1] did not accept a message, which will be sent again"
+        refusal = "did not accept a message, which will be sent again"
+        assert (sender.error, other.error) == (
+            f"alerts.to[1] (HTTP status 503) {refusal}",
+            f"alerts.to[1] {refusal}",
         )
         down.mode = "accept"
         sender.run(2)
         other.run()
-        assert (len(chat.posts), down.posts, down.requests) == (1, chat.posts, 3)
+        assert (len(chat.posts), down.posts, down.requests) == (1, chat.posts, 2)
         assert sender.error == other.error == ""
 
 
@@ -211,7 +181,7 @@ def test_dead_letters_do_not_end_when_newer_ones_displace_them_from_the_sample(
     wait_for(inspector, "archived", 1003)
     one.run(4)
     assert codes(chat) == [["New new-dead-letters"] * 2, ["Still new-dead-letters"]]
-    assert ("anna" in str(chat.posts), "at least 1000 tasks" in chat.messages[1][0]) == (False, True)
+    assert ("anna" in str(chat.posts), "about 1002 tasks" in chat.messages[1][0]) == (False, True)
     inspector.purge("default", ["archived"], kind="send")
     one.run(3)
     assert codes(chat)[2:] == [["Ended new-dead-letters"]]

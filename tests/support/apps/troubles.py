@@ -3,7 +3,7 @@
 SECRET = "hunter2"
 HANDLERS = f"""
 import os, pathlib, time
-from chronosd import SkipRetry, current_task, handler
+from chronosd import RetryIn, SkipRetry, current_task, handler
 
 here = pathlib.Path(__file__).parent
 if (here.parent / "broken").exists():
@@ -35,6 +35,14 @@ def order(token: str, depth: int = 0):
 @handler("nap")
 def nap():
     current_task().sleep("nap", "1h")
+
+@handler("poll")
+def poll():
+    raise RetryIn(0.05, "{SECRET}", charge=False)
+
+@handler("ping", max_retry=0, discard=True)
+def ping(fails: bool):
+    assert not fails
 
 @handler("hold")
 def hold_a_slot():

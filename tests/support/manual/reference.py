@@ -4,7 +4,6 @@ The first column of each table comes from the code. The last column is written b
 gets the first line of its docstring or help, or nothing.
 """
 
-import ast
 import dataclasses
 import inspect
 import re
@@ -15,6 +14,7 @@ import click
 import chronosd
 from chronosd.broker import keys
 from chronosd.cli.commands import chronosd as root_command
+from chronosd.codes import CODES, ONLY_ERRORS, When
 from chronosd.supervisor.signals import CAUGHT
 from tests.support.daemons.daemon import ROOT
 from tests.support.manual.documents import DOCUMENTS
@@ -34,6 +34,8 @@ DESCRIBED_ELSEWHERE = {"Enqueued": {"id", "kind", "max_retry", "queue", "retenti
 COMMON_OPTIONS = {"--config", "--json", "--namespace", "--redis"}
 ORDERED_BY_CODE = {"Commands"}
 """Tables whose rows have the code's order. The others keep the page's order, and get new rows at the end."""
+GENERATED = {"Codes of doctor", "What is reported"}
+"""Tables of which no part is written by hand."""
 INTERNAL_VARIABLES = {"CHRONOSD_BENCH_TALLY", "PWD", "PYTHONPATH"}
 DJANGO_SETTINGS = {"CHRONOSD_IGNORE_MODULES", "CHRONOSD_IMPORT_URLCONF"}
 
@@ -52,7 +54,16 @@ def tables():
             "Commands": dict(_commands(root_command, [])),
             "Signals": {f"`{one.name}`": "" for one in CAUGHT},
             "Environment variables": {f"`{name}`": "" for name in _variables(sources)},
-            "Codes of doctor": {f"`{code}`": "" for code in _codes(sources)},
+            "Codes of doctor": {
+                f"`{code}` | {row.meaning}": f"{row.when.value}{_condition(row)}"
+                for code, row in CODES.items()
+            },
+        },
+        "alerts": {
+            "What is reported": {
+                when.value: ", ".join(f"`{code}`" for code, row in CODES.items() if row.when is when)
+                for when in When
+            },
         },
         "architecture": {
             "Redis keys": {  # the page lists only the main keys
@@ -68,6 +79,10 @@ def updated(page, sections):
     """The text of a page, with the first table after each heading updated."""
     for heading, wanted in sections.items():
         table = re.search(rf"^#+ {re.escape(heading)}\n.*?^\|---[^\n]*\n((?:\|[^\n]*\n)*)", page, re.M | re.S)
+        if heading in GENERATED:
+            text = "".join(f"| {cells} | {last} |\n" for cells, last in wanted.items())
+            page = page[: table.start(1)] + text + page[table.end(1) :]
+            continue
         missing = {_name(cells): (cells, description) for cells, description in wanted.items()}
         rows = [
             (missing.pop(_name(row[2:]))[0], row[:-1].rpartition("|")[2].strip())
@@ -149,18 +164,13 @@ def _variables(sources):
     return sorted(names - INTERNAL_VARIABLES - DJANGO_SETTINGS)
 
 
-def _codes(sources):
-    """The first argument of each `Finding` and `Defect`, and of the census's method that creates findings."""
-    calls = [
-        node
-        for source in sources
-        if "Finding(" in source or "class Defect(" in source
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Call)
-        and ast.unparse(node.func) in ("Finding", "Defect", "self._warn")
-        and node.args
-    ]
-    return sorted({call.args[0].value for call in calls if isinstance(call.args[0], ast.Constant)})
+def _condition(row):
+    """Why alerts never report a code, or which of its findings they report."""
+    if row.reason:
+        return f": {row.reason}"
+    if row.min_count == ONLY_ERRORS:
+        return ", if it is an error"
+    return f", if it is an error or counts {row.min_count} tasks" if row.min_count > 1 else ""
 
 
 if __name__ == "__main__":

@@ -1,6 +1,5 @@
 """What a message says."""
 
-import ast
 import decimal
 import json
 import socket
@@ -11,13 +10,12 @@ import httpx
 import pytest
 from django.http import Http404
 
-import chronosd.inspector.doctor
 from chronosd import SkipRetry
 from chronosd.config.load import parse
 from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts import selection
 from chronosd.inspector.alerts.ledger import Alert, Entry
-from chronosd.inspector.alerts.message import SENTENCES, compose, inert
+from chronosd.inspector.alerts.message import compose, inert
 
 MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
 
@@ -32,7 +30,7 @@ def test_a_message_names_the_problem_its_place_and_its_size():
     entries = [Entry(Alert("behind", "bulk", count=9), 0, "Ended"), Entry(dead, 0, "Still")]
     entries.append(Entry(Alert("reload-failed", host="web_1"), 0, "New"))
     assert compose(config_with("json://chat"), entries) == (
-        "chronosd chronos: 2 problems",
+        f"chronosd chronos on {inert(socket.gethostname())}: 2 problems",
         [
             "New: A reload has failed, so the previous code still runs (reload-failed, host web_1)",
             "Still: Tasks were archived after failures in the last 24 hours (new-dead-letters, queue mail,"
@@ -41,6 +39,26 @@ def test_a_message_names_the_problem_its_place_and_its_size():
         ],
         "failure",
     )
+
+
+def test_the_title_tells_the_stages_of_an_application_apart():
+    config = config_with("json://chat", more="title: Shop, production")
+    title = compose(config, [Entry(Alert("memory"), 0, "New")]).title
+    assert title == f"Shop, production: 1 problem (chronosd chronos on {inert(socket.gethostname())})"
+
+
+def test_a_line_has_the_pool_the_detail_and_the_estimate_of_its_problem():
+    dead = Alert("new-dead-letters", "mail", count=1000, is_estimate=True, total=2520, read=1000)
+    entries = [
+        Entry(Alert("pool-not-running", pool="gpu"), 0, "New"),
+        Entry(Alert("behind", "mail", count=7, detail="main kind <b>"), 0, "New", 7, returns=2),
+        Entry(dead, 0, "Still", 2520),
+    ]
+    assert [line.partition(" (")[2] for line in compose(config_with("json://chat"), entries).lines] == [
+        "pool-not-running, pool gpu)",
+        "behind, queue mail, 7 tasks, main kind \uff1cb\uff1e, recurring)",
+        "new-dead-letters, queue mail, about 2520 tasks)",
+    ]
 
 
 @pytest.mark.parametrize("name", ["email:send", "shop.tasks.send_mail", "a/b-c", "größe 2"])
@@ -78,18 +96,3 @@ def test_only_the_type_of_an_exception_is_taken_from_an_error(tmp_path, error, n
     (tmp_path / "shop").mkdir()
     found = selection.exception_in(describe(error))
     assert (found if selection.is_in_a_module(found, [str(tmp_path)]) else "") == named
-
-
-def error_codes():
-    """The codes of the findings that doctor may report as errors, without ``--deep`` and a control socket."""
-    for file in Path(chronosd.inspector.doctor.__file__).parent.glob("*.py"):
-        for node in () if file.stem in ("census", "diagnosis") else ast.walk(ast.parse(file.read_text())):
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "Finding":
-                is_warning = "is_error=False" in map(ast.unparse, node.keywords)
-                if isinstance(node.args[0], ast.Constant) and not is_warning:
-                    yield node.args[0].value
-
-
-def test_each_code_that_can_be_reported_has_a_sentence():
-    reported = {*error_codes(), *selection._WARNINGS, "new-dead-letters"} - {*selection._IGNORED, "retrying"}
-    assert reported == SENTENCES.keys()

@@ -1,0 +1,132 @@
+"""Checks what daemons have counted and published, because it leaves no task in Redis to examine."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from chronosd.broker.admin.daemons import CRASHES_S, RECENT_S, Daemon
+from chronosd.codes import MANY_FAILURES
+from chronosd.config.command_line import command
+from chronosd.config.durations import span
+from chronosd.inspector.doctor.finding import MAX_ERROR, Finding, listed
+from chronosd.inspector.doctor.tasks import failing_kinds
+from chronosd.wording import counted, shortened
+
+_MANY_CRASHES = 5
+_EXPIRED_SHARE = 0.05
+"""The supplied rules for Prometheus have the same two limits."""
+
+
+def check_incidents(daemons: Sequence[Daemon]) -> list[Finding]:
+    """Finds the problems of the server and of queues, to which the counts of several daemons add up."""
+    running = [daemon for daemon in daemons if daemon.state != "vanished"]
+    return [
+        *_data_lost(running),
+        *_discarded(running),
+        *_expiring(running),
+        *_trimmed(running),
+        *_undelivered(running),
+    ]
+
+
+def incidents_of(daemon: Daemon) -> Iterator[Finding]:
+    """Finds the problems of one daemon. Each text continues a sentence that begins with the daemon."""
+    incidents = daemon.incidents
+    if incidents.crashes > _MANY_CRASHES:
+        yield Finding(
+            "crash-loop",
+            f"has lost {counted(incidents.crashes, 'worker')} to crashes in the last {span(CRASHES_S)}",
+            "search its log for 'worker died', which names the cause and the running tasks",
+            is_error=False,
+        )
+    if incidents.has_lost_leases and incidents.data_lost_s is None:  # a loss of data includes the leases
+        yield Finding(
+            "leases-lost",
+            "has lost the leases of running tasks within the last hour, so they may have run twice",
+            "its log names the tasks; check whether the host was suspended or cut off from Redis for longer"
+            " than `recover_min_idle`",
+            is_error=False,
+        )
+    if daemon.alert_failure:
+        yield Finding(
+            "alerts-failed",
+            f"sends no alerts: {shortened(daemon.alert_error, MAX_ERROR)}",
+            "fix the cause on that host; the daemon keeps trying, and any other daemon takes over",
+            is_error=False,
+        )
+
+
+def _data_lost(daemons: Sequence[Daemon]) -> Iterator[Finding]:
+    ages_s = [daemon.incidents.data_lost_s for daemon in daemons if daemon.incidents.data_lost_s is not None]
+    if ages_s:
+        yield Finding(
+            "data-lost",
+            f"Redis lost data about {span(max(min(ages_s), 1))} ago, so tasks may be gone",
+            "look for FLUSHDB, such as cache.clear() on the same database, for eviction, or for a restart or"
+            " failover without persistence; enqueue the lost tasks again; this warning ends after an hour",
+            is_error=False,
+        )
+
+
+def _discarded(daemons: Sequence[Daemon]) -> Iterator[Finding]:
+    counts: Counter[tuple[str, str]] = Counter()
+    for kind in (kind for daemon in daemons for kind in daemon.kinds if kind.is_failing):
+        counts[kind.queue, kind.kind] += kind.discarded
+    failing = failing_kinds(daemons)
+    for (queue, name), count in sorted(counts.items()):
+        if count >= MANY_FAILURES and (queue, name) in failing:
+            yield Finding(
+                "discarded",
+                f"kind {name!r} keeps failing, and {counted(count, 'task', 'was')} discarded",
+                "the daemon's log has the errors, because `discard` leaves no dead letter",
+                queue,
+                is_error=False,
+                kinds=(name,),
+                count=count,
+            )
+
+
+def _expiring(daemons: Sequence[Daemon]) -> Iterator[Finding]:
+    attempts: Counter[str] = Counter()
+    expired: dict[str, Counter[str]] = {}
+    for kind in (kind for daemon in daemons for kind in daemon.kinds):
+        attempts[kind.queue] += kind.attempts
+        if kind.expired > 0:
+            expired.setdefault(kind.queue, Counter())[kind.kind] += kind.expired
+    for queue, by_kind in sorted(expired.items()):
+        count = by_kind.total()
+        if count >= MANY_FAILURES and count > _EXPIRED_SHARE * attempts[queue]:
+            yield Finding(
+                "expiring",
+                f"{count:,} of {counted(attempts[queue], 'task')} expired before their start in the last"
+                f" {span(RECENT_S)}; kinds: {listed([name for name, _ in by_kind.most_common()])}",
+                "to see whether the queue needs more workers: " + command("top"),
+                queue,
+                is_error=False,
+                count=count,
+            )
+
+
+def _trimmed(daemons: Sequence[Daemon]) -> Iterator[Finding]:
+    for queue in sorted({queue for daemon in daemons for queue in daemon.incidents.trimmed_queues}):
+        yield Finding(
+            "dead-letters-trimmed",
+            "its oldest dead letters were deleted in the last hour, because they were too many or too large",
+            "run or delete dead letters sooner, or raise `janitor.max_archived` or `janitor.max_memory`",
+            queue,
+            is_error=False,
+        )
+
+
+def _undelivered(daemons: Sequence[Daemon]) -> Iterator[Finding]:
+    """Every daemon knows that a URL has refused, but only the sender knows why, so its text is longest."""
+    if errors := [
+        daemon.alert_error for daemon in daemons if daemon.alert_error and not daemon.alert_failure
+    ]:
+        yield Finding(
+            "alerts-undelivered",
+            f"alerts do not arrive: {shortened(max(errors, key=len), MAX_ERROR)}",
+            "check the URL, then send a test message: " + command("doctor", alert=True),
+            is_error=False,
+        )

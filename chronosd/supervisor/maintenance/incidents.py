@@ -1,0 +1,73 @@
+"""Remembers the recent incidents that leave no trace in Redis, so that the daemon can publish them.
+
+A loss of data shows in one of two ways. A consumer group that the daemon has seen must be created again, as
+after ``FLUSHDB`` on any node. Or the server has forgotten the daemon's announcements, as after a restart from
+an older snapshot.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+
+from chronosd.broker.admin.daemons import CRASHES_S, INCIDENT_S, Incidents
+from chronosd.broker.server import ANNOUNCED_EVERY_S, Announced
+from chronosd.ipc.metrics import LEASES_LOST, TRIMMED
+from chronosd.supervisor.maintenance.counters import Labels, Values
+from chronosd.task import State
+
+_MAX_CRASHES = 1000
+_MAX_QUEUES = 50
+_ANNOUNCEMENT_KEPT_S = 3500.0
+"""Slightly less than the hour after which an announcement expires."""
+
+
+class IncidentLog:
+    """Collects crashes, losses of data and leases, and trimmed dead letters. Instants are monotonic."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._crashes: deque[float] = deque(maxlen=_MAX_CRASHES)
+        self._data_lost_at: float | None = None
+        self._growth: dict[tuple[str, Labels], tuple[int, float]] = {}
+        """For each watched counter, its value and the instant at which it last grew."""
+        self._announced: deque[float] = deque(maxlen=2)
+        """The latest two announcements that are an interval apart, in unix seconds by the server's clock."""
+
+    def note_crash(self) -> None:
+        """Records that a worker has died, or was killed for a fault, after it had begun to fetch."""
+        self._crashes.append(self._clock())
+
+    def note_data_loss(self, at: float) -> None:
+        """Records that Redis had lost data at an instant."""
+        self._data_lost_at = max(at, self._data_lost_at or at)
+
+    def note_announcement(self, reply: Announced) -> None:
+        """Records a loss of data if the server has forgotten the two announcements before this one.
+
+        A failover may lose the latest announcement alone, because replication is asynchronous.
+        """
+        announced, at = self._announced, reply.at // 1  # the server stores whole seconds
+        if announced and not (announced[-1] <= at < announced[0] + _ANNOUNCEMENT_KEPT_S):
+            announced.clear()  # the server's clock was set back, or the announcements may have expired
+        if len(announced) == 2 and reply.previous_at < announced[0]:
+            self.note_data_loss(self._clock())
+        if not announced or at - announced[-1] >= ANNOUNCED_EVERY_S - 1:
+            announced.append(at)
+
+    def recent(self, values: Values) -> Incidents:
+        """Returns the incidents to publish now. ``values`` are the daemon's counters."""
+        now = self._clock()
+        for key, count in values.counters.items():
+            is_watched = key[0] == LEASES_LOST or (key[0] == TRIMMED and key[1][1] == State.ARCHIVED.label)
+            if is_watched and count > self._growth.get(key, (0, now))[0]:
+                self._growth[key] = count, now
+        grown = [key for key, (_, at) in self._growth.items() if now - at < INCIDENT_S]
+        lost_s = None if self._data_lost_at is None else round(now - self._data_lost_at)
+        return Incidents(
+            crashes=sum(now - at < CRASHES_S for at in self._crashes),
+            data_lost_s=lost_s if lost_s is not None and lost_s < INCIDENT_S else None,
+            has_lost_leases=(LEASES_LOST, ()) in grown,
+            trimmed_queues=tuple(labels[0] for name, labels in grown if name == TRIMMED)[:_MAX_QUEUES],
+        )
