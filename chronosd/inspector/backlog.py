@@ -37,6 +37,8 @@ _MAX_DRIFT = 0.25
 """The rate is steady if that many of the latest minutes differ from the median by at most this share."""
 _MIN_SPAN_S = 1.0
 """Arrivals are not extrapolated from a shorter time."""
+_MIN_BATCH = 20
+"""Chance may explain fewer additional arrivals in a minute."""
 _LEVEL = 0.1
 """A queue neither shrinks nor grows if its arrivals are within this share of its ends."""
 
@@ -77,8 +79,22 @@ def read_backlog(queue: QueueKeys) -> Operation[Backlog]:
     oldest = yield from _read_end(queue, newest_first=False)
     # With keys or priorities, new tasks overtake old ones, so some arrivals have already left.
     is_indexed = yield from send(redis_command("EXISTS", queue.flow, parse=bool))
-    ages_s = [now - entry_numbers(task.entry)[0] / 1000 for task in newest]
-    return Backlog(_samples(oldest, newest), None if is_indexed else arrival_rate(ages_s))
+    ages_s = [_age_s(task, now) for task in newest]
+    is_unknown = is_indexed or not oldest or _is_lull(ages_s, _age_s(oldest[0], now))
+    return Backlog(_samples(oldest, newest), None if is_unknown else arrival_rate(ages_s))
+
+
+def _age_s(task: ListedTask, now: float) -> float:
+    return now - entry_numbers(task.entry)[0] / 1000
+
+
+def _is_lull(ages_s: Sequence[float], oldest_s: float) -> bool:
+    """Whether the last minute may be only the pause between two batches, such as those of a schedule.
+
+    If batches recur faster than they are done, the latest is less than half as old as the oldest task.
+    """
+    by_minute = Counter(max(age_s, 0) // MINUTE_S for age_s in ages_s if age_s < oldest_s / 2)
+    return max(by_minute.values(), default=0) > 2 * by_minute[0] + _MIN_BATCH
 
 
 def _read_end(queue: QueueKeys, *, newest_first: bool) -> Operation[list[ListedTask]]:

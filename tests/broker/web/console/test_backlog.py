@@ -61,6 +61,21 @@ def test_new_tasks_make_it_grow_unless_they_may_overtake(bench, bench_url, clien
     assert rows(bench, bench_url).get("Outlook", "").startswith("Growing") is not is_indexed
 
 
+@pytest.mark.parametrize(
+    ("ages_s", "has_outlook"),
+    [
+        pytest.param([700] * 100 + [400] * 300 + [100] * 300, False, id="a batch every five minutes"),
+        pytest.param([6600] * 100 + [3000] * 300 + [50, 20], False, id="a batch every hour"),
+        pytest.param([700] * 600 + [*range(690, 0, -10)], True, id="one batch and an even flow"),
+        pytest.param([*range(900, 600, -1)], True, id="a surge that is long over"),
+    ],
+)
+def test_the_pause_between_two_batches_gives_no_outlook(bench, bench_url, ages_s, has_outlook):
+    add_backlog(bench.redis, bench.queue, [("push", age_s) for age_s in ages_s])
+    end_each_minute(bench, 50)
+    assert ("Outlook" in rows(bench, bench_url)) is has_outlook
+
+
 def test_a_queue_that_keeps_up_is_not_sampled(bench, bench_url):
     bench.add("a")
     assert rows(bench, bench_url) == {}
