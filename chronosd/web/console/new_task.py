@@ -98,13 +98,19 @@ def _original(inspector: Inspector, form: Form) -> TaskDetails:
 
 
 def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
-    """The key of a copy's original, which may be gone because this form has already deleted it."""
+    """The key of a copy's original, which may be gone because this form has already deleted it.
+
+    A dead letter that is gone for another reason may have succeeded, or another operator has replaced it.
+    """
     try:
         return _original(inspector, form).key
     except TaskNotFound:
-        if form.get(_KEPT_KEY) and not is_enqueued(inspector, listed, form.get("id")):
-            raise InvalidTask("the original is gone, so the copy would lose its key") from None
-        return ""
+        if not (form.get("version") or form.get(_KEPT_KEY)) or is_enqueued(inspector, listed, form.get("id")):
+            return ""
+        risk = "might repeat its work" if form.get("version") else "would lose its key"
+        raise InvalidTask(
+            f"the original is gone, so the copy {risk}; to enqueue a new task, use the page Kinds"
+        ) from None
 
 
 def _arguments(form: Form, listed: ListedKind) -> Any:
@@ -129,7 +135,10 @@ def _computed(form: Form) -> dict[str, str]:
 
 
 def _input(option: str, value: str) -> Input:
-    return Input(_OPTION + option, f"{option}, which the handler otherwise computes", value)
+    label = f"{option}, which the handler otherwise computes from the arguments"
+    if value:
+        label += "; correct it together with them"
+    return Input(_OPTION + option, label, value)
 
 
 def _question(form: Form, listed: ListedKind | None) -> Question:

@@ -373,6 +373,7 @@ def test_the_original_stays_after_a_mistake_and_without_the_tick(operator, bench
     ended(bench, "form:keyed", fields={"key": "acme"})
     question = press_copy(operator)
     assert '<input name="option-key" value="acme"' in question.text
+    assert "correct it together with them" in question.text
     question = operator.post("/do", filled(question, "{", DELETE))
     assert 'value="yes" checked' in question.text
     assert task_of(operator.post("/do", filled(question, "{}", ("option-key", "b"))), inspector).key == "b"
@@ -395,6 +396,14 @@ def test_an_original_that_has_changed_is_not_deleted(operator, bench, inspector,
     assert inspector.show_task("q", "original").message
 
 
+def test_a_dead_letter_that_two_operators_correct_is_copied_once(operator, bench, inspector):
+    ended(bench)
+    first, second = (filled(press_copy(operator), "{}", DELETE) for _ in range(2))
+    task_of(operator.post("/do", first), inspector)
+    assert "the original is gone" in problem(operator.post("/do", second))
+    assert count(inspector) == 1
+
+
 def test_a_completed_task_is_copied_and_kept(operator, bench, inspector):
     ended(bench, end=retain)
     question = press_copy(operator)
@@ -404,7 +413,7 @@ def test_a_completed_task_is_copied_and_kept(operator, bench, inspector):
 
 
 def test_a_key_comes_only_from_the_stored_original(operator, bench, inspector):
-    ended(bench, fields={"key": "acme"})
+    ended(bench, end=retain, fields={"key": "acme"})
     forged = [("kept-key", "other"), ("option-key", "other"), *filled(press_copy(operator), "{}")]
     late = filled(press_copy(operator), "{}")
     assert task_of(operator.post("/do", forged), inspector).key == "acme"
