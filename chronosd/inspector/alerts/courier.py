@@ -48,11 +48,14 @@ class Parcel(TypedDict):
     """The versions of its text, longest first."""
 
 
-def main(parcels: Sequence[Parcel], limit_s: float) -> NoReturn:
+def main(parcels: Sequence[Parcel], limit_s: float, certificate_hooks: Sequence[str] = ()) -> NoReturn:
     """Sends all parcels at once, prints a JSON list with the result of `send` for each, and exits."""
     deadline = time.monotonic() + limit_s
     answer = os.dup(1)
     os.dup2(2, 1)  # a plug-in may print
+    for hook in map(import_module, certificate_hooks):
+        if hasattr(hook, "inject_into_ssl"):
+            hook.inject_into_ssl()
     _observe_failures()
     results: list[str | None] = ["timeout"] * len(parcels)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import marshal
+import ssl
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -26,6 +27,9 @@ _SEND_S = PASS_S / 3
 """A pass may send two messages, one of them about an outage."""
 _GRACE_S = 3.0
 """The courier keeps its time limit itself, and is killed if it has not exited this much later."""
+
+_SYSTEM_CERTS = "pip_system_certs.wrapt_requests"
+"""Before version 5, importing it patches requests. Later versions use truststore."""
 
 _BOOT = """\
 import json, marshal, sys
@@ -73,10 +77,11 @@ def parcel_for(config: Config, position: int, message: Message) -> Parcel:
 def _run_courier(parcels: Sequence[Parcel]) -> list[str | None]:
     """The result of `courier.send` for each parcel."""
     folders = [folder for folder in sys.path if isinstance(folder, str)]
+    arguments = [parcels, _SEND_S, _certificate_hooks()]
     try:
         ended = subprocess.run(
             [sys.executable, "-S", "-P", "-c", _BOOT],  # -S: without the start-up hooks of tracers
-            input=marshal.dumps((_courier_code(), json.dumps([folders, [parcels, _SEND_S]]))),
+            input=marshal.dumps((_courier_code(), json.dumps([folders, arguments]))),
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             timeout=_SEND_S + _GRACE_S,
@@ -89,6 +94,14 @@ def _run_courier(parcels: Sequence[Parcel]) -> list[str | None]:
     except ValueError:
         return ["the sending process has failed"] * len(parcels)
     return results
+
+
+def _certificate_hooks() -> list[str]:
+    """The modules that make this process trust the system's certificates. The courier must repeat them."""
+    package = ssl.SSLContext.__module__.rpartition(".")[0]
+    if package.endswith("truststore"):  # it may be pip's copy
+        return [package]
+    return [_SYSTEM_CERTS] if _SYSTEM_CERTS in sys.modules else []
 
 
 def _courier_code() -> CodeType:

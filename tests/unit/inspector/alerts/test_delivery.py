@@ -34,6 +34,22 @@ def trace(event, arguments):
 sys.addaudithook(trace)
 """
 
+TRUSTING = f"import os; os.environ['REQUESTS_CA_BUNDLE'] = {str(CERTIFICATE)!r}"
+UNSETTING = "; import os; del os.environ['REQUESTS_CA_BUNDLE']"
+CERTIFICATE_HOOKS = {
+    "truststore": {
+        "sitecustomize.py": "import truststore; truststore.inject_into_ssl()" + UNSETTING,
+        "truststore/__init__.py": "from truststore._api import inject_into_ssl",
+        "truststore/_api.py": "def inject_into_ssl():\n"
+        f"    import ssl; ssl.SSLContext.__module__ = __name__; {TRUSTING}",
+    },
+    "pip-system-certs 4": {
+        "sitecustomize.py": "import pip_system_certs.wrapt_requests" + UNSETTING,
+        "pip_system_certs/wrapt_requests.py": TRUSTING,
+    },
+}
+"""Stand-ins. No subprocess inherits their variable, so it trusts the chat only if it repeats the hook."""
+
 
 def config_with(*urls, more=""):
     text = f"queues: [mail]\nhandlers: [tasks]\nalerts: {{to: {json.dumps(urls)}}}\n{more}"
@@ -168,20 +184,33 @@ def test_the_courier_exits_at_its_time_limit_even_if_no_process_kills_it():
         assert subprocess.check_output([sys.executable, "-c", script], timeout=LONG_S) == b'["timeout"]'
 
 
+def send_test_with(files, chat, directory, **env):
+    """Runs ``doctor --alert`` with further modules, which include a ``sitecustomize``."""
+    for name, text in {**files, "chronos.yaml": config_with(chat.url).text}.items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(text)
+    subprocess.run(
+        [sys.executable, "-m", "chronosd", "doctor", "--alert", "-c", directory / "chronos.yaml"],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(directory), *sys.path]), **env},
+        check=True,
+        timeout=LONG_S,
+    )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("hook", CERTIFICATE_HOOKS)
+def test_a_start_up_hook_for_the_certificates_of_the_system_applies(tmp_path, hook):
+    with serving(TlsChat()) as chat:
+        send_test_with(CERTIFICATE_HOOKS[hook], chat, tmp_path)
+    assert len(chat.posts) == 1
+
+
 @pytest.mark.integration
 def test_a_tracer_that_starts_with_every_interpreter_sees_no_url(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(TRACER)
     trace = tmp_path / "trace"
     trace.touch()
-    folders = os.pathsep.join([str(tmp_path), *sys.path])
     with serving(Chat()) as chat:
-        (file := tmp_path / "chronos.yaml").write_text(config_with(chat.url).text)
-        subprocess.run(
-            [sys.executable, "-m", "chronosd", "doctor", "--alert", "-c", file],
-            env=os.environ | {"PYTHONPATH": folders, "TRACE_FILE": str(trace)},
-            check=True,
-            timeout=LONG_S,
-        )
+        send_test_with({"sitecustomize.py": TRACER}, chat, tmp_path, TRACE_FILE=str(trace))
     assert len(chat.posts) == 1
     assert TOKEN not in trace.read_text()
     assert "subprocess.Popen" in trace.read_text(), "the tracer has run"
