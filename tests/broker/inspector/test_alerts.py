@@ -2,6 +2,7 @@
 
 import math
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import orjson
@@ -15,8 +16,8 @@ from chronosd.inspector.alerts.ledger import Alert, Entry, Ledger
 from chronosd.inspector.alerts.selection import shared_sightings, unread_alerts
 from chronosd.inspector.alerts.store import Shared, take_alerts
 from chronosd.inspector.doctor.examine import examine
-from chronosd.inspector.doctor.finding import Expected, Finding
-from chronosd.inspector.doctor.tasks import check_tasks
+from chronosd.inspector.doctor.finding import Expected, Finding, problems
+from chronosd.inspector.doctor.tasks import _decisions, check_tasks, recent_dead_letters
 from chronosd.task import State
 from tests.support.queues.task_states import put_in
 from tests.support.waiting import wait_until
@@ -94,6 +95,13 @@ def test_a_backlog_names_the_main_kind_of_its_oldest_tasks_which_is_no_part_of_i
     (alert,) = alerts_of(bench, backlog, wait="9m")
     assert (alert.detail, alert.name) == ("main kind stock:push", Alert("behind", "q").name)
     assert alerts_of(bench, backlog, finding("key-paused", is_error=False, count=400), wait="9m") == []
+
+
+@pytest.mark.parametrize(("kind", "words"), [("mail", "the same"), ("scan", "a backlog")])
+def test_doctor_does_not_give_the_main_kind_of_one_backlog_to_another(kind, words):
+    first = finding("behind", main_kind="mail")
+    (problem,) = problems([first, replace(first, queue="r", main_kind=kind)])
+    assert problem.what.endswith(f"; {words} in 1 more queue: r")
 
 
 def test_overdue_tasks_are_reported_only_after_their_wait(bench):
@@ -196,6 +204,19 @@ def test_the_crashes_of_a_poison_task_are_not_counted_as_dead_letters_too(bench)
     bench.redis.hset(bench.queue.task("a"), "crashes", 3)
     poison = finding("poison", is_error=False, kinds=("export",), count=1)
     assert alerts_of(bench, poison) == [Alert("poison", "q", "export", count=1, total=1, read=1)]
+
+
+@pytest.mark.parametrize(("count", "age_s", "is_many"), [(101, 0, True), (100, 0, False), (101, 3700, False)])
+def test_more_than_100_handled_failures_in_an_hour_are_reported(bench, count, age_s, is_many):
+    put_in(bench, State.ARCHIVED, "a")
+    _, (letter,) = bench.runner.drive(recent_dead_letters(bench.queue))
+    found = _decisions("q", [replace(letter, decision="handled", at=time.time() - age_s)] * count)
+    assert [alert.code for alert in alerts_of(bench, *found)] == ["many-handled-failures"] * is_many
+
+
+def test_an_alert_names_the_pool_that_does_not_run(bench):
+    found = Finding("pool-not-running", "", "", pool="heavy")
+    assert alerts_of(bench, found) == [Alert("pool-not-running", pool="heavy")]
 
 
 def test_another_daemon_takes_over_from_a_sender_that_hangs(bench):

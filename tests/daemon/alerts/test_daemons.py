@@ -266,7 +266,8 @@ def test_an_outage_of_redis(deploy, fresh_server, fault):
 @slow
 @pytest.mark.parametrize("has_alerts", [False, True], ids=["of a queue", "of the alerts"])
 def test_a_cluster_without_one_node(deploy, tmp_path, has_alerts):
-    with Cluster(tmp_path, extra_args=["--cluster-require-full-coverage", "no"]) as cluster:
+    options = ["--cluster-require-full-coverage", "no", "--appendonly", "yes", "--appendfsync", "always"]
+    with Cluster(tmp_path, extra_args=options) as cluster:
         own = cluster.primary_of("shop:alerts")
         lost = own if has_alerts else next(node for node in cluster.primaries if node != own)
         queues = [cluster.queue_on(node) for node in cluster.primaries]

@@ -11,6 +11,7 @@ import pytest
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.inspector.alerts.ledger import ENDED_AFTER
+from chronosd.web.console.attention import items
 from tests.support.apps.troubles import HANDLERS, SECRET, codes
 from tests.support.daemons.watched import Watched
 from tests.support.queues.many_queues import ManyQueues
@@ -66,9 +67,12 @@ def test_discarded_tasks_and_trimmed_dead_letters_are_warnings_that_reach_the_ch
     watched, chat, client, inspector
 ):
     site = watched(keys={"janitor": {"max_archived": 2, "interval": "1s"}}, ignore=["new-dead-letters"])
-    client.enqueue_many([("ping", {"fails": True})] * 5 + [("send", {"token": SECRET})] * 3)
+    client.enqueue_many([("ping", {"fails": True}, {"max_retry": 0, "discard": True})] * 5)
+    client.enqueue_many([("send", {"token": SECRET})] * 3)
     findings = wait_for_findings(inspector, "discarded", "dead-letters-trimmed")
     assert [finding.is_error for finding in findings] == [False, False]
+    urgent, _ = items(findings, [], [], [], time.time())
+    assert len(urgent) == 2, "the console shows what the chat says"
     site.run(4)
     assert codes(chat) == [["New dead-letters-trimmed"], ["New discarded"]]
 
@@ -229,5 +233,4 @@ def test_a_pass_over_200_queues_waits_less_than_5_s_for_a_server_20_ms_away(
     site.run()
     with counted_round_trips() as trips:
         site.run()
-    print("TRIPS", len(trips), trips.most_commands)
     assert (len(trips) <= 5 / 0.02, trips.most_commands <= 5000, len(chat.posts)) == (True, True, 1)

@@ -40,7 +40,7 @@ def nap():
 def poll():
     raise RetryIn(0.05, "{SECRET}", charge=False)
 
-@handler("ping", max_retry=0, discard=True)
+@handler("ping")
 def ping(fails: bool):
     assert not fails
 

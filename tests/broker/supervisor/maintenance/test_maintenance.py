@@ -528,6 +528,22 @@ def test_groups_and_queue_names_are_made_and_made_again(
     assert group["last-delivered-id"] == b"0-0", "what was added meanwhile is delivered"
 
 
+def test_a_group_that_a_worker_creates_shows_a_loss_only_if_the_queue_has_had_one(runner, ns, clock):
+    setup, losses = QueueSetup(ns, [ns.queue("a")], GracePeriod(30.0), clock), []
+    setup.on_lost_group = losses.append
+
+    def losses_after(created_at, *queues):
+        with closing(Board.create(None, 1, consumer="w", queues=queues)) as board:
+            board.cells[Cell.GROUP_CREATED] = round(created_at * 1e9)
+            setup.note_created_by(board)
+        return losses
+
+    once(runner, setup)
+    assert losses_after(clock.now - 1, "a") == [], "the first start"
+    assert losses_after(clock.now + 1, "a", "b") == [], "a reload has added a queue"
+    assert losses_after(clock.now + 1, "a") == [pytest.approx(clock.now + 1)]
+
+
 def test_one_queue_whose_key_is_of_another_type_does_not_hold_up_the_others(
     runner: SyncRunner, redis: redis_py.Redis, ns: Namespace, clock: Clock
 ) -> None:
