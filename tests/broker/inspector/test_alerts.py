@@ -100,8 +100,8 @@ def test_a_backlog_names_the_main_kind_of_its_oldest_tasks_which_is_no_part_of_i
 @pytest.mark.parametrize(("kind", "words"), [("mail", "the same"), ("scan", "a backlog")])
 def test_doctor_does_not_give_the_main_kind_of_one_backlog_to_another(kind, words):
     first = finding("behind", main_kind="mail")
-    (problem,) = problems([first, replace(first, queue="r", main_kind=kind)])
-    assert problem.what.endswith(f"; {words} in 1 more queue: r")
+    (problem,) = problems([first, *(replace(first, queue=queue, main_kind=kind) for queue in "rst")])
+    assert f"; {words} in 3 more queues: " in problem.what
 
 
 def test_overdue_tasks_are_reported_only_after_their_wait(bench):

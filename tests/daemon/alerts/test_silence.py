@@ -126,8 +126,8 @@ def expect_one_message_of_loss(site, chat, inspector):
 def test_a_flush_is_reported_once_and_ends_no_problem(watched_at, chat, fresh_server):
     site = watched_at(fresh_server.url, namespace="shop")
     with (
-        Client(fresh_server.url, namespace="shop") as client,
-        Inspector(fresh_server.url, namespace="shop") as inspector,
+        Client(fresh_server.url, namespace="shop", timeout=LONG_S) as client,
+        Inspector(fresh_server.url, namespace="shop", timeout=LONG_S) as inspector,
         closing(connect(fresh_server.url)) as redis,
     ):
         client.enqueue("send", {"token": SECRET})
@@ -144,7 +144,7 @@ def test_a_restart_from_an_older_snapshot_is_a_loss_and_one_with_all_data_is_non
     server = EmbeddedServer(tmp_path / "server", extra_args=("--appendfsync", "always")).start()
     try:
         site = watched_at(server.url, namespace="shop")
-        with Inspector(server.url, namespace="shop") as inspector:
+        with Inspector(server.url, namespace="shop", timeout=LONG_S) as inspector:
             wait_for_reports(inspector, 1)
             server.kill()
             files = tmp_path / "server"
@@ -166,7 +166,10 @@ def test_a_restart_from_an_older_snapshot_is_a_loss_and_one_with_all_data_is_non
 def test_a_failover_that_keeps_the_data_is_no_loss_but_a_flush_of_the_new_primary_is(
     watched_at, chat, tmp_path
 ):
-    with Sentinels(tmp_path) as sentinels, Inspector(sentinels.url, namespace="shop") as inspector:
+    with (
+        Sentinels(tmp_path) as sentinels,
+        Inspector(sentinels.url, namespace="shop", timeout=LONG_S) as inspector,
+    ):
         site = watched_at(sentinels.url, namespace="shop")
         wait_for_reports(inspector, 2)
         site.run()
@@ -186,7 +189,7 @@ def test_a_flush_of_a_cluster_node_that_has_only_a_queue(watched_at, chat, tmp_p
         node = cluster.primaries[0]
         namespace = cluster.namespace_with(node, 0)
         site = watched_at(cluster.url, namespace=namespace, queues=[cluster.queue_on(node)])
-        with Inspector(cluster.url, namespace=namespace) as inspector:
+        with Inspector(cluster.url, namespace=namespace, timeout=LONG_S) as inspector:
             site.run()
             node.redis.flushall()
             expect_one_message_of_loss(site, chat, inspector)

@@ -50,7 +50,7 @@ def test_new_queues_are_announced_at_once_even_in_the_middle_of_an_announcement(
         loop.advance(server, 0.0)
         maintenance.apply(config_with("new", tmp_path), 0.0)
         loop.advance(server, 0.0)
-        assert [words[-1].split()[0] for words in server.announced] == ["old", "new"]
+        assert [words[-2] for words in server.announced] == ["old served", "new served"]
     finally:
         run_directory.remove()
         selector.close()
