@@ -543,8 +543,8 @@ CODES: dict[str, Code] = {
         counted_in=State.RETRY,
     ),
     "postponed": Code(
-        "Tasks have been postponed again and again for longer than `alerts.wait`, as by"
-        " `RetryIn(charge=False)`.",
+        "At least five tasks of a kind have been postponed again and again for longer than `alerts.wait`, as"
+        " by `RetryIn(charge=False)`.",
         When.AFTER_WAIT,
         "Tasks keep being postponed",
         family=Family.BACKLOG,

@@ -21,6 +21,8 @@ _GROWTH = 10
 _RETURNS, _CALM_S = 2, 8 * 3600.0
 """A problem is recurring once it has returned so often, each time within this period of its end. It then ends
 only after it has been absent for the period. At any steady rhythm, that makes at most six messages a day."""
+_LASTING_S, _LASTING_FACTOR = 3600.0, 3
+"""A recurring problem is repeated once it lasts this long, and so many times its longest occurrence."""
 _RETRY_S, _RETRY_SHARE = 60.0, 0.9
 """The wait before news is sent again is this share of its age, which counts as a minute at least. That makes
 at most 14 attempts a day. A URL may report a failure although some of its recipients have the message."""
@@ -104,11 +106,14 @@ class Entry:
     total: int = 0
     """Its `Alert.total` when the news arose."""
     first_seen_at: float = 0.0
+    """When its latest occurrence began."""
     last_seen_at: float = 0.0
     returns: int = 0
     """How many times in a row it has begun again soon after its end."""
     retry_at: float = 0.0
     """When the news is next sent to the URLs that have not accepted it."""
+    longest_s: float = 0.0
+    """The length of its longest earlier occurrence, since it became recurring."""
 
     @property
     def is_open(self) -> bool:
@@ -119,6 +124,13 @@ class Entry:
     def is_recurring(self) -> bool:
         """Whether it has returned so often that it stays open between its occurrences."""
         return self.returns >= _RETURNS
+
+    @property
+    def has_become_lasting(self) -> bool:
+        """Whether a recurring problem has returned without news, and now stays unusually long."""
+        usual_s = max(_LASTING_S, _LASTING_FACTOR * self.longest_s)
+        is_untold = self.is_recurring and self.at < self.first_seen_at
+        return is_untold and self.last_seen_at - self.first_seen_at >= usual_s
 
     @property
     def estimate(self) -> int:
@@ -233,6 +245,9 @@ class Ledger:
 
 def _news(entry: Entry, sighting: Sighting) -> News | None:
     """Updates the entry of a problem that was found, and returns what is to be said of it."""
+    if entry.is_recurring and entry.missed >= ENDED_AFTER:
+        entry.longest_s = max(entry.longest_s, entry.last_seen_at - entry.first_seen_at)
+        entry.first_seen_at = sighting.at
     entry.alert, entry.missed, entry.last_seen_at = sighting.alert, 0, sighting.at
     if sighting.delay_s == math.inf:
         return None
@@ -240,7 +255,7 @@ def _news(entry: Entry, sighting: Sighting) -> News | None:
         is_confirmed = sighting.is_certain or sighting.at != entry.at
         return "New" if is_confirmed and abs(sighting.at - entry.at) >= sighting.delay_s else None
     has_grown = entry.estimate >= _GROWTH * entry.count > 0
-    return "Still" if has_grown or sighting.at - entry.at >= _REPEAT_S else None
+    return "Still" if has_grown or entry.has_become_lasting or sighting.at - entry.at >= _REPEAT_S else None
 
 
 def _is_needed(absent: Entry, now: float) -> bool:

@@ -51,8 +51,8 @@ def incidents_of(daemon: Daemon) -> Iterator[Finding]:
     if daemon.alert_failure:
         yield Finding(
             "alerts-failed",
-            f"sends no alerts: {shortened(daemon.alert_error, MAX_ERROR)}",
-            "fix the cause on that host; the daemon keeps trying, and any other daemon takes over",
+            "cannot look for problems, so only other daemons can send alerts",
+            "its log has the cause; so does, on that host: " + command("status"),
             is_error=False,
         )
 
@@ -121,9 +121,7 @@ def _trimmed(daemons: Sequence[Daemon]) -> Iterator[Finding]:
 
 def _undelivered(daemons: Sequence[Daemon]) -> Iterator[Finding]:
     """Every daemon knows that a URL has refused, but only the sender knows why, so its text is longest."""
-    if errors := [
-        daemon.alert_error for daemon in daemons if daemon.alert_error and not daemon.alert_failure
-    ]:
+    if errors := [daemon.alert_error for daemon in daemons if daemon.alert_error]:
         yield Finding(
             "alerts-undelivered",
             f"alerts do not arrive: {shortened(max(errors, key=len), MAX_ERROR)}",

@@ -11,6 +11,7 @@ from chronosd.broker.admin.facts import ListedTask
 from chronosd.broker.commands import Operation, number, redis_command
 from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.tasks.attempts import MAX_ATTEMPTS, TaskAttempt, read_attempts
+from chronosd.codes import MANY_FAILURES
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerError
@@ -21,7 +22,10 @@ from chronosd.wording import counted, shortened
 def check_postponed(
     queue: QueueKeys, tasks: Sequence[ListedTask], limit_s: float
 ) -> Operation[list[Finding]]:
-    """Returns a finding for each kind with tasks that are still being postponed after ``limit_s``."""
+    """Returns a finding for each kind with many tasks that are still being postponed after ``limit_s``.
+
+    A few such tasks are usual, because that is also how a task polls.
+    """
     before = time.time() - limit_s
     candidates = [
         task
@@ -37,7 +41,7 @@ def check_postponed(
             attempts = read_attempts({Field.ATTEMPTS: reply[0]})
             if (postponed_s := _postponed_s(task, attempts, number(reply[1]))) > limit_s:
                 by_kind[task.kind].append((postponed_s, task))
-    return [_finding(queue, found) for found in by_kind.values()]
+    return [_finding(queue, found) for found in by_kind.values() if len(found) >= MANY_FAILURES]
 
 
 def _postponed_s(task: ListedTask, attempts: Sequence[TaskAttempt], free_starts: int) -> float:
@@ -69,4 +73,5 @@ def _finding(queue: QueueKeys, found: Sequence[tuple[float, ListedTask]]) -> Fin
         kinds=(task.kind,),
         count=len(found),
         waited_s=postponed_s,
+        sample=task.id,
     )

@@ -184,7 +184,12 @@ def _holder(queue: QueueKeys, kind: str, active: Sequence[ListedTask]) -> Operat
 def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
     """A crawler always has some timeouts, and after an outage its errors remain on the waiting tasks."""
     daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
-    has_run = any((one.queue, one.kind) == (queue.name, kind) for daemon in daemons for one in daemon.kinds)
+    has_run = any(
+        (one.queue, one.kind) == (queue.name, kind)
+        for daemon in daemons
+        for one in daemon.kinds
+        if one.attempts
+    )
     return has_run and (queue.name, kind) not in failing_kinds(daemons)
 
 

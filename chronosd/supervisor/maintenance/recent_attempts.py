@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from typing import NamedTuple
 
 from chronosd.broker.admin.daemons import RECENT_S, DaemonKind
+from chronosd.codes import MANY_FAILURES
 from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Labels, Values
 
 _LATEST, _FAILING_SHARE = 10, 0.75
 """A kind is failing if more than this share of at least so many latest attempts has failed."""
 _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDED.label
+
+
+class _Discards(NamedTuple):
+    """The tasks of a kind that were discarded since it last worked."""
+
+    tasks: int = 0
+    last_at: float = 0.0
+    gap_s: float = 0.0
+    """The time between the last two."""
+
+    def is_ongoing(self, at: float) -> bool:
+        """Whether there were many, and the next is not overdue at the kind's own pace."""
+        return self.tasks >= MANY_FAILURES and 0 <= at - self.last_at < 2 * self.gap_s
 
 
 class RecentAttempts:
@@ -20,7 +35,7 @@ class RecentAttempts:
         self._totals: Counter[Labels] = Counter()
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
-        self._discarded: Counter[tuple[str, str]] = Counter()
+        self._discarded: dict[tuple[str, str], _Discards] = {}
         """By queue and kind. It outlasts the window, which holds too few attempts of a rare kind."""
 
     @property
@@ -35,7 +50,10 @@ class RecentAttempts:
         self._discarded.clear()
 
     def count(self, at: float, values: Values) -> list[DaemonKind]:
-        """The attempts of the `RECENT_S` before ``at``, sorted by failures and then by attempts."""
+        """The attempts of the `RECENT_S` before ``at``, sorted by failures and then by attempts.
+
+        A rare kind that keeps discarding its tasks is also listed between its runs, without attempts.
+        """
         totals = Counter(
             {
                 labels: count
@@ -48,7 +66,7 @@ class RecentAttempts:
         self._recent += increment
         while not 0 <= at - self._increments[0][0] < RECENT_S:  # below 0 if the clock was set back
             self._recent -= self._increments.popleft()[1]
-        self._count_discarded(increment)
+        self._count_discarded(at, increment)
         attempts: Counter[tuple[str, str]] = Counter()
         failures: Counter[tuple[str, str]] = Counter()
         for (queue, kind, outcome), count in self._recent.items():
@@ -60,18 +78,24 @@ class RecentAttempts:
                 count,
                 failures[pair],
                 is_failing=failures[pair] > 0 and self._is_failing(*pair),
-                discarded=self._discarded[pair],
+                discarded=self._discarded.get(pair, _Discards()).tasks,
                 expired=self._recent[*pair, CountedOutcome.EXPIRED.label],
             )
             for pair, count in attempts.items()
         ]
+        kinds += [
+            DaemonKind(*pair, is_failing=True, discarded=discards.tasks)
+            for pair, discards in self._discarded.items()
+            if pair not in attempts and discards.is_ongoing(at)
+        ]
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
 
-    def _count_discarded(self, increment: Counter[Labels]) -> None:
+    def _count_discarded(self, at: float, increment: Counter[Labels]) -> None:
         """Adds the newly discarded tasks, and resets the count of each kind that works again."""
         for (queue, kind, outcome), count in increment.items():
             if outcome == _DISCARDED:
-                self._discarded[queue, kind] += count
+                before = self._discarded.get((queue, kind), _Discards(last_at=at))
+                self._discarded[queue, kind] = _Discards(before.tasks + count, at, at - before.last_at)
         for queue, kind in list(self._discarded):
             if increment[queue, kind, _SUCCEEDED] and not self._is_failing(queue, kind):
                 del self._discarded[queue, kind]

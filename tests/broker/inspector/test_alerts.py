@@ -163,13 +163,15 @@ def test_a_task_is_a_problem_if_it_is_still_postponed_after_the_wait(
         TaskAttempt(1, now - gap_s * (len(outcomes) - number), 0, "w", words[letter], "busy")
         for number, letter in enumerate(outcomes, 1)
     ]
-    put_in(bench, State.RETRY, "a", last_err="RetryIn: busy")
+    put_in(bench, State.RETRY, *"abcde", last_err="RetryIn: busy")
     stored = {
         "attempts": orjson.dumps(attempts),
         "free_starts": free_starts,
         "enqueued_at": int(now - 7200) * 1000,
     }
-    bench.redis.hset(bench.queue.task("a"), mapping=stored)
+    for task_id in "abcde":
+        assert examined(bench, "postponed", wait="5m") == [], "a few tasks may poll"
+        bench.redis.hset(bench.queue.task(task_id), mapping=stored)
     found = examined(bench, "postponed", wait="5m")
     assert [finding.waited_s for finding in found] == pytest.approx([postponed_s] * bool(postponed_s), abs=1)
     assert len(alerts_of(bench, *found, wait="5m")) == len(found)
@@ -179,6 +181,24 @@ def test_an_alert_has_the_size_of_the_set_from_which_its_sample_was_taken(bench)
     put_in(bench, State.RETRY, *(f"t{number}" for number in range(150)), retried=5, last_err="OSError: down")
     (alert,) = alerts_of(bench, *examined(bench, "failing"))
     assert (alert.count, alert.read, alert.total) == (100, 100, 150)
+
+
+def test_sleeping_tasks_do_not_count_as_growth(bench):
+    put_in(bench, State.RETRY, *(f"t{number}" for number in range(100)), retried=5, last_err="OSError: down")
+    put_in(bench, State.RETRY, *(f"z{number}" for number in range(200)))
+    (alert,) = alerts_of(bench, *examined(bench, "failing"))
+    assert (alert.count, alert.total) == (100, 100)
+
+
+def test_a_kind_without_a_handler_is_found_behind_sleeping_tasks_and_stays_a_problem(bench):
+    put_in(bench, State.RETRY, *(f"sleeping-{number}" for number in range(250)))
+    put_in(bench, State.RETRY, "unknown", kind="renamed", last_err="no handler")
+    bench.redis.hset(bench.queue.task("unknown"), "unknown_since", time.time() - 310)
+    bench.redis.zunionstore(bench.queue.retry, {bench.queue.retry: 0.5})  # all are due, in the same order
+    (alert,) = alerts_of(bench, *examined(bench, "unknown-kind"), wait="5m")
+    assert (alert.kind, alert.count) == ("renamed", 1)
+    ledger = Ledger([Entry(alert, 0, "New")])
+    assert bench.runner.drive(unread_alerts(bench.namespace, ledger, [])) == [alert]
 
 
 def test_a_failing_task_is_a_problem_even_behind_a_hundred_sleeping_tasks(bench):

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 import psutil
 import pytest
 
+from chronosd import Inspector
 from chronosd.inspector.alerts.ledger import ENDED_AFTER
 from tests.support.apps.troubles import HANDLERS, SECRET, codes
 from tests.support.interfaces.scrape import address, get
@@ -19,7 +20,7 @@ from tests.support.servers.chat import TOKEN
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 KEYS = {"handlers": ["handlers"], "alerts": {"to": ["${ALERT_URL}"], "every": "5s"}}
 slow = pytest.mark.slow
@@ -239,6 +240,10 @@ def test_a_daemon_without_its_password_file_says_so_and_leaves_the_lease(
         file.unlink()
         site.wait_for(["New alerts-failed"])
         wait_until(lambda: site.sender is not first)
+        assert str(file) in first.ask("status")["alert_error"]
+        with Inspector(url, namespace="shop", timeout=LONG_S) as inspector:
+            (failed,) = [state for state in inspector.daemons() if state.alert_failure]
+        assert failed.alert_error == "", "the error may quote a credential provider"
         file.write_text("right")
         site.end_with(["New alerts-failed"], ["Ended alerts-failed"])
 

@@ -53,13 +53,13 @@ def watched_at(daemon, chat):
 
 def test_tasks_without_a_handler_and_tasks_that_keep_postponing_themselves(watched, chat, client):
     site = watched(wait="1s")
-    client.enqueue_many([("renamed", {})] * 50 + [("poll", {})])
+    client.enqueue_many([("renamed", {})] * 50 + [("poll", {})] * 5)
     wait_until(lambda: site.run() or sum(map(len, chat.messages)) == 2)
     site.run(2)
     assert sorted(line for lines in chat.messages for line in lines) == [
         "New: No worker has a handler for these tasks, or for their arguments (unknown-kind, queue default,"
         " kind renamed, 50 tasks)",
-        "New: Tasks keep being postponed (postponed, queue default, kind poll, 1 task)",
+        "New: Tasks keep being postponed (postponed, queue default, kind poll, 5 tasks)",
     ]
 
 

@@ -126,7 +126,7 @@ def most_in_a_day(instants):
 
 @pytest.mark.parametrize(
     ("present", "period", "messages"),
-    [(2, 6, 7), (2, 30, 7), (10, 120, 7), (2, 7 * 60, 7), (2, 9 * 60, 16), (60, 24 * 60, 6)],
+    [(2, 6, 7), (2, 30, 7), (10, 120, 7), (70, 80, 7), (2, 7 * 60, 7), (2, 9 * 60, 16), (60, 24 * 60, 6)],
 )
 def test_a_problem_that_keeps_returning_makes_at_most_six_messages_a_day(present, period, messages):
     run = Passes()
@@ -139,6 +139,12 @@ def test_a_recurring_problem_ends_after_eight_calm_hours_and_is_single_again_lat
     assert run.said(*once * 4) == ["New behind", "Ended behind"] * 2 + ["New behind"]
     assert [run(after_s=7 * 3600), run(after_s=3600), run(after_s=8 * 3600)] == [[], ["Ended"], []]
     assert run.said(*once) == ["New behind", "Ended behind"]
+
+
+def test_a_recurring_problem_is_repeated_once_when_it_stays_for_an_hour():
+    run = Passes()
+    run.said(*([[BEHIND]] * 3 + ABSENT) * 3)
+    assert [(minute, news) for minute in range(1200) for news in run(BEHIND)] == [(60, "Still")]
 
 
 @pytest.mark.parametrize("every_s", [5, 60, 300])

@@ -102,6 +102,15 @@ def test_a_kind_fails_at_its_fifth_discarded_task_however_rare_it_is(gap_s):
     assert codes(host) == []
 
 
+def test_a_nightly_kind_keeps_failing_between_its_runs_until_it_no_longer_runs():
+    host = Host()
+    for _ in range(5):
+        host.end(86_400, discarded=1)
+    for found in (["discarded"], ["discarded"], []):
+        host.end(80_000)
+        assert codes(host) == found
+
+
 @pytest.mark.parametrize(
     "rounds",
     [[{"discarded": 10, "succeeded": 90}], [{"discarded": 1}, {"discarded": 1}, {"succeeded": 1}]],
@@ -130,5 +139,5 @@ def test_a_queue_is_expiring_above_five_percent(expired, succeeded, is_found):
 
 def test_a_refusal_is_one_finding_for_all_daemons_and_a_failed_pass_is_one_for_each():
     refused = [Daemon(f"{host}-1", alert_error="alerts.to[0] did not accept") for host in "ab"]
-    failing = [Daemon(f"{host}-1", alert_error="no file", alert_failure="unreported") for host in "cd"]
+    failing = [Daemon(f"{host}-1", alert_failure="unreported") for host in "cd"]
     assert codes(*refused, *failing) == ["alerts-failed", "alerts-failed", "alerts-undelivered"]
