@@ -52,7 +52,7 @@ def incidents_of(daemon: Daemon) -> Iterator[Finding]:
         yield Finding(
             "alerts-failed",
             "cannot look for problems, so only other daemons can send alerts",
-            "its log has the cause; so does, on that host: " + command("status"),
+            "search its log for 'alerts failed', which names the cause",
             is_error=False,
         )
 
@@ -121,7 +121,9 @@ def _trimmed(daemons: Sequence[Daemon]) -> Iterator[Finding]:
 
 def _undelivered(daemons: Sequence[Daemon]) -> Iterator[Finding]:
     """Every daemon knows that a URL has refused, but only the sender knows why, so its text is longest."""
-    if errors := [daemon.alert_error for daemon in daemons if daemon.alert_error]:
+    if errors := [
+        daemon.alert_error for daemon in daemons if daemon.alert_error and not daemon.alert_failure
+    ]:
         yield Finding(
             "alerts-undelivered",
             f"alerts do not arrive: {shortened(max(errors, key=len), MAX_ERROR)}",

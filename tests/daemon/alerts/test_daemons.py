@@ -243,7 +243,7 @@ def test_a_daemon_without_its_password_file_says_so_and_leaves_the_lease(
         assert str(file) in first.ask("status")["alert_error"]
         with Inspector(url, namespace="shop", timeout=LONG_S) as inspector:
             (failed,) = [state for state in inspector.daemons() if state.alert_failure]
-        assert failed.alert_error == "", "the error may quote a credential provider"
+        assert str(file) not in repr(failed), "the error may quote a credential provider"
         file.write_text("right")
         site.end_with(["New alerts-failed"], ["Ended alerts-failed"])
 

@@ -139,5 +139,5 @@ def test_a_queue_is_expiring_above_five_percent(expired, succeeded, is_found):
 
 def test_a_refusal_is_one_finding_for_all_daemons_and_a_failed_pass_is_one_for_each():
     refused = [Daemon(f"{host}-1", alert_error="alerts.to[0] did not accept") for host in "ab"]
-    failing = [Daemon(f"{host}-1", alert_failure="unreported") for host in "cd"]
+    failing = [Daemon(f"{host}-1", alert_error="see the log", alert_failure="unreported") for host in "cd"]
     assert codes(*refused, *failing) == ["alerts-failed", "alerts-failed", "alerts-undelivered"]
