@@ -183,6 +183,13 @@ def test_an_alert_has_the_size_of_the_set_from_which_its_sample_was_taken(bench)
     assert (alert.count, alert.read, alert.total) == (100, 100, 150)
 
 
+def test_a_task_that_is_read_in_two_states_is_counted_once(bench):
+    put_in(bench, State.RETRY, "a", kind="renamed")
+    bench.redis.hset(bench.queue.task("a"), "unknown_since", time.time())
+    bench.redis.zadd(bench.queue.scheduled, {"a": time.time() + 60})
+    assert [found.count for found in examined(bench, "unknown-kind")] == [1]
+
+
 def test_sleeping_tasks_do_not_count_as_growth(bench):
     put_in(bench, State.RETRY, *(f"t{number}" for number in range(100)), retried=5, last_err="OSError: down")
     put_in(bench, State.RETRY, *(f"z{number}" for number in range(200)))

@@ -38,7 +38,10 @@ def nap():
 
 @handler("poll")
 def poll():
-    raise RetryIn(0.05, "{SECRET}", charge=False)
+    mark = here / current_task().id
+    delay = "1h" if mark.exists() else 1.1
+    mark.touch()
+    raise RetryIn(delay, "{SECRET}", charge=False)
 
 @handler("ping")
 def ping(fails: bool):
