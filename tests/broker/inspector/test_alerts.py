@@ -9,7 +9,6 @@ import orjson
 import pytest
 
 from chronosd.broker.admin.daemons import AwaitedTask, Daemon
-from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.attempts import TaskAttempt
 from chronosd.config.load import parse
 from chronosd.inspector.alerts.ledger import Alert, Entry, Ledger
@@ -19,6 +18,7 @@ from chronosd.inspector.doctor.examine import examine
 from chronosd.inspector.doctor.finding import Expected, Finding, problems
 from chronosd.inspector.doctor.tasks import _decisions, check_tasks, recent_dead_letters
 from chronosd.task import State
+from tests.support.queues.backlog import add_backlog
 from tests.support.queues.task_states import put_in
 from tests.support.waiting import wait_until
 
@@ -69,11 +69,7 @@ def test_a_wait_for_a_long_task_is_no_alert_without_a_backlog(bench, is_reload):
 
 def add_waiting(bench, waited_s, *kinds):
     """Pending tasks whose entries are so old."""
-    for number, kind in enumerate(kinds):
-        message = encode(Message(f"t{number}", kind, "q", b"{}"), State.PENDING)
-        bench.redis.hset(bench.queue.task(f"t{number}"), mapping={"msg": message, "state": 1})
-        entry = f"{int(time.time() - waited_s) * 1000}-{number}"
-        bench.redis.xadd(bench.queue.stream, {"task_id": f"t{number}"}, id=entry)
+    add_backlog(bench.redis, bench.queue, [(kind, waited_s) for kind in kinds])
 
 
 @pytest.mark.parametrize("code", ["unserved", "no-group"])

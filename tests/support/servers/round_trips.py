@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -23,7 +22,6 @@ class RoundTrip:
     reply_values: int = 0
     """The strings, numbers and nils in all replies."""
     reply_bytes: int = 0
-    took_s: float = 0.0
 
 
 @dataclass
@@ -54,14 +52,9 @@ def counted_round_trips() -> Iterator[RoundTrips]:
     trips, run_many, receive = RoundTrips(), SyncRunner.run_many, SyncConnection.receive
 
     def counted_run(runner: SyncRunner, commands: Sequence[Command[Any]], **options: Any) -> list[Any]:
-        if not commands:
-            return run_many(runner, commands, **options)
-        trips.all.append(trip := RoundTrip(commands))
-        began_at = time.monotonic()
-        try:
-            return run_many(runner, commands, **options)
-        finally:
-            trip.took_s = time.monotonic() - began_at
+        if commands:
+            trips.all.append(RoundTrip(commands))
+        return run_many(runner, commands, **options)
 
     def measured_receive(connection: SyncConnection) -> Any:
         reply = receive(connection)

@@ -41,6 +41,13 @@ def test_a_message_names_the_problem_its_place_and_its_size():
     )
 
 
+def test_a_message_with_only_ends_is_a_success():
+    entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
+    message = compose(config_with("json://chat"), entries)
+    title = f"chronosd chronos on {inert(socket.gethostname())}: 25 problems ended"
+    assert (message.title, message.tone) == (title, "success")
+
+
 def test_the_title_tells_the_stages_of_an_application_apart():
     config = config_with("json://chat", more="title: Shop, production")
     title = compose(config, [Entry(Alert("memory"), 0, "New")]).title
