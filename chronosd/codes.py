@@ -193,7 +193,6 @@ CODES: dict[str, Code] = {
         When.AT_ONCE,
         "A daemon cannot look for problems; see its log",
         family=Family.REDIS,
-        quotes_errors=True,
     ),
     "alerts-undelivered": Code(
         "A URL of `alerts.to` is invalid, or has not accepted a message.",

@@ -24,11 +24,11 @@ def require_apprise(config: Config) -> None:
 
 def check_urls(config: Config) -> None:
     """Raises ConfigError if there are URLs, and Apprise is missing or rejects one. Sends nothing."""
-    if config.alerts is None or not config.alerts.to:
+    if not config.alert_urls:
         return
     require_apprise(config)
     problem = "is not a URL that Apprise can send to; for examples, see `chronosd help alerts`"
-    rejected = [index for index, url in enumerate(config.alerts.to) if not _is_valid(url.get_secret_value())]
+    rejected = [index for index, url in enumerate(config.alert_urls) if not _is_valid(url.get_secret_value())]
     if rejected:
         raise ConfigError([f"{place_of(config, index)}: {key_of(index)}: {problem}" for index in rejected])
 

@@ -10,8 +10,8 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from chronosd.broker.commands import Command, Operation, redis_command, send_all
-from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.broker.commands import Operation, send_all
+from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.ended import EndedTask, Entry, decode, read_entries
 from chronosd.inspector.ended import as_in_line
 
@@ -57,19 +57,16 @@ def continue_searches(namespace: Namespace, searches: Searches, within_s: float)
     due = [task for task, search in found.items() if not search.is_final]
     while due:
         count = max(_ENTRIES // len(due), _MIN_ENTRIES)
-        reads = [_read(namespace.queue(queue), found[queue, task_id].start, count) for queue, task_id in due]
+        reads = [
+            read_entries(namespace.queue(queue), found[queue, task_id].start, count, oldest_first=True)
+            for queue, task_id in due
+        ]
         for task, entries in zip(due, (yield from send_all(reads)), strict=True):
             found[task] = _advanced(found[task], task[1], entries, has_more=len(entries) == count)
         due = [task for task in due if found[task].has_more and not found[task].is_final]
         if time.monotonic() >= until:
             break
     return found
-
-
-def _read(queue: QueueKeys, start: str, count: int) -> Command[list[Entry]]:
-    """Like `read_entries`, but oldest first."""
-    parse = read_entries(queue, start, count).parse
-    return redis_command("XRANGE", queue.ended, start, "+", "COUNT", count, parse=parse)
 
 
 def _advanced(search: Search, task_id: str, entries: list[Entry], *, has_more: bool) -> Search:

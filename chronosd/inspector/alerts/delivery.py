@@ -42,7 +42,7 @@ main(*arguments)
 
 def send_test(config: Config) -> dict[int, str]:
     """Sends a test message to every URL. Returns and raises as `deliver` does."""
-    positions = range(len(config.alerts.to) if config.alerts else 0)
+    positions = range(len(config.alert_urls))
     return deliver(config, dict.fromkeys(positions, compose_test(config)))
 
 
@@ -63,14 +63,13 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
 
 def parcel_for(config: Config, position: int, message: Message) -> Parcel:
     """A message for the URL at a position. Each text shows fewer lines, and counts the others."""
-    assert config.alerts is not None
     footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
     texts = []
     for shown in range(min(len(message.lines), MAX_LINES), 0, -1):
         hidden = len(message.lines) - shown
         more = [f"And {counted(hidden, 'more problem')}."] if hidden else []
         texts.append("\n".join([*message.lines[:shown], *more, footer]))
-    url = config.alerts.to[position].get_secret_value()
+    url = config.alert_urls[position].get_secret_value()
     return {"url": url, "title": message.title, "tone": message.tone, "texts": texts}
 
 

@@ -141,6 +141,10 @@ class Entry:
         share = min(alert.count / alert.read, 1.0)
         return max(alert.count, round(self.count + share * (alert.total - self.total)))
 
+    def is_due(self, now: float) -> bool:
+        """Whether its news may be sent now to the URLs that have not accepted it."""
+        return not self.at <= now < self.retry_at  # the clock may have been set back
+
 
 @dataclass(frozen=True, slots=True)
 class Ending:
@@ -222,7 +226,7 @@ class Ledger:
         """The news to send now, by the position of the URL."""
         due: dict[int, list[Entry]] = {}
         for entry in self.entries:
-            if not entry.at <= now < entry.retry_at:  # the clock may have been set back
+            if entry.is_due(now):
                 for url in entry.untold:
                     due.setdefault(url, []).append(entry)
         return due
@@ -230,7 +234,7 @@ class Ledger:
     def note_sent(self, accepted: Collection[int], now: float) -> None:
         """Records that the `due` news was sent, and which URLs have accepted it."""
         for entry in self.entries:
-            if not entry.at <= now < entry.retry_at:
+            if entry.is_due(now):
                 entry.untold = [url for url in entry.untold if url not in accepted]
                 is_first = not entry.retry_at  # a single failure is often a hiccup
                 entry.retry_at = now + (0.0 if is_first else _RETRY_SHARE * max(now - entry.at, _RETRY_S))

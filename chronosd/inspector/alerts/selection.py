@@ -62,6 +62,11 @@ def own_alerts(measures: DaemonStatus, name_of: NameOf) -> list[Alert]:
     )
 
 
+def failed_pass_of(daemon: str) -> Alert:
+    """The problem that a daemon's passes fail. Both that daemon and the sender may find it."""
+    return Alert("alerts-failed", host=daemon.rpartition("-")[0])
+
+
 def shared_sightings(
     namespace: Namespace,
     findings: Sequence[Finding],
@@ -78,7 +83,7 @@ def shared_sightings(
             delays_s[alert.name] = min(delay_s, delays_s.get(alert.name, math.inf))
     for daemon in daemons:
         if daemon.alert_failure == "reported":
-            delays_s[Alert("alerts-failed", host=daemon.name.rpartition("-")[0]).name] = math.inf
+            delays_s[failed_pass_of(daemon.name).name] = math.inf
     pythonpath = expected.config.pythonpath if expected.config else ()
     alerts = [
         alert if is_in_a_module(alert.exception, pythonpath) else replace(alert, exception="")

@@ -23,7 +23,7 @@ from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts.delivery import MAX_LINES, deliver
 from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
 from chronosd.inspector.alerts.message import compose
-from chronosd.inspector.alerts.selection import own_alerts, shared_sightings, unread_alerts
+from chronosd.inspector.alerts.selection import failed_pass_of, own_alerts, shared_sightings, unread_alerts
 from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
 from chronosd.inspector.doctor.daemon import Entry as StreamEntry
 from chronosd.inspector.doctor.finding import Expected
@@ -83,7 +83,7 @@ class _Pass:
         # through JSON, as from the control socket
         self._measures = DaemonStatus(json.loads(json.dumps(spec.measures)))
         self._name: str = spec.measures["name"]
-        self._failed = Alert(_FAILED, host=self._name.rpartition("-")[0])
+        self._failed = failed_pass_of(self._name)
         self._urls = len(alerts.to)
         self._lease_s = alerts.every + 2 * PASS_S
         """Outlasts a pass that hangs, and the wait for the next."""

@@ -65,19 +65,14 @@ class Alerts:
 
     def trouble(self) -> tuple[str, str]:
         """The ``error`` and the ``failure`` of the last `PassReport`; both are empty while alerts are off."""
-        return (self._report.error, self._report.failure) if self._is_on else ("", "")
-
-    @property
-    def _is_on(self) -> bool:
-        alerts = self._fleet.config.alerts
-        return alerts is not None and bool(alerts.to)
+        return (self._report.error, self._report.failure) if self._fleet.config.alert_urls else ("", "")
 
     @property
     def due_at(self) -> float:
         if self._child is not None:
             return math.inf if self._is_overdue else self._began_at + PASS_S
         alerts = self._fleet.config.alerts
-        if alerts is None or not self._is_on or self._fleet.stopping or not self._fleet.gate_open:
+        if alerts is None or not alerts.to or self._fleet.stopping or not self._fleet.gate_open:
             return math.inf
         return self._began_at + (0.0 if self._failure else alerts.every)
 
