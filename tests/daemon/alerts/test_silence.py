@@ -173,7 +173,9 @@ def test_a_failover_that_keeps_the_data_is_no_loss_but_a_flush_of_the_new_primar
         site = watched_at(sentinels.url, namespace="shop")
         wait_for_reports(inspector, 2)
         site.run()
+        first = sentinels.primary
         sentinels.fail_over()
+        wait_until(lambda: sentinels.primary != first and sentinels.agree_on(sentinels.primary))
         wait_for_reports(inspector, 3)
         site.run(2)
         assert chat.posts == []
