@@ -5,7 +5,7 @@ commands if it needs several round trips. A runner sends them, synchronously or 
 or a cluster. Each operation is therefore written once::
 
     commands       commands, operations of several round trips, and write confirmation
-    together       advances many reading operations in shared, bounded round trips
+    shared_reads   advances many reading operations in shared, bounded round trips
     keys           every Redis key
     message        the JSON message in a task's hash
     follow         the tasks that a script enqueues when a task ends

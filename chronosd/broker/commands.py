@@ -122,7 +122,8 @@ class Command(Generic[T]):
     """The caller id that makes a resent call idempotent; see :mod:`~chronosd.broker.tasks.once`."""
     need: Need = Need.REQUIRED
     load: int = 0
-    """Its share of a round trip, if that has been estimated; see :mod:`~chronosd.broker.admin.loads`."""
+    """Its share of a round trip, if that has been estimated; see
+    :mod:`~chronosd.broker.admin.load_estimates`."""
 
     def with_need(self, need: Need) -> Command[T]:
         """The same request for a caller that can continue without its reply."""

@@ -10,7 +10,8 @@ name, except::
     control                        the commands that use the daemon's control socket
     drop_index                     ``queue drop-index``
     manual                         ``help``
-    check_imports, check_meaning   the import check of ``check``, and its explanation of the settings
+    check_imports                  the import check of ``check``
+    check_explanation              what ``check`` says about valid settings
     starter/                       the files that ``init`` copies
     collector                      postpones the first garbage collection, for a faster start
 

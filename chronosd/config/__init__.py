@@ -2,14 +2,14 @@
 
 The stages, in order::
 
-    load         reads the file, parses it into YAML ``nodes`` with positions, and runs the other stages
-    tree         converts the nodes to plain data with positions; ``expand`` replaces ${VAR}
-    shorthand    expands short forms: `redis: URL` becomes `redis: {url: URL}`
-    checks       checks the constraints that involve several keys
-    schema       validates all keys with pydantic, using the types in ``fields`` and ``names``
-    report       rewords pydantic's errors
-    tolerance    for clients and commands, removes the wrong values that they do not use
-    levels       adds the queues of Django's priorities
+    load             reads the file, parses it into YAML ``nodes`` with positions, and runs the other stages
+    tree             converts the nodes to plain data with positions; ``expand`` replaces ${VAR}
+    shorthand        expands short forms: `redis: URL` becomes `redis: {url: URL}`
+    checks           checks the constraints that involve several keys
+    schema           validates all keys with pydantic, using the types in ``fields`` and ``names``
+    report           rewords pydantic's errors
+    tolerance        for clients and commands, removes the wrong values that they do not use
+    priority_queues  adds the queues of Django's priorities
 
 All problems are reported together, sorted by line. Each problem has the position of its key, because that is
 what users search for in an editor.
@@ -18,7 +18,7 @@ Working with a `Config`::
 
     pools          divides the queues among pools of workers
     diff           the changes that a reload makes
-    pitfalls       finds valid values that are probably mistakes; ``daylight`` checks daylight saving time
+    pitfalls       finds valid values that are probably mistakes, with ``daylight_saving`` for schedules
     django_zone    finds cron expressions that are in UTC although Django has another time zone
     json_schema    the JSON Schema for editors
 

@@ -5,31 +5,31 @@ print. The engine never imports this package.
 
 ::
 
-    inspector      the class `Inspector`; its methods act on exactly the queue that is named
-    operations     the operations that commands and the console share; they include Django's levels
-    levels         Django's .high and .low queues; no other code for operators knows them
-    describe       the labelled facts of a task, and the options of a kind
-    search         selects tasks by conditions or by a snapshot
-    spellings      the escaped forms of a text that is searched for
-    bulk           counts, runs or deletes tasks of a queue
-    selection      does the same across queues
-    reasons        groups dead letters by their errors
-    retries        does the same for the tasks that will be retried
-    waiting        explains why tasks wait
-    sleepers       says what a sleeping task waits for, and since when
-    senders        recognizes the tasks that only send a Celery message
-    ended          searches the records of ended tasks, which the key `history` keeps
-    history        reads the counts for the console's charts, including the current minute
-    deployments    compares those counts before and after a start or reload
-    timeline       lists the steps, subtasks and waits of a task in their order
-    signals        sends a value to one wait, and tells whether the task has rejected it
-    enqueue        enqueues a task of a kind that ``http.enqueue`` lists, once for each request
-    argument_check compares a task's arguments with the parameters of the running handlers
-    group_status   shows which members of a group have failed
-    workflows      outlines a chain or group, and explains what blocks it
-    hosts          lists the daemons of all hosts, and sends them orders
-    doctor/        finds faults, and the commands that fix them
-    alerts/        reports those faults to a chat when they begin and when they end
+    inspector        the class `Inspector`; its methods act on exactly the queue that is named
+    operations       the operations that commands and the console share; they include Django's levels
+    priority_queues  Django's .high and .low queues; no other code for operators knows them
+    describe         the labelled facts of a task, and the options of a kind
+    search           selects tasks by conditions or by a snapshot
+    spellings        the escaped forms of a text that is searched for
+    bulk             counts, runs or deletes tasks of a queue
+    selection        does the same across queues
+    reasons          groups dead letters by their errors
+    retries          does the same for the tasks that will be retried
+    waiting          explains why tasks wait
+    sleeping_tasks   says what a sleeping task waits for, and since when
+    senders          recognizes the tasks that only send a Celery message
+    ended            searches the records of ended tasks, which the key `history` keeps
+    history          reads the counts for the console's charts, including the current minute
+    deployments      compares those counts before and after a start or reload
+    timeline         lists the steps, subtasks and waits of a task in their order
+    signals          sends a value to one wait, and tells whether the task has rejected it
+    enqueue          enqueues a task of a kind that ``http.enqueue`` lists, once for each request
+      argument_check compares a task's arguments with the parameters of the running handlers
+    group_status     shows which members of a group have failed
+    workflows        outlines a chain or group, and explains what blocks it
+    hosts            lists the daemons of all hosts, and sends them orders
+    doctor/          finds faults, and the commands that fix them
+    alerts/          reports those faults to a chat when they begin and when they end
 
 The queries and actions that the engine also needs are in :mod:`chronosd.broker.admin`.
 

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from chronosd.broker.admin import actions, inspect
 from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.actions import ToDelete, after_deletion, delete_tasks, run_in_batches, to_run
+from chronosd.broker.admin.adapter_tasks import is_adapted
 from chronosd.broker.admin.facts import ListedTask, describe_briefly, described
-from chronosd.broker.admin.held import is_adapted
 from chronosd.broker.commands import Command, Operation, send, send_all
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import QueueKeys

@@ -22,7 +22,7 @@ from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.status import WorkflowPart
 from chronosd.errors import BrokerError
-from chronosd.inspector.sleepers import own_sleeps, stopping_subtask, waiting_since
+from chronosd.inspector.sleeping_tasks import own_sleeps, stopping_subtask, waiting_since
 from chronosd.inspector.workflows import shown_state
 from chronosd.wording import counted
 

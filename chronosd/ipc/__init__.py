@@ -2,22 +2,22 @@
 
 ::
 
-    board           a file per worker with the tasks that it has; the supervisor reads it also after a crash
-    tally           the counters and histograms of a worker, on its board
-    loads           how many tasks each worker of a pool has, so that they share a burst
-    costs           the CPU time and the memory that each kind needs, for ``concurrency: auto``
-    reservations    the memory that each worker has set aside for its tasks
-    shortage        whether a worker has long held tasks back for memory
-    turn            which worker of a pool may run a last attempt after timeouts
-    row_locks       how a worker owns the turn, and its row of the loads and the reservations
-    link            the connection between the supervisor and a worker
-    messages        the orders and reports that it carries
-    companion       its other end in a process that runs no tasks
-    main_thread     how the supervisor signals a worker whose sync handlers have the main thread
-    page            the state of the daemon: the supervisor writes it, the web process serves it
-    alerts          what a pass of ``alerts`` is given, and what it reports
-    metrics         names, types and labels of all metrics
-    control_client  how commands talk to a running daemon
+    board              a file per worker that lists its tasks; the supervisor reads it even after a crash
+    tally              the counters and histograms of a worker, on its board
+    loads              how many tasks each worker of a pool has, so that they share a burst
+    costs              the CPU time and the memory that each kind needs, for ``concurrency: auto``
+    reservations       the memory that each worker has set aside for its tasks
+    shortage           whether a worker has long held tasks back for memory
+    last_attempt_lock  which worker of a pool may run a last attempt after timeouts
+    row_locks          how a worker owns the turn, and its row of the loads and the reservations
+    link               the connection between the supervisor and a worker
+    messages           the orders and reports that it carries
+    companion          its other end in a process that runs no tasks
+    main_thread        how the supervisor signals a worker whose sync handlers have the main thread
+    shared_status      the state of the daemon: the supervisor writes it, the web process serves it
+    alerts             what a pass of ``alerts`` is given, and what it reports
+    metrics            names, types and labels of all metrics
+    control_client     how commands talk to a running daemon
 
 A worker records each task that it fetches in a slot of its board, records there how the task ended, and frees
 the slot when Redis has acknowledged the task. If the worker dies, the board tells the supervisor which tasks

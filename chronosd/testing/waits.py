@@ -13,9 +13,9 @@ from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.keys import Field, arrival_field, signal_count_field, signal_field
 from chronosd.broker.tasks.signal_fields import NO_VALUE, SignalValue, label_of
 from chronosd.broker.tasks.steps import CANCELLED_NOTE, FORGOTTEN, Wait, awaited_events, is_error_field
-from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
 from chronosd.broker.workflows.status import workflow_id
+from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.client.waits.operations import Waits
 from chronosd.errors import TaskNotFound
 from chronosd.handlers.durable.clean_up import has_clean_up

@@ -1,8 +1,8 @@
 """The web process: health checks, metrics for Prometheus, and the console or a page that only shows numbers.
 
-All but the console comes from shared memory that the supervisor fills (:mod:`chronosd.ipc.page`). Without a
-console there is no connection to Redis or to the workers, so no HTTP request can slow them down. If the
-process dies, the supervisor forks another one with the same listening socket.
+All but the console comes from shared memory that the supervisor fills (:mod:`chronosd.ipc.shared_status`).
+Without a console there is no connection to Redis or to the workers, so no HTTP request can slow them down. If
+the process dies, the supervisor forks another one with the same listening socket.
 
 ``app`` has the process and its routes, ``metrics`` the Prometheus format, ``rates`` the rates of the page
 with numbers. :mod:`chronosd.web.console` has the console, and ``hosts`` checks the host names of its

@@ -12,7 +12,7 @@ from chronosd.broker.commands import BATCH, Confirm
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Stored, store_steps
 from chronosd.errors import BrokerError
-from chronosd.worker.execution.hiding import hide
+from chronosd.worker.execution.hidden_tasks import hide
 from chronosd.worker.finish import lose
 from chronosd.worker.state.connections import Confirmations
 from chronosd.worker.state.worker import WorkerState

@@ -34,7 +34,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from chronosd.broker.commands import Command, in_parts
-from chronosd.broker.tasks import consume, sweep
+from chronosd.broker.tasks import consume, maintenance
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
 from chronosd.worker.auto.governor import Governor
@@ -319,8 +319,8 @@ def _mark_commands(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Comma
             # may expire before the first heartbeat, or have expired while the task waited.
             locked = [run.entry.decode() for run in part if run.message.unique_key]
             if locked:
-                lock_s = sweep.LOCK_INTERVALS * worker.config.heartbeat_interval
-                yield sweep.renew_leases(queue, worker.board.consumer, locked, lock_s=lock_s)
+                lock_s = maintenance.LOCK_INTERVALS * worker.config.heartbeat_interval
+                yield maintenance.renew_leases(queue, worker.board.consumer, locked, lock_s=lock_s)
 
 
 def _fetch_command(

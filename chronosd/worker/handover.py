@@ -1,7 +1,7 @@
 """Takes over the stopped tasks of a worker that has exited, so that their adapter can report them.
 
-See `chronosd.supervisor.processes.stopped`. They run before any other task, even if the worker is quiet or
-drains, or their queue is paused.
+See `chronosd.supervisor.processes.stopped_tasks`. They run before any other task, even if the worker is quiet
+or drains, or their queue is paused.
 
 The reporter takes over the same stream entry, so that it need not wait behind the backlog. Invariant 3 of
 architecture.md is not needed here, because the former owner has exited.

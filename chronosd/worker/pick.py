@@ -16,8 +16,8 @@ fetch exceeds the offer, so that several workers share the capacity; the rest of
 other queues. The offer ends when a fetch delivers fewer tasks than requested. A *single* offer ends after one
 fetch.
 
-The priority levels of a queue (see :mod:`chronosd.config.levels`) share its weight. The part of an empty
-level goes to the other two, so that the three together have the same share as a queue without levels.
+The priority levels of a queue (see :mod:`chronosd.config.priority_queues`) share its weight. The part of an
+empty level goes to the other two, so that the three together have the same share as a queue without levels.
 
 A worker that is recycled after a few tasks never completes a round, and each successor would begin with the
 heaviest queue again. Such a worker chooses queues by weighted random selection instead, and fetches from
@@ -34,7 +34,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Self
 
-from chronosd.config.levels import LEVELS, levels_of, named_queues
+from chronosd.config.priority_queues import LEVELS, levels_of, named_queues
 from chronosd.config.schema import Config
 
 MAX_ASKED = 8

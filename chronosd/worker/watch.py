@@ -22,7 +22,7 @@ from chronosd.broker.tasks import consume
 from chronosd.broker.tasks.consume import Delivery
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import Board, Cell
-from chronosd.worker.execution.hiding import hide
+from chronosd.worker.execution.hidden_tasks import hide
 from chronosd.worker.execution.leases import GAP_S
 from chronosd.worker.pick import Picker
 

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import yaml
 
-from chronosd.cli.bench.lab import NAMESPACE, QUEUE, Lab, payload
+from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Lab, payload
 from tests.support.paths import CHECKOUT
 
 HANDLERS = Path(__file__).with_name("bytecode_code")

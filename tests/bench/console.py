@@ -29,7 +29,7 @@ import psutil
 from chronosd import Inspector
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
-from chronosd.cli.bench.lab import NAMESPACE, PAD, QUEUE, Lab, cpu_s, payload, worker_pids
+from chronosd.cli.bench.harness import NAMESPACE, PAD, QUEUE, Lab, cpu_s, payload, worker_pids
 from chronosd.ipc.control_client import ControlClient
 from chronosd.task import State
 from tests.support.servers.monitor import Monitor, unbounded

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import psutil
 
-from chronosd.cli.bench.lab import cpu_s
+from chronosd.cli.bench.harness import cpu_s
 from chronosd.config.paths import CONTROL_SOCKET
 from chronosd.supervisor.backoff import SETTLED_S
 from tests.bench.peer_setup import LIMIT_S, end, heavy_libraries, server

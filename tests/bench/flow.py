@@ -36,7 +36,7 @@ from chronosd.broker.commands import redis_command
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import maintain_index, store_key_limits
 from chronosd.cli.bench.handlers import noop_sync
-from chronosd.cli.bench.lab import LIMIT_S, QUEUE, Lab, cpu_s, payload
+from chronosd.cli.bench.harness import LIMIT_S, QUEUE, Lab, cpu_s, payload
 from tests.support.paths import CHECKOUT
 
 CONCURRENCY = 64

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 
 from chronosd import Inspector
-from chronosd.cli.bench.lab import QUEUE, Lab, cpu_s, worker_pids
+from chronosd.cli.bench.harness import QUEUE, Lab, cpu_s, worker_pids
 
 HANDLERS = """
 import os

@@ -36,7 +36,7 @@ import psutil
 
 from chronosd.broker.commands import redis_command
 from chronosd.cli.bench.handlers import CAPACITY
-from chronosd.cli.bench.lab import PAD, QUEUE, Lab, payload, worker_pids
+from chronosd.cli.bench.harness import PAD, QUEUE, Lab, payload, worker_pids
 from chronosd.cli.bench.report import percentile
 
 Found = dict[str, float]

@@ -27,7 +27,7 @@ from typing import Any
 from chronosd import Inspector
 from chronosd.broker.commands import redis_command
 from chronosd.broker.tasks.ended import add_ended, read_entries
-from chronosd.cli.bench.lab import Lab
+from chronosd.cli.bench.harness import Lab
 from chronosd.config.schema import HistoryConfig
 from tests.bench.task_logs import Side, compare
 

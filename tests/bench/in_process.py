@@ -34,7 +34,7 @@ from statistics import median
 
 from chronosd import Inspector, Worker, handler
 from chronosd.cli.bench.handlers import VARIABLE
-from chronosd.cli.bench.lab import Lab, cpu_s, worker_pids
+from chronosd.cli.bench.harness import Lab, cpu_s, worker_pids
 
 PROGRAM = """
 import asyncio, sys

@@ -23,7 +23,7 @@ from pathlib import Path
 import psutil
 
 import chronosd
-from chronosd.cli.bench.lab import cpu_s
+from chronosd.cli.bench.harness import cpu_s
 from tests.bench.peer_costs import PACKAGES, write_metadata
 from tests.bench.peer_defaults import BASELINE
 from tests.bench.peer_setup import OURS, environment

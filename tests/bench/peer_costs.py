@@ -23,7 +23,7 @@ import psutil
 import redis
 
 import chronosd
-from chronosd.cli.bench.lab import cpu_s
+from chronosd.cli.bench.harness import cpu_s
 from tests.bench.peer_setup import CACHE, LIMIT_S, OURS, end, environment, server
 from tests.bench.peer_workloads import medians
 

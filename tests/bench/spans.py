@@ -17,7 +17,7 @@ from statistics import median
 from uuid import uuid4
 
 from chronosd import trace
-from chronosd.cli.bench.lab import QUEUE, Lab, cpu_s, payload
+from chronosd.cli.bench.harness import QUEUE, Lab, cpu_s, payload
 from chronosd.ipc.control_client import ControlClient
 
 MAX_GROWTH = 1.05

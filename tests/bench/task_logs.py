@@ -23,7 +23,7 @@ from statistics import median
 import yaml
 
 from chronosd.cli.bench.handlers import VARIABLE
-from chronosd.cli.bench.lab import NAMESPACE, QUEUE, Lab
+from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Lab
 from tests.bench.functions import measure
 
 HANDLERS = """

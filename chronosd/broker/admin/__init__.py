@@ -6,11 +6,11 @@ and are in :mod:`chronosd.inspector`::
     inspect           reads queues, pages of tasks and single tasks
     facts             the values that describe a task, even a damaged one
     consumers         the workers of a queue and their active tasks
-    held              an adapter's delivered and delayed tasks
+    adapter_tasks     an adapter's delivered and delayed tasks
     timetable         the last and next occurrences of schedules
     stale_schedules   stored schedules that no longer fit the daemons
-    partial           reads the remaining data while a cluster node is down
-    loads             estimates what a read asks of the server
+    partial_reads     reads the remaining data while a cluster node is down
+    load_estimates    estimates what a read asks of the server
     actions           runs, deletes or cancels tasks by id
     overrides         limits and pauses single keys
     orders            quiet and resume for a daemon on any host

@@ -20,7 +20,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from chronosd.broker.embedded.held_data import DATA, MANIFEST, listed_files, sync
+from chronosd.broker.embedded.open_data_files import DATA, MANIFEST, listed_files, sync
 from chronosd.config.paths import is_at
 from chronosd.errors import ChronosError
 

@@ -7,7 +7,7 @@ From enqueueing to the end of an attempt::
     outbox             stores tasks that come from an outbox table
     schedule           the leases and last occurrences of schedules
     beat               the lease of an adapter's scheduler
-    sweep              forwards due tasks to the stream, renews leases and deletes old tasks
+    maintenance        forwards due tasks to the stream, renews leases and deletes old tasks
     next_work          tells when a queue next has work, so that it can sleep until then
     polling            the lease of the daemon that polls for others
     consume            fetches tasks for a worker

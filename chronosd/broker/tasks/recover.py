@@ -9,8 +9,8 @@ from typing import Any
 from chronosd.broker.commands import Command, Operation, call, send, text
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.tasks.decide import NOT_RENEWED, Action, Death, PendingEntry, Policy
+from chronosd.broker.tasks.maintenance import claim_for
 from chronosd.broker.tasks.settle import Settled, read_entries, settle_rows
-from chronosd.broker.tasks.sweep import claim_for
 from chronosd.config.durations import span
 
 START = "0-0"

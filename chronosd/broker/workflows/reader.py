@@ -34,8 +34,8 @@ from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import decode
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.workflow import group_of, is_recorded
-from chronosd.broker.workflows.reading import Facts, Reading
 from chronosd.broker.workflows.record import PlannedTask, Record, Stage, spans_nodes
+from chronosd.broker.workflows.status_from_record import Facts, Reading
 from chronosd.errors import BrokerRefused, MessageError
 from chronosd.task import State
 

@@ -27,11 +27,11 @@ from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.read import Raw, read_task, read_tasks
 from chronosd.broker.tasks.workflow import group_of
-from chronosd.broker.workflows.found import FoundTask, FoundWorkflow
 from chronosd.broker.workflows.status import (
     checked_workflow_id,
     workflow_id,
 )
+from chronosd.broker.workflows.status_from_search import FoundTask, FoundWorkflow
 from chronosd.errors import InvalidTask, MessageError
 from chronosd.task import State
 

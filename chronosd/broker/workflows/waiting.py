@@ -17,8 +17,8 @@ from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.once import call_once
 from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.steps import Wait
-from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Parent, Record
+from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.task import State
 
 MAX_SIGNAL_BYTES: Final = 1 << 20

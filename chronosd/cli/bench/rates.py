@@ -24,7 +24,7 @@ from typing import Any
 from chronosd.broker.commands import Command, pack, redis_command
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.finish import Completed
-from chronosd.cli.bench.lab import LIMIT_S, NAMESPACE, QUEUE, Lab, Load, cpu_s, payload, worker_pids
+from chronosd.cli.bench.harness import LIMIT_S, NAMESPACE, QUEUE, Lab, Load, cpu_s, payload, worker_pids
 from chronosd.cli.bench.report import CEILING, Figure
 from chronosd.client.async_client import AsyncClient
 from chronosd.config.paths import socket_address

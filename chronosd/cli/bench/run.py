@@ -18,7 +18,7 @@ from typing import Any
 import chronosd
 from chronosd.broker.embedded.binary import find_binary
 from chronosd.cli.bench import latency, rates
-from chronosd.cli.bench.lab import FULL, QUICK, Lab, Load
+from chronosd.cli.bench.harness import FULL, QUICK, Lab, Load
 from chronosd.cli.bench.report import Figure, Report, progress, show
 from chronosd.cli.toolkit.output import print_json
 from chronosd.config.durations import span

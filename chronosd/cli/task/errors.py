@@ -11,7 +11,7 @@ from chronosd.cli.toolkit.arguments import check_queues, parse_since, since_opti
 from chronosd.cli.toolkit.options import Server, complete_queues, json_option, server_options
 from chronosd.cli.toolkit.output import Progress, note, print_json, relative, shown
 from chronosd.config.command_line import command
-from chronosd.inspector.levels import levels_of, named_queue_of
+from chronosd.inspector.priority_queues import levels_of, named_queue_of
 from chronosd.wording import counted
 
 if TYPE_CHECKING:

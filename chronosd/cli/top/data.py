@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from chronosd.errors import BrokerError, ChronosError
 from chronosd.inspector.doctor.daemon import Entry
-from chronosd.inspector.levels import without_empty_levels
+from chronosd.inspector.priority_queues import without_empty_levels
 from chronosd.inspector.retries import FailingRetries, read_failing_retries
 from chronosd.ipc.control_client import ControlClient, DaemonStatus
 from chronosd.ipc.metrics import PROCESSED, quantile

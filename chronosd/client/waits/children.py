@@ -24,9 +24,9 @@ from chronosd.broker.tasks.cancel import IN_WAIT
 from chronosd.broker.tasks.steps import STOPPING, Wait
 from chronosd.broker.tasks.workflow import is_child, is_recorded
 from chronosd.broker.workflows.decisions import NOT_RESUMABLE
-from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import CHILD_RETENTION_S, Parent
 from chronosd.broker.workflows.status import SUCCEEDED
+from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.client.core import Core
 from chronosd.client.delivery import accepted
 from chronosd.client.waits.requests import request

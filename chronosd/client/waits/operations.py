@@ -15,8 +15,8 @@ from chronosd.broker.tasks.once import RESEND_S, insist
 from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record, read_result
-from chronosd.broker.workflows.reading import Reading
 from chronosd.broker.workflows.record import Record
+from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.broker.workflows.waiting import (
     MAX_SIGNAL_BYTES,
     drop_signal,

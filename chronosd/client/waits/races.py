@@ -31,7 +31,7 @@ from chronosd.client.workflows import Chain, Group
 from chronosd.errors import InvalidTask, SkipRetry, Sleep
 from chronosd.handlers.durable.calls import Calls
 from chronosd.handlers.durable.ledger import check_step_name
-from chronosd.handlers.durable.step_sorts import refuse_change
+from chronosd.handlers.durable.step_types import refuse_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.kind import Call

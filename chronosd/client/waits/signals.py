@@ -15,7 +15,7 @@ from chronosd.client.core import Core
 from chronosd.client.waits.requests import is_late, request
 from chronosd.errors import InvalidPayload, Sleep
 from chronosd.handlers.durable.calls import Calls
-from chronosd.handlers.durable.step_sorts import refuse_change
+from chronosd.handlers.durable.step_types import refuse_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
 from chronosd.task import Task

@@ -13,7 +13,7 @@ from chronosd.errors import ChronosError, ResultTimeout, TaskFailed, TaskNotFoun
 from chronosd.task import State
 
 if TYPE_CHECKING:
-    from chronosd.broker.workflows.reading import Failure, Reading
+    from chronosd.broker.workflows.status_from_record import Failure, Reading
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from chronosd.broker.commands import send
 from chronosd.broker.tasks import adapted
-from chronosd.contrib.celery.body import TracedTask, traced
+from chronosd.contrib.celery.task_guard import TracedTask, traced
 from chronosd.errors import ChronosError
 
 _POLL_S = 1.0

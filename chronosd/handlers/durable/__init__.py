@@ -19,24 +19,26 @@ same *turns*.
 
 ::
 
-    steps           `Task.step`, the cursor and progress; the entry point (``cursor``, ``progress`` encode)
-    waits           `Task.sleep`, and the common part of the waits in :mod:`chronosd.client.waits`
-    ledger          what earlier attempts have stored, and the rules that steps and waits share
-    calls           drives I/O that is written once for sync and async handlers
+    steps               `Task.step`, the cursor and progress: the entry point
+    cursor, progress    encode a cursor and a progress report
+    waits               `Task.sleep`, and the common part of the waits in :mod:`chronosd.client.waits`
+    ledger              what earlier attempts have stored, and the rules that steps and waits share
+    calls               drives I/O that is written once for sync and async handlers
 
-    order           the turns
-    step_errors     replays errors, and forgets them for a retry
-    error_codec     converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and ``remnant``
-    taken_signals   gives each value of a signal to one step
+    replay_order        the turns
+    step_errors         replays errors, and forgets them for a retry
+    error_codec         converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and
+                        ``placeholders``
+    taken_signals       gives each value of a signal to one step
 
-    suspension      ends an attempt at a wait, and freezes it
-    parking         parks waits until all ``branches`` are at rest
-    provisional     ends a sleep early if it may have cut a branch off
-    endings         decides the outcome of an attempt that has raised, or was stopped
-    clean_up        lets a cancelled task run the steps of its ``finally`` blocks
-    abandoned       stops the children of cancelled waits before the handler goes on
+    suspension          ends an attempt at a wait, and freezes it
+    parking             parks waits until all ``branches`` are at rest
+    early_wakes         ends a sleep early if it may have cut a branch off
+    endings             decides the outcome of an attempt that has raised, or was stopped
+    clean_up            lets a cancelled task run the steps of its ``finally`` blocks
+    abandoned_children  stops the children of cancelled waits before the handler goes on
 
-    step_sorts      reports a name that has become another sort of step
-    unawaited       reports a missing ``await``
-    transactions    warns of a wait within a database transaction
+    step_types          reports a name that has become another sort of step
+    unawaited           reports a missing ``await``
+    transactions        warns of a wait within a database transaction
 """

@@ -344,7 +344,7 @@ def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
             continue
         yield frame, awaitable
         awaitable = _awaited_in(frame, awaitable)
-        if awaitable is None and frame.f_code.co_name == "stepped":  # chronosd.worker.execution.stepping
+        if awaitable is None and frame.f_code.co_name == "stepped":  # worker/execution/current_handler.py
             awaitable = frame.f_locals.get("coroutine")
 
 

@@ -22,7 +22,7 @@ from uuid import UUID
 
 import orjson
 
-from chronosd.handlers.durable.remnant import DYNAMIC, TEXT, LostText, Remnant
+from chronosd.handlers.durable.placeholders import DYNAMIC, TEXT, LostText, Remnant
 from chronosd.handlers.durable.stored_http import encode_http, rebuild_http
 from chronosd.handlers.durable.stored_stack import encode_stack, rebuild_stack
 

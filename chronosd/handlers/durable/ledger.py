@@ -26,11 +26,11 @@ from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.errors import Interrupted, InvalidTask, RetryIn, SkipRetry, Sleep
 from chronosd.handlers.durable.branches import Branch
 from chronosd.handlers.durable.clean_up import CleanUp, is_handling_cancellation
-from chronosd.handlers.durable.order import Order, StoredTurn, Turn
+from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.handlers.durable.parking import GRACE_S, Work
-from chronosd.handlers.durable.provisional import EarlyWakes
+from chronosd.handlers.durable.replay_order import Order, StoredTurn, Turn
 from chronosd.handlers.durable.step_errors import Call, StepErrors
-from chronosd.handlers.durable.step_sorts import Sort, is_usable
+from chronosd.handlers.durable.step_types import Sort, is_usable
 from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.durable.taken_signals import TakenSignals
 from chronosd.handlers.durable.unawaited import Unawaited

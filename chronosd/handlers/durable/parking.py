@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from chronosd.errors import SkipRetry, Sleep
 from chronosd.handlers.durable.branches import Branch, Snapshot, position
 from chronosd.handlers.durable.clean_up import CleanUp
-from chronosd.handlers.durable.provisional import EarlyWakes
+from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.task import Task, running_task
 
 _log = logging.getLogger("chronosd.worker")

@@ -121,7 +121,8 @@ class StepErrors:
         return Call(name, error_field(f"{scope}{self._counts[scope, name]}", name))
 
     def turns(self) -> Iterator[tuple[int, Call]]:
-        """The numbers of the stored errors of concurrent calls: see `chronosd.handlers.durable.order`."""
+        """The numbers of the stored errors of concurrent calls: see
+        `chronosd.handlers.durable.replay_order`."""
         for field, raw in list(self._stored.items()):
             if number := orjson.loads(raw).get("turn"):
                 yield number, Call(field.partition(" ")[2], field)

@@ -33,9 +33,9 @@ from chronosd.handlers import spans
 from chronosd.handlers.durable import endings
 from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
 from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
-from chronosd.handlers.durable.order import Turn
 from chronosd.handlers.durable.parking import Work
 from chronosd.handlers.durable.progress import encode_progress
+from chronosd.handlers.durable.replay_order import Turn
 from chronosd.handlers.durable.step_errors import Call, fingerprint, place_of
 from chronosd.handlers.durable.waits import Waits
 from chronosd.handlers.earlier_results import result_reader

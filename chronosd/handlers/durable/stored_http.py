@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 
 import orjson
 
-from chronosd.handlers.durable.remnant import DYNAMIC, Remnant
+from chronosd.handlers.durable.placeholders import DYNAMIC, Remnant
 
 _KEPT_HEADER: Final = re.compile(r"retry-after|content-type|rate-?limit|request-id")
 """Other headers may hold credentials, so only their names are stored."""

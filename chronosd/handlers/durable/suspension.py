@@ -24,6 +24,7 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.errors import Interrupted, RetryIn, SkipRetry, Sleep, TaskLost
 from chronosd.handlers.durable.branches import Branch, Snapshot, frames_of
 from chronosd.handlers.durable.clean_up import CleanUp, WatchedSleep, names_cancellation
+from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.handlers.durable.parking import (
     LOOK_S,
     POLL_S,
@@ -32,7 +33,6 @@ from chronosd.handlers.durable.parking import (
     enclosing_work,
     retrieve_exception,
 )
-from chronosd.handlers.durable.provisional import EarlyWakes
 from chronosd.handlers.outcome import Outcome, Sleeping, from_exception
 from chronosd.task import Task, running_task
 

@@ -31,13 +31,13 @@ from chronosd.errors import (
     SubtaskFailed,
     TaskLost,
 )
-from chronosd.handlers.durable.abandoned import Abandoned, Stop
+from chronosd.handlers.durable.abandoned_children import Abandoned, Stop
 from chronosd.handlers.durable.calls import Blocking, Calls, drive, drive_async
 from chronosd.handlers.durable.ledger import MAX_NAMES, Ledger
-from chronosd.handlers.durable.order import Turn
 from chronosd.handlers.durable.parking import Work
+from chronosd.handlers.durable.replay_order import Turn
 from chronosd.handlers.durable.step_errors import Call
-from chronosd.handlers.durable.step_sorts import Sort
+from chronosd.handlers.durable.step_types import Sort
 from chronosd.handlers.durable.transactions import warn_if_in_transaction
 from chronosd.handlers.durable.unawaited import discards_result
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from chronosd.config.levels import named_queues
+from chronosd.config.priority_queues import named_queues
 from chronosd.config.schema import Config
 from chronosd.handlers.kind import Declaration
 from chronosd.handlers.loading.load import Registry

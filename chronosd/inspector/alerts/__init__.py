@@ -10,11 +10,11 @@ for another reason is reported likewise. Its daemon also publishes the failure, 
 
 ::
 
-    watch       one pass
-    selection   chooses the findings that are worth a message, and strips them of the application's text
-    ledger      decides which problems have begun, grown or ended, and which URLs have yet to be told
-    store       the hash in Redis that the daemons share
-    message     words a message
-    delivery    hands a message to the courier, for each URL
-    courier     sends with Apprise, in an interpreter that no tracer reaches
+    watch            one pass
+    selection        chooses the findings that are worth a message, and strips them of the application's text
+    ledger           decides which problems have begun, grown or ended, and which URLs have yet to be told
+    store            the hash in Redis that the daemons share
+    message          words a message
+    delivery         hands a message to the courier, for each URL
+    apprise_process  sends with Apprise, in an interpreter that no tracer reaches
 """

@@ -1,4 +1,4 @@
-"""Delivers a message to the URLs of ``alerts.to``, through a process that runs `courier`."""
+"""Delivers a message to the URLs of ``alerts.to``, through a process that runs `apprise_process`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from chronosd.ipc.alerts import PASS_S
 from chronosd.wording import counted
 
 if TYPE_CHECKING:
-    from chronosd.inspector.alerts.courier import Parcel
+    from chronosd.inspector.alerts.apprise_process import Parcel
 
 MAX_LINES = 20
 _SEND_S = PASS_S / 3
@@ -74,7 +74,7 @@ def parcel_for(config: Config, position: int, message: Message) -> Parcel:
 
 
 def _run_courier(parcels: Sequence[Parcel]) -> list[str | None]:
-    """The result of `courier.send` for each parcel."""
+    """The result of `apprise_process.send` for each parcel."""
     folders = [folder for folder in sys.path if isinstance(folder, str)]
     arguments = [parcels, _SEND_S, _certificate_hooks()]
     try:
@@ -108,6 +108,6 @@ def _courier_code() -> CodeType:
 
     The snapshot has the code only until the module is imported, so no module imports it.
     """
-    spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.courier")
+    spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.apprise_process")
     code: CodeType = spec.loader.get_code(spec.name)
     return code

@@ -19,10 +19,10 @@ from itertools import compress
 from typing import NamedTuple
 
 from chronosd.broker.admin.daemons import Daemon
-from chronosd.broker.admin.partial import if_reachable
+from chronosd.broker.admin.partial_reads import if_reachable
 from chronosd.broker.commands import Operation
 from chronosd.broker.keys import Namespace, QueueKeys
-from chronosd.broker.together import together
+from chronosd.broker.shared_reads import together
 from chronosd.codes import Family, When, row_of
 from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
 from chronosd.inspector.doctor.daemon import NameOf, daemon_findings

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from pydantic import TypeAdapter
 
 from chronosd.broker.admin.daemons import Daemon
-from chronosd.broker.admin.partial import if_reachable
+from chronosd.broker.admin.partial_reads import if_reachable
 from chronosd.broker.connection.credentials import NoPassword
 from chronosd.broker.connection.replies import LoginRejected
 from chronosd.config.alerts import check_urls, key_of

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from chronosd.broker.commands import Operation, in_parts, redis_command, send, send_all, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.shared_reads import together
 from chronosd.broker.tasks.steps import awaited_events
-from chronosd.broker.together import together
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.config.command_line import command
 from chronosd.errors import BrokerRefused

@@ -17,17 +17,17 @@ from chronosd.broker import server
 from chronosd.broker.admin.action_log import KEPT, Action, read_actions
 from chronosd.broker.admin.consumers import SILENT_S, Consumer, maps, queue_details
 from chronosd.broker.admin.inspect import QueueStats, queue_stats
-from chronosd.broker.admin.partial import ask_reachable
+from chronosd.broker.admin.partial_reads import ask_reachable
 from chronosd.broker.commands import BATCH, Command, Operation, redis_command, send, send_all, send_each, text
 from chronosd.broker.keys import GROUP, QueueKeys
+from chronosd.broker.shared_reads import SharedRead
 from chronosd.broker.tasks.follow_ups import KEPT_S, FollowUp, read_follow_ups
-from chronosd.broker.together import SharedRead
 from chronosd.config.command_line import command, shell_line
 from chronosd.config.durations import span
 from chronosd.config.shell_text import as_command, chained
 from chronosd.errors import BrokerError, BrokerRefused
 from chronosd.inspector.doctor.finding import Expected, Finding, redis_cli, wrong_types
-from chronosd.inspector.levels import without_implied
+from chronosd.inspector.priority_queues import without_implied
 from chronosd.inspector.waiting import start_serving
 from chronosd.task import SET_STATES, State
 from chronosd.wording import counted, did_you_mean

@@ -15,16 +15,16 @@ from chronosd.broker import server
 from chronosd.broker.admin.daemons import read_daemons
 from chronosd.broker.admin.facts import ListedTask
 from chronosd.broker.admin.inspect import list_tasks
-from chronosd.broker.admin.partial import if_reachable
+from chronosd.broker.admin.partial_reads import if_reachable
 from chronosd.broker.commands import BATCH, Operation, redis_command, send, text
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.together import SharedRead, together
+from chronosd.broker.shared_reads import SharedRead, together
 from chronosd.config.command_line import command
 from chronosd.config.durations import span
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.doctor.finding import MAX_ERROR, Expected
 from chronosd.inspector.doctor.tasks import failing_kinds
-from chronosd.inspector.levels import named_queue_of, without_implied
+from chronosd.inspector.priority_queues import named_queue_of, without_implied
 from chronosd.inspector.waiting import WaitReason, list_keys
 from chronosd.task import State
 from chronosd.wording import counted, shortened

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from chronosd.broker.commands import Operation, in_parts
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks.sweep import probe
+from chronosd.broker.tasks.maintenance import probe
 from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never

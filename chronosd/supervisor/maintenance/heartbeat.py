@@ -20,7 +20,7 @@ from typing import NamedTuple
 from chronosd.broker import server
 from chronosd.broker.commands import Operation, in_parts, text
 from chronosd.broker.keys import Namespace, QueueKeys
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import SlotState
 from chronosd.log import get_logger
@@ -92,11 +92,11 @@ class Heartbeat:
             groups = groupby(part, itemgetter(0, 1))
             batch = [(name, queue, [entry for _, _, entry in some]) for (name, queue), some in groups]
             replies = yield [
-                sweep.renew_leases(
+                maintenance.renew_leases(
                     self._namespace.queue(queue),
                     consumer,
                     entries,
-                    lock_s=sweep.LOCK_INTERVALS * self.interval_s,
+                    lock_s=maintenance.LOCK_INTERVALS * self.interval_s,
                 )
                 for consumer, queue, entries in batch
             ]
@@ -138,7 +138,10 @@ class Heartbeat:
             queue, last = self._namespace.queue(name), self._failing[name]
             age_s = self._clock() - last.at
             if age_s >= self._grace.length_s and self._node_of(queue) is last.node:
-                _, info = yield [sweep.probe(queue), server.info()]  # INFO goes to the node of the probe
+                _, info = yield [
+                    maintenance.probe(queue),
+                    server.info(),
+                ]  # INFO goes to the node of the probe
                 if isinstance(info, BrokerError) or info.uptime_s is None or info.uptime_s > age_s:
                     found.add(name)
         return found

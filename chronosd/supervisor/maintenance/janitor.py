@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from chronosd.broker.admin.actions import trim_members
 from chronosd.broker.commands import BATCH, Operation
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.workflow import nothing_more
 from chronosd.config.schema import JanitorConfig
@@ -71,7 +71,7 @@ class Janitor:
             self._sets.append((queue, State.ARCHIVED, limits.archived_retention or None, limits.max_archived))
             # The completed set is scored by expiry, so its highest age is 0.
             self._sets.append((queue, State.COMPLETED, 0.0, limits.max_completed))
-        self._checks = [sweep.count_trimmable(*item) for item in self._sets]
+        self._checks = [maintenance.count_trimmable(*item) for item in self._sets]
 
     def run_once(self) -> Operation[PassResult]:
         began_at = self._clock()
@@ -92,7 +92,7 @@ class Janitor:
             if not sets or self._clock() - began_at > _PASS_S:
                 break
             # The first round trip finds the sets with a backlog; then they take turns.
-            count = sweep.SETS_PER_BATCH if trip else len(sets)
+            count = maintenance.SETS_PER_BATCH if trip else len(sets)
             has_trimmed, unfinished = yield from self._trim(sets[:count], errors)
             has_progress |= has_trimmed
             sets = sets[count:] + unfinished
@@ -115,7 +115,9 @@ class Janitor:
     ) -> Operation[tuple[bool, list[_Set]]]:
         """Deletes a batch; returns whether any set could be trimmed, and those that may have more."""
         limit = max(1, BATCH // len(sets))
-        replies = yield [sweep.trim(queue, state, age_s, keep, limit) for queue, state, age_s, keep in sets]
+        replies = yield [
+            maintenance.trim(queue, state, age_s, keep, limit) for queue, state, age_s, keep in sets
+        ]
         unfinished: list[_Set] = []
         for one, reply in succeeded(sets, replies, errors, lambda one: one[0].name):
             queue, state = one[0], one[1]

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from chronosd.broker import server
 from chronosd.broker.admin.consumers import consumers
 from chronosd.broker.admin.inspect import QueueStats, queue_names, stats_of
-from chronosd.broker.admin.partial import if_reachable
+from chronosd.broker.admin.partial_reads import if_reachable
 from chronosd.broker.commands import Operation, redis_command, run_together, send, send_each
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.errors import BrokerError, BrokerUnavailable

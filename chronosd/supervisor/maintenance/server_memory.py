@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from chronosd.broker.commands import Operation, send_each
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.errors import BrokerError
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.janitor import Janitor
@@ -103,7 +103,7 @@ class ServerMemory:
         if not self._is_due(now):
             return PassResult(next_in_s=idle_s(now))
         nodes = self._by_node()
-        replies = yield [sweep.read_memory(queues[0]) for queues in nodes]
+        replies = yield [maintenance.read_memory(queues[0]) for queues in nodes]
         self._read_at = now
         errors: dict[str, BrokerError] = {}
         readings = list(succeeded(nodes, replies, errors, lambda queues: queues[0].name))
@@ -133,7 +133,7 @@ class ServerMemory:
             nodes.setdefault(self._node_of(queue) or queue.name, []).append(queue)
         return list(nodes.values())
 
-    def _note(self, readings: Sequence[sweep.Memory | None]) -> None:
+    def _note(self, readings: Sequence[maintenance.Memory | None]) -> None:
         """Keeps the share for the gauge, and logs each level that it reaches."""
         state = self._state
         self._is_forbidden = bool(readings) and not any(readings)
@@ -158,7 +158,7 @@ class ServerMemory:
     ) -> Operation[bool]:
         """Deletes some dead letters of the node's queue in which they use the most memory, if that helps."""
         samples = max(_SAMPLES // len(queues), _MIN_SAMPLES)
-        replies = yield from send_each([sweep.weigh_archived(queue, samples) for queue in queues])
+        replies = yield from send_each([maintenance.weigh_archived(queue, samples) for queue in queues])
         weights = dict(succeeded(queues, replies, errors, lambda queue: queue.name))
         total = sum(weight.size for weight in weights.values())
         excess, spare = used - self._limit, total - _KEPT_SHARE * self._limit

@@ -14,7 +14,7 @@ import orjson
 from chronosd.broker.admin.consumers import names_by_queue
 from chronosd.broker.commands import Operation
 from chronosd.broker.keys import Field, Namespace
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.errors import BrokerError
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.processes.blame import Entry
@@ -73,7 +73,7 @@ class TaskLookup:
             self._known |= names
         reports, self._reports = self._reports, {}
         noted = [
-            sweep.set_run_field(self._namespace.queue(queue), entry, known[0], Field.BLOCKED, report)
+            maintenance.set_run_field(self._namespace.queue(queue), entry, known[0], Field.BLOCKED, report)
             for (queue, entry), report in reports.items()
             if (known := self._known.get((queue, entry))) is not None
         ]

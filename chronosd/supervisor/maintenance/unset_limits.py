@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from chronosd.broker.commands import Operation, send_each
 from chronosd.broker.keys import QueueKeys
-from chronosd.broker.tasks.sweep import count_trimmable
+from chronosd.broker.tasks.maintenance import count_trimmable
 from chronosd.config.schema import JanitorConfig
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.loop import PassResult

@@ -11,7 +11,7 @@ from starlette.requests import Request
 
 from chronosd.inspector.ended import OUTCOMES, coverage, still_stored
 from chronosd.inspector.inspector import EndedTasks, Inspector
-from chronosd.inspector.levels import levels_of
+from chronosd.inspector.priority_queues import levels_of
 from chronosd.web.console.listing import number_in
 from chronosd.web.console.sources import Sources
 from chronosd.web.filters import clock

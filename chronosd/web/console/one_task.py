@@ -16,7 +16,7 @@ from chronosd.inspector.describe import errors_in_words, facts_of, is_single_sub
 from chronosd.inspector.inspector import TaskDetails, WaitReason
 from chronosd.inspector.operations import parent_of, timeline_of
 from chronosd.inspector.senders import Senders
-from chronosd.inspector.sleepers import ends_at
+from chronosd.inspector.sleeping_tasks import ends_at
 from chronosd.inspector.workflows import workflow_of
 from chronosd.task import State
 from chronosd.values.opaque import SENT

@@ -31,10 +31,10 @@ from chronosd.inspector.inspector import (
     QueueStats,
 )
 from chronosd.inspector.last_records import Searches
-from chronosd.inspector.levels import without_empty_levels
 from chronosd.inspector.operations import PublishedKind, declared_kinds
+from chronosd.inspector.priority_queues import without_empty_levels
 from chronosd.ipc.control_client import DaemonStatus
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.dead_letters import DeadLetters, read_dead_letters
 from chronosd.web.console.jobs import Jobs
 

@@ -4,16 +4,16 @@ Each resource has a rule without I/O, something that reads the kernel's figures,
 one to the other while tasks run::
 
                 CPU time, for sync handlers     memory, for all handlers
-    rule        budget                          memory_budget, with the ``needs`` of the kinds
-    reading     sampler                         gauge
+    rule        cpu_budget                      memory_budget, with the ``memory_needs`` of the kinds
+    reading     sampler                         memory_gauge
     monitor     cpu_monitor                     memory_monitor
 
-    governor    combines both monitors; ``assembly`` builds it
+    governor    combines both monitors; ``build`` builds it
     stages      tells the attempts of a handler that waits apart
     allocator   makes glibc return freed memory to the system
     startup     lets a new process wait for the memory to start the application
     overload    with a fixed ``concurrency``, only reports that too many tasks compute
     proc, alarm access to /proc, and the monitors' timer
 
-``cycle`` and ``start`` ask the governor, and ``held`` looks after the tasks that it holds back.
+``cycle`` and ``start`` ask the governor, and ``held_tasks`` looks after the tasks that it holds back.
 """

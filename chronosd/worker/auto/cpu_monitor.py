@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection
 
 from chronosd.worker.auto.alarm import Alarm
-from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.cpu_budget import Budget
 from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.auto.stages import stage_of
 from chronosd.worker.execution.run import Run

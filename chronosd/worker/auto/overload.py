@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
-from chronosd.worker.auto.budget import Sample
+from chronosd.worker.auto.cpu_budget import Sample
 from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.execution.run import Run
 

@@ -14,10 +14,10 @@ from chronosd import log
 from chronosd.config.paths import runtime_place
 from chronosd.config.schema import Config
 from chronosd.ipc.reservations import Reservation, Reservations
-from chronosd.worker.auto.gauge import Gauge
 from chronosd.worker.auto.memory_budget import MARGIN
+from chronosd.worker.auto.memory_gauge import Gauge
 from chronosd.worker.auto.memory_monitor import daemon_bytes
-from chronosd.worker.auto.needs import GIB, MIB, stored_needs
+from chronosd.worker.auto.memory_needs import GIB, MIB, stored_needs
 
 _WORKER = 14 * MIB  # what a worker takes in addition
 _POLL_S = 0.02

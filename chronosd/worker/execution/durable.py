@@ -11,8 +11,8 @@ from typing import Any
 from chronosd.broker.tasks.steps import CANCELLED_NOTE
 from chronosd.handlers.durable.steps import Steps
 from chronosd.task import Task
+from chronosd.worker.execution.current_handler import stepped
 from chronosd.worker.execution.run import Run
-from chronosd.worker.execution.stepping import stepped
 
 
 def enforce_cancellation(run: Run, task: Task[Any]) -> None:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from types import FrameType
 
 from chronosd.handlers.durable.branches import frames_of
+from chronosd.worker.execution.current_handler import stepped
 from chronosd.worker.execution.run import Run
-from chronosd.worker.execution.stepping import stepped
 
 _MAX_PARTS = 150
 _MAX_FRAMES = 50

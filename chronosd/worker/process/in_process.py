@@ -27,7 +27,7 @@ from chronosd.ipc.link import MemoryLink, WorkerSpec
 from chronosd.ipc.messages import WorkerOrder, WorkerReport
 from chronosd.worker.execution import error_reports
 from chronosd.worker.execution.execute import Executor
-from chronosd.worker.execution.hiding import hidden_tasks, hide
+from chronosd.worker.execution.hidden_tasks import hidden_tasks, hide
 from chronosd.worker.execution.run import Cancelled, Run, facts_of
 from chronosd.worker.execution.threads import Threads
 from chronosd.worker.finish import finish, take_back

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from chronosd.ipc.messages import NamedEntries
 from chronosd.worker.blocking import end_reads
-from chronosd.worker.execution.hiding import hide
+from chronosd.worker.execution.hidden_tasks import hide
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, lose
 from chronosd.worker.intake import admit_fetched, requeue_reading, stop_reading

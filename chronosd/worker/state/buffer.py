@@ -26,7 +26,8 @@ class Buffer:
         self.wakes_when_empty = False
         """The end of a run wakes the loop only once the buffer is empty, so that the next cycle is full."""
         self.review_at = 0.0
-        """When `chronosd.worker.held` may next ask Redis whether to keep the runs; monotonic seconds."""
+        """When `chronosd.worker.held_tasks` may next ask Redis whether to keep the runs; monotonic
+        seconds."""
 
     def __len__(self) -> int:
         return len(self.runs)

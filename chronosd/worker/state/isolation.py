@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from chronosd.ipc.turn import Turn
+from chronosd.ipc.last_attempt_lock import Turn
 from chronosd.worker.execution.run import Run
 
 FIRST_WAIT_S = 5.0

@@ -8,7 +8,7 @@ time, so that both meet the same load of the host. The console is unvisited unti
 import time
 from contextlib import ExitStack
 
-from chronosd.cli.bench.lab import cpu_s
+from chronosd.cli.bench.harness import cpu_s
 from tests.bench.celery_costs.memory import NO_BACKEND, initial_keys, memory_mib, open_console, run_tasks
 from tests.bench.celery_costs.sending import Rows
 from tests.bench.celery_trial import Installation, Trial, family

@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.cli.bench.lab import cpu_s
+from chronosd.cli.bench.harness import cpu_s
 from tests.bench.celery_trial import Installation, Trial, tcp_server
 from tests.bench.peer_setup import OURS
 

@@ -25,7 +25,7 @@ def measure(app, count, server_pid):
     start_s = time.process_time() - began_s
     for _ in range(WARM_UP):
         enqueue(*ARGUMENTS)
-    server_clock = (~server_pid << 3) | 2  # see chronosd.cli.bench.lab.cpu_s
+    server_clock = (~server_pid << 3) | 2  # see chronosd.cli.bench.harness.cpu_s
     client_s, server_s = time.process_time(), time.clock_gettime(server_clock)
     for _ in range(count):
         enqueue(*ARGUMENTS)

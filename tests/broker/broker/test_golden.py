@@ -18,7 +18,7 @@ import pytest
 from chronosd import TaskIdConflict
 from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.broker.message import Message, decode
-from chronosd.broker.tasks import consume, finish, settle, sweep
+from chronosd.broker.tasks import consume, finish, maintenance, settle
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
@@ -186,7 +186,7 @@ def test_active(flow: Flow, queue: QueueKeys) -> None:
         (run.entry, group["pel"][0]["times_delivered"])
     ]
     assert ttl_ms(flow) == pytest.approx(go_ttl_ms("active_0"), abs=60_000)
-    assert flow.run(sweep.renew_leases(queue, "c1", [run.entry.decode()], lock_s=60)) == []
+    assert flow.run(maintenance.renew_leases(queue, "c1", [run.entry.decode()], lock_s=60)) == []
     mine, its = ours(flow), go("active_1_after_heartbeat")
     for dumped in (mine, its):
         next(value for key, value in dumped.items() if ":unique:" in key).pop("ttl_h")
@@ -223,7 +223,7 @@ def test_failed_rejected_and_discarded(flow: Flow, inspector: Inspector) -> None
     same(flow, name)
     assert ttl_ms(flow) == pytest.approx(go_ttl_ms(name), abs=60_000), "it is kept while the task waits"
     flow.redis.zadd(flow.queue("default").retry, {"f1": 1})
-    assert flow.run(sweep.forward(flow.queue("default"), State.RETRY)).moved == 1
+    assert flow.run(maintenance.forward(flow.queue("default"), State.RETRY)).moved == 1
     end(flow, flow.take("f1"), Failed(ERROR))
     same(flow, "fail_1_archived")
     assert inspector.run_task("f1")

@@ -11,7 +11,7 @@ import pytest
 from chronosd.broker.commands import send
 from chronosd.broker.tasks.beat import lease_beat
 from chronosd.config.load import parse
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from tests.support.apps.celery_beat import IN_SETTINGS, PROGRAM, Hosts, beat_of
 from tests.support.interfaces.visitor import Visitor

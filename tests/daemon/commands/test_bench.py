@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosd.cli.bench.lab import QUICK
+from chronosd.cli.bench.harness import QUICK
 from tests.support.waiting import LONG_S, wait_until
 
 

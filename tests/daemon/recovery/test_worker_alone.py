@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.broker.keys import GROUP
 from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.ipc import tally
 from chronosd.ipc.board import Cell, SlotState
 from chronosd.ipc.metrics import CountedOutcome
@@ -54,7 +54,7 @@ def end_it(one: WorkerProcess) -> None:
 
 def forward_due(one: WorkerProcess) -> None:
     for queue in one.queues.values():
-        one.runner.run(sweep.forward(queue, State.RETRY))
+        one.runner.run(maintenance.forward(queue, State.RETRY))
 
 
 def waits(one: WorkerProcess) -> list[dict[str, Any]]:

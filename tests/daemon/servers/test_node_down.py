@@ -9,7 +9,7 @@ import pytest
 from chronosd import Client, Inspector
 from chronosd.cli.main import main
 from chronosd.config.load import parse
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Visitor
 from tests.support.servers.cluster import SHARED, Cluster

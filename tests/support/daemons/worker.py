@@ -30,7 +30,7 @@ import yaml
 from chronosd import Client, log
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
-from chronosd.broker.tasks import consume, sweep
+from chronosd.broker.tasks import consume, maintenance
 from chronosd.config.load import load
 from chronosd.ipc.board import Board, Cell, Slot, SlotState
 from chronosd.ipc.link import Link, WorkerSpec, board_capacity
@@ -295,7 +295,7 @@ class WorkerProcess:
         for queue in self.queues.values():
             for task_id in self.redis.zrange(queue.retry, 0, -1):
                 self.redis.zadd(queue.retry, {task_id: 1})
-            self.runner.run(sweep.forward(queue, State.RETRY))
+            self.runner.run(maintenance.forward(queue, State.RETRY))
 
     def slots(self, state: SlotState | None = None) -> list[Slot]:
         """The board's slots that are not free."""

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from chronosd.cli.task.command import show
 from chronosd.config.load import parse
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Answer, Visitor
 

@@ -13,7 +13,7 @@ from chronosd.broker.commands import Command
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
 from chronosd.broker.message import Message, decode, encode
-from chronosd.broker.tasks import consume, enqueue, finish, sweep
+from chronosd.broker.tasks import consume, enqueue, finish, maintenance
 from chronosd.broker.tasks.consume import Delivery, Fetched
 from chronosd.broker.tasks.enqueue import NewTask
 from chronosd.broker.tasks.finish import Completed
@@ -115,8 +115,8 @@ class Bench:
     def done(self, *runs: Fetched) -> list[bytes]:
         return self.run(finish.complete(self.queue, [Completed(run.entry, run.task_id) for run in runs]))
 
-    def forward(self, state: State = State.SCHEDULED) -> sweep.Forwarded:
-        return self.run(sweep.forward(self.queue, state))
+    def forward(self, state: State = State.SCHEDULED) -> maintenance.Forwarded:
+        return self.run(maintenance.forward(self.queue, state))
 
     def hash(self, task_id: str = "a") -> dict[str, str]:
         found: dict[bytes, bytes] = self.redis.hgetall(self.queue.task(task_id))  # type: ignore[assignment]

@@ -14,7 +14,7 @@ from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Archived, Completed, Retained
-from chronosd.broker.tasks.sweep import forward
+from chronosd.broker.tasks.maintenance import forward
 from chronosd.client.client import Client
 from chronosd.client.workflows import Chain, Group
 from chronosd.config.retry import RetryDelay

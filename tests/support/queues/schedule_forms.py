@@ -18,7 +18,7 @@ from chronosd.inspector.operations import list_tasks
 from chronosd.supervisor.maintenance.scheduler import Scheduler
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.task import State
-from chronosd.worker.declared import declared_options
+from chronosd.worker.task_options import declared_options
 
 QUEUES = ("default", "other")
 _MODULE = "scheduled_application"

@@ -9,7 +9,7 @@ from chronosd.broker.admin.actions import delete_task, run_task
 from chronosd.broker.commands import redis_command
 from chronosd.broker.keys import Field
 from chronosd.broker.message import decode, encode
-from chronosd.broker.tasks import finish, sweep
+from chronosd.broker.tasks import finish, maintenance
 from chronosd.broker.tasks.steps import Stored, read_attempt, store_steps
 from chronosd.broker.workflows.checks import schedule_check
 from chronosd.config.retry import RetryDelay
@@ -173,7 +173,7 @@ class AttemptOutcome(Gatherer):
 
     def trim(self):
         self.flow.bury(self.run)
-        self.flow.run(sweep.trim(self.queue, State.ARCHIVED, -60, 0))
+        self.flow.run(maintenance.trim(self.queue, State.ARCHIVED, -60, 0))
 
     def states_after_checks(self, ids):
         for wait in self.waits.values():

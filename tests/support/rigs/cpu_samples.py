@@ -14,7 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
-from chronosd.worker.auto.budget import Sample, Usage
+from chronosd.worker.auto.cpu_budget import Sample, Usage
 from chronosd.worker.auto.sampler import Sampler
 from tests.support.paths import DATA
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from chronosd.ipc.costs import Costs
 from chronosd.worker.auto.memory_budget import MemoryBudget
-from chronosd.worker.auto.needs import MIB, Needs
+from chronosd.worker.auto.memory_needs import MIB, Needs
 
 STEP_S = 0.05
 SLOTS = 64

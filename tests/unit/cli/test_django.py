@@ -14,7 +14,7 @@ from redis import Redis
 
 from chronosd import Client, Inspector, State
 from chronosd.broker.keys import Namespace
-from chronosd.cli.check_meaning import describe
+from chronosd.cli.check_explanation import describe
 from chronosd.cli.main import main
 from chronosd.cli.top.data import Collector
 from chronosd.config.load import load

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosd.cli.check_meaning import describe
+from chronosd.cli.check_explanation import describe
 from chronosd.cli.init import FILES
 from chronosd.cli.main import main
 from chronosd.config.load import load
@@ -40,7 +40,7 @@ def test_the_console_is_on_where_it_is_installed_and_else_a_comment_says_what_is
     http = load(tmp_path / "with" / "chronos.yaml").http
     assert http is not None
     assert http.console
-    monkeypatch.setattr("chronosd.ipc.page._MODULES", ("jinja2", "not_installed"))
+    monkeypatch.setattr("chronosd.ipc.shared_status._MODULES", ("jinja2", "not_installed"))
     assert main(["init", str(tmp_path / "without")]) == 0
     assert load(tmp_path / "without" / "chronos.yaml").http is None
     assert (

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from chronosd.broker.key_limits import KeyLimits
 from chronosd.broker.tasks.limits import Limit
-from chronosd.cli.check_meaning import describe
+from chronosd.cli.check_explanation import describe
 from chronosd.config.pitfalls import pitfalls
 from chronosd.config.rates import Rate
 from tests.support.rigs.config_text import problems, read

@@ -13,7 +13,7 @@ from chronosd.broker.tasks.schedule import schedules_of
 from chronosd.cli.check import check
 from chronosd.config.load import load as load_config
 from chronosd.handlers.loading.load import load
-from chronosd.worker.declared import declared_options
+from chronosd.worker.task_options import declared_options
 from tests.support.apps.application import own_application as own_application
 
 TASKS = """

@@ -17,7 +17,7 @@ import pytest
 from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, is_password, read_session_key, read_users, write_users
 from chronosd.errors import ConfigError
-from chronosd.ipc.page import web_problem
+from chronosd.ipc.shared_status import web_problem
 
 HASH = hash_password("secret")
 

@@ -18,7 +18,7 @@ from chronosd.handlers.loading.check import check_imports
 from chronosd.handlers.loading.load import load
 from chronosd.supervisor.maintenance.dead_workers import policy_of
 from chronosd.testing import RecordingClient
-from chronosd.worker.declared import declared_options
+from chronosd.worker.task_options import declared_options
 from tests.support.apps.application import own_application  # noqa: F401 - a fixture
 from tests.support.manual.documents import recipe
 

@@ -24,7 +24,7 @@ from chronosd.worker.blocking import wait_for_work
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
-from chronosd.worker.held import HOARD_S
+from chronosd.worker.held_tasks import HOARD_S
 from chronosd.worker.start import start_buffered
 from tests.support.rigs.state import make_worker
 from tests.support.waiting import LONG_S

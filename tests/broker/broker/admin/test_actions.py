@@ -10,7 +10,7 @@ import pytest
 from chronosd import Inspector
 from chronosd.broker.admin import actions
 from chronosd.broker.message import encode
-from chronosd.broker.tasks import finish, sweep
+from chronosd.broker.tasks import finish, maintenance
 from chronosd.broker.tasks.enqueue import Holder, NewTask, enqueue, register_queues
 from chronosd.broker.tasks.finish import Archived, Retained, Retried
 from chronosd.errors import DuplicateTask, TaskActive, TaskNotFound
@@ -353,5 +353,5 @@ def test_a_trimmed_dead_letter_takes_the_lock_that_another_server_left_with_it(b
     """chronos-go archives first and releases the lock after: if it dies in between, the lock stays."""
     put(bench, State.ARCHIVED)
     bench.redis.set(lock_of(bench), "a", px=60_000)
-    bench.run(sweep.trim(bench.queue, State.ARCHIVED, -3600, 0))
+    bench.run(maintenance.trim(bench.queue, State.ARCHIVED, -3600, 0))
     assert bench.redis.exists(lock_of(bench)) == 0

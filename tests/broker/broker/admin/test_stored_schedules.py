@@ -30,8 +30,8 @@ from chronosd.broker.admin.stored_schedules import (
     read_stored,
 )
 from chronosd.broker.commands import BATCH, Attempt, Command, Procedure, redis_command
+from chronosd.broker.tasks.maintenance import forward
 from chronosd.broker.tasks.schedule import fire, lease_schedules
-from chronosd.broker.tasks.sweep import forward
 from chronosd.inspector.inspector import ScheduleInfo
 from chronosd.inspector.operations import list_tasks, run_schedule
 from chronosd.supervisor.maintenance.scheduler import Scheduler

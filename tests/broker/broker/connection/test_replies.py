@@ -20,7 +20,7 @@ from chronosd.broker.connection.replies import classify
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.connection.target import no_answer, parse
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.broker.tasks import consume, enqueue, finish, settle, sweep
+from chronosd.broker.tasks import consume, enqueue, finish, maintenance, settle
 from chronosd.broker.tasks.decide import Action, Death, Policy
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ConfigError, ErrorClass
@@ -107,7 +107,7 @@ def every_command(bench: Bench) -> list[Command[Any]]:
         finish.archive(queue, [Archived(b"1-1", "a", message)]),
         finish.requeue(queue, [finish.Requeued(b"1-1", "a")]),
         finish.archive_undecodable(queue, b"1-1", message),
-        sweep.drop_consumer(queue, "c1"),
+        maintenance.drop_consumer(queue, "c1"),
     ]
 
 
@@ -194,9 +194,9 @@ def test_after_a_flushall_the_group_is_missed_and_can_be_made_again(fresh: Bench
         consume.fetch(fresh.queue, "c1", 1),
         consume.block([fresh.queue], "c1", 1),
         consume.not_owned(fresh.queue, "c1", [run.entry]),
-        sweep.renew_leases(fresh.queue, "c1", [run.entry.decode()]),
+        maintenance.renew_leases(fresh.queue, "c1", [run.entry.decode()]),
         settle.read_pending(fresh.queue, "c1"),
-        sweep.drop_consumer(fresh.queue, "c1"),
+        maintenance.drop_consumer(fresh.queue, "c1"),
     ]
     for result in fresh.runner.run_many(commands):
         assert isinstance(result, BrokerRefused), result
@@ -231,7 +231,7 @@ def test_scripts_that_the_server_forgot_are_loaded_again_in_the_middle_of_batche
 def test_an_error_of_one_command_is_its_own_result_in_a_batch(bench: Bench) -> None:
     bench.redis.set(bench.queue.retry, "x")
     results = bench.runner.run_many(
-        [redis_command("PING"), sweep.forward(bench.queue, State.RETRY), redis_command("PING")]
+        [redis_command("PING"), maintenance.forward(bench.queue, State.RETRY), redis_command("PING")]
     )
     assert results[0] == results[2] == b"PONG"
     assert isinstance(results[1], BrokerRefused)

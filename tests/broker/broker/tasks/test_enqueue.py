@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.broker.commands import BATCH
 from chronosd.broker.message import encode
-from chronosd.broker.tasks import enqueue, sweep
+from chronosd.broker.tasks import enqueue, maintenance
 from chronosd.broker.tasks.enqueue import NewTask
 from chronosd.broker.tasks.finish import Archived, Retained, Retried, archive, retain, retry
 from chronosd.errors import BrokerRefused
@@ -153,4 +153,4 @@ def test_ids_with_odd_characters_go_through_unchanged(bench: Bench) -> None:
     assert [run.task_id for run in runs] == ids
     assert bench.done(*runs) == []
     assert bench.look().hashes == {}
-    assert bench.run(sweep.drop_consumer(bench.queue, "c1")) == "deleted"
+    assert bench.run(maintenance.drop_consumer(bench.queue, "c1")) == "deleted"

@@ -13,7 +13,7 @@ from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import follow_ups as records
 from chronosd.broker.tasks.finish import Retried, retry
-from chronosd.broker.tasks.sweep import forward
+from chronosd.broker.tasks.maintenance import forward
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.supervisor.maintenance import follow_ups as maintenance

@@ -12,7 +12,7 @@ from chronosd.broker.tasks.finish import Archived, Requeued, Retried
 from chronosd.broker.tasks.next_work import next_work
 from chronosd.broker.tasks.notices import NOTICE_KIND, enqueue_notices
 from chronosd.config.schema import JanitorConfig
-from chronosd.supervisor.maintenance.chores import Chores
+from chronosd.supervisor.maintenance.jobs import Chores
 from chronosd.values.opaque import OPAQUE
 
 

@@ -20,7 +20,7 @@ from chronosd.broker.admin.actions import cancel_task
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import GROUP
 from chronosd.broker.message import decode
-from chronosd.broker.tasks import consume, enqueue, finish, settle, sweep
+from chronosd.broker.tasks import consume, enqueue, finish, maintenance, settle
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import Action, Death, Policy
@@ -153,13 +153,13 @@ class OnePlace(RuleBasedStateMachine):
 
     @rule(state=st.sampled_from(WAITING_SETS), limit=st.integers(1, 3))
     def forward(self, state: State, limit: int) -> None:
-        assert self.bench.run(sweep.forward(self.queue, state, limit)).dropped == 0
+        assert self.bench.run(maintenance.forward(self.queue, state, limit)).dropped == 0
 
     @rule(consumer=CONSUMERS)
     def extend(self, consumer: str) -> None:
         owned = {entry for entry, (_, owner) in self.bench.look().owned.items() if owner == consumer}
         entries = list(dict.fromkeys(run.entry.decode() for run in self.runs))
-        lost = self.bench.run(sweep.renew_leases(self.queue, consumer, entries))
+        lost = self.bench.run(maintenance.renew_leases(self.queue, consumer, entries))
         assert set(lost) == set(entries) - owned
 
     @rule(consumer=CONSUMERS, fate=FATES, drop=st.booleans())
@@ -169,7 +169,7 @@ class OnePlace(RuleBasedStateMachine):
         assert not found.errors
         assert found.dropped == found.lost == found.discarded == 0
         if drop:
-            assert self.bench.run(sweep.drop_consumer(self.queue, consumer)) in ("deleted", "absent")
+            assert self.bench.run(maintenance.drop_consumer(self.queue, consumer)) in ("deleted", "absent")
 
     @rule(old=st.sets(st.integers(0, 5)), count=st.integers(1, 3))
     def recover(self, old: set[int], count: int) -> None:
@@ -185,7 +185,7 @@ class OnePlace(RuleBasedStateMachine):
     )
     def trim(self, state: State, keep: int, aged: bool) -> None:
         before = self.bench.look().sets[state]
-        self.bench.run(sweep.trim(self.queue, state, -3600 if aged else None, keep))
+        self.bench.run(maintenance.trim(self.queue, state, -3600 if aged else None, keep))
         after = self.bench.look().sets[state]
         assert set(after) <= set(before)
         assert len(after) <= (0 if aged else keep or len(before))

@@ -11,7 +11,7 @@ from chronosd.broker import server
 from chronosd.broker.admin.actions import delete_task, run_task, trim_members
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
-from chronosd.broker.tasks.sweep import trim
+from chronosd.broker.tasks.maintenance import trim
 from chronosd.broker.tasks.workflow import nothing_more
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.handlers.earlier_results import Earlier

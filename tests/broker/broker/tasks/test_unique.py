@@ -13,7 +13,7 @@ from redis import Redis
 from chronosd import AsyncClient, Client, DuplicateTask, Kind, TaskIdConflict
 from chronosd.broker.admin.actions import run_task
 from chronosd.broker.message import encode
-from chronosd.broker.tasks import finish, sweep
+from chronosd.broker.tasks import finish, maintenance
 from chronosd.broker.tasks.enqueue import Holder, NewTask, enqueue
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.task import State
@@ -228,7 +228,7 @@ def test_a_key_that_is_no_lock_of_the_queue_is_never_written(bench: Bench) -> No
     bench.add("a", unique_key="somebody's:key")
     (run,) = bench.fetch()
     message = bench.message("a", unique_key="somebody's:key", retried=1)
-    bench.run(sweep.renew_leases(bench.queue, "c1", [run.entry.decode()], lock_s=60))
+    bench.run(maintenance.renew_leases(bench.queue, "c1", [run.entry.decode()], lock_s=60))
     bench.run(finish.retry(bench.queue, [Retried(run.entry, "a", message, 10)]))
     assert bench.redis.exists("somebody's:key") == 0
 
@@ -265,10 +265,10 @@ def test_the_lock_of_a_task_that_runs_is_taken_again_unless_a_twin_has_it(bench:
     add(bench, "a", ms=1)
     entries = [run.entry.decode() for run in bench.fetch()]
     bench.redis.delete(lock_of(bench))
-    bench.run(sweep.renew_leases(bench.queue, "c1", entries, lock_s=60))
+    bench.run(maintenance.renew_leases(bench.queue, "c1", entries, lock_s=60))
     assert bench.redis.get(lock_of(bench)) == b"a"
     bench.redis.set(lock_of(bench), "twin")
-    bench.run(sweep.renew_leases(bench.queue, "c1", entries, lock_s=60))
+    bench.run(maintenance.renew_leases(bench.queue, "c1", entries, lock_s=60))
     assert bench.redis.get(lock_of(bench)) == b"twin"
 
 

@@ -15,7 +15,7 @@ from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, note_field
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.tasks import check_tasks
-from chronosd.ipc.page import Page
+from chronosd.ipc.shared_status import Page
 from chronosd.web.console.attention import _of_letters
 from chronosd.web.console.dead_letters import read_dead_letters
 from chronosd.web.console.forms import Form

@@ -13,7 +13,7 @@ from chronosd.broker.admin.actions import trim_members
 from chronosd.broker.follow import NextTask, TaskAddress
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks.sweep import Trimmed, trim
+from chronosd.broker.tasks.maintenance import Trimmed, trim
 from chronosd.broker.tasks.workflow import nothing_more
 from chronosd.task import State
 from tests.support.queues.flow import Flow, chain_of, group_of

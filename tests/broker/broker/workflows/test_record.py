@@ -13,7 +13,7 @@ from chronosd import Chain, Group, ResultTimeout, SkipRetry, State, TaskFailed, 
 from chronosd.broker.admin.actions import run_task
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.message import decode
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.config.retry import RetryDelay
@@ -120,7 +120,7 @@ def test_a_removed_task_is_no_success(flow, how):
     if how == "janitor":
         flow.bury(flow.take(info.first.id))
         flow.redis.zadd(flow.queue("default").archived, {info.first.id: 1})
-        flow.run(sweep.trim(flow.queue("default"), State.ARCHIVED, age_s=60, keep=0))
+        flow.run(maintenance.trim(flow.queue("default"), State.ARCHIVED, age_s=60, keep=0))
     else:
         getattr(flow.client, how)(info.first)
     assert flow.client.workflow(info).state == "cancelled"

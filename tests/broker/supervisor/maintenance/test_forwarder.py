@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from chronosd.broker.tasks.sweep import Forwarded
+from chronosd.broker.tasks.maintenance import Forwarded
 from chronosd.supervisor.maintenance.forwarder import Forwarder
 from tests.support.queues.passes import run_pass
 

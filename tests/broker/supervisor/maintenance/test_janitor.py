@@ -6,7 +6,7 @@ import time
 import pytest
 
 from chronosd.broker.message import encode
-from chronosd.broker.tasks import finish, sweep
+from chronosd.broker.tasks import finish, maintenance
 from chronosd.config.schema import Config, JanitorConfig
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.queues import check_queue
@@ -95,7 +95,7 @@ def test_the_work_of_a_call_does_not_grow_with_the_set(bench):
 
     completed(bench, [DAY, HOUR] * 2_500)
     before = commands()
-    assert bench.run(sweep.trim(bench.queue, State.COMPLETED, 0, 10, limit=100)).over == 100
+    assert bench.run(maintenance.trim(bench.queue, State.COMPLETED, 0, 10, limit=100)).over == 100
     assert commands() - before < 1_000
 
 

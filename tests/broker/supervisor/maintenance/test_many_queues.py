@@ -9,7 +9,7 @@ from chronosd.broker.tasks.consume import create_group
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.recover import Takeover
 from chronosd.config.schema import JanitorConfig
-from chronosd.inspector.doctor.census import Census
+from chronosd.inspector.doctor.consistency import Census
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.queues import PauseLog, check_service
 from chronosd.supervisor.maintenance.availability import Availability

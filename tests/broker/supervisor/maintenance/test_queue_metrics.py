@@ -7,7 +7,7 @@ import json
 import pytest
 
 from chronosd.broker import server
-from chronosd.broker.tasks import limits, sweep
+from chronosd.broker.tasks import limits, maintenance
 from chronosd.supervisor.maintenance.queue_metrics import QueueMetrics, QueueSnapshot, Unserved
 from tests.support.queues.bench import Bench, Bencher
 
@@ -51,7 +51,7 @@ def test_the_oldest_lease_is_as_young_as_its_last_renewal(bench: Bench) -> None:
     run = bench.take()
     bench.redis.xclaim(bench.queue.stream, "chronos", "c1", 0, [run.entry], idle=90_000, justid=True)
     assert 90 <= (read(bench, "q")["q"].oldest_pending_idle_s or 0) < 120
-    bench.run(sweep.renew_leases(bench.queue, "c1", [run.entry.decode()], lock_s=1.0))
+    bench.run(maintenance.renew_leases(bench.queue, "c1", [run.entry.decode()], lock_s=1.0))
     assert (read(bench, "q")["q"].oldest_pending_idle_s or 0) < 60
 
 

@@ -9,7 +9,7 @@ import redis as redis_py
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks import sweep
+from chronosd.broker.tasks import maintenance
 from chronosd.config.schema import JanitorConfig
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.janitor import Janitor
@@ -59,7 +59,7 @@ def fill(redis, mib):
 
 
 def used(bench):
-    return bench.run(sweep.read_memory(bench.queue)).used
+    return bench.run(maintenance.read_memory(bench.queue)).used
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def test_a_growing_backlog_does_not_displace_the_last_quarter_of_the_limit(fresh
     for _ in range(40):
         fill(bench.redis, 0.25)
         rig.run()
-    assert bench.run(sweep.weigh_archived(bench.queue, 10)).size == pytest.approx(limit / 4, rel=0.1)
+    assert bench.run(maintenance.weigh_archived(bench.queue, 10)).size == pytest.approx(limit / 4, rel=0.1)
 
 
 def test_it_checks_often_while_a_backlog_may_turn_into_further_dead_letters(fresh_bench, logged):
@@ -207,7 +207,7 @@ def test_on_a_cluster_only_the_node_beyond_the_limit_loses_dead_letters(tmp_path
         archive(roomy.redis, queues[0], 200)
         archive(full.redis, queues[1], 150)
         full.redis.setrange(queues[1].task("other"), 5 * MIB, b"x")  # SET would leave a large query buffer
-        limit = runner.run(sweep.read_memory(queues[1])).used - MIB
+        limit = runner.run(maintenance.read_memory(queues[1])).used - MIB
         full.redis.config_set("maxmemory", 2 * limit)
         rig = Rig(runner, queues, limit)
         assert rig.run() == {}

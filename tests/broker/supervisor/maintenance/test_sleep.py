@@ -19,7 +19,7 @@ from chronosd.broker.tasks.next_work import next_work
 from chronosd.config.load import parse
 from chronosd.config.schema import JanitorConfig
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.chores import Chores
+from chronosd.supervisor.maintenance.jobs import Chores
 from chronosd.supervisor.maintenance.queue_metrics import QueueMetrics, Unserved
 from chronosd.supervisor.maintenance.sleep import SWEEP_S, Sleep
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules

@@ -15,7 +15,7 @@ from chronosd.broker.commands import Operation
 from chronosd.config.durations import span
 from chronosd.config.load import parse
 from chronosd.ipc.metrics import PROCESSED, RELOADS, CountedOutcome
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.web.console import history

@@ -19,7 +19,7 @@ from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
 from chronosd.errors import BrokerError
 from chronosd.inspector.enqueue import enqueue_listed
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.views import form_with

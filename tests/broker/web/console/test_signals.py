@@ -24,7 +24,7 @@ from chronosd.errors import InvalidTask
 from chronosd.handlers.outcome import Sleeping
 from chronosd.inspector import signals
 from chronosd.inspector.signals import send_to_wait
-from chronosd.ipc.page import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, Page
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.views import form_with

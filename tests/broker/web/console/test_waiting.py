@@ -24,7 +24,7 @@ from chronosd.cli.main import main
 from chronosd.errors import InvalidTask
 from chronosd.inspector import signals as watching
 from chronosd.inspector.operations import timeline_of
-from chronosd.ipc.page import Page
+from chronosd.ipc.shared_status import Page
 from chronosd.web.console import actions, signals
 from chronosd.web.console.forms import Form
 from chronosd.web.console.sources import Sources

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from chronosd.cli.bench import command, lab, latency, report, run
+from chronosd.cli.bench import command, harness, latency, report, run
 from chronosd.cli.bench.handlers import Tally
-from chronosd.cli.bench.lab import FULL, QUICK
+from chronosd.cli.bench.harness import FULL, QUICK
 from chronosd.cli.bench.rates import CYCLE, drive
 from chronosd.cli.bench.report import Figure, Report, percentile, spread_of
 from chronosd.errors import ChronosError
@@ -154,11 +154,11 @@ def test_a_cycle_is_no_larger_than_a_command_may_be() -> None:
 
 
 def test_processor_time_is_told_finer_than_the_kernels_tick() -> None:
-    before = lab.cpu_s([os.getpid()])
+    before = harness.cpu_s([os.getpid()])
     until = time.process_time() + 0.002
     while time.process_time() < until:
         pass
-    used = lab.cpu_s([os.getpid()]) - before
+    used = harness.cpu_s([os.getpid()]) - before
     assert 0.002 <= used < 1.0
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosd.cli.demo import ongoing
+from chronosd.cli.demo import console_workload
 from chronosd.cli.demo.plan import KilledWorker, Ledger
 from chronosd.cli.demo.view import BatchOutcomes, summary
 
@@ -19,10 +19,10 @@ UNTIL_EMPTY = "import os, sys, time\nwhile os.path.getsize(sys.argv[1]): time.sl
 @pytest.mark.integration
 def test_a_file_over_the_limit_is_emptied_while_the_daemon_runs(tmp_path: Path) -> None:
     large, small = tmp_path / "large", tmp_path / "small"
-    large.write_bytes(bytes(ongoing.MAX_FILE_BYTES + 1))
+    large.write_bytes(bytes(console_workload.MAX_FILE_BYTES + 1))
     small.write_bytes(b"kept")
     with subprocess.Popen([sys.executable, "-c", UNTIL_EMPTY, large]) as daemon:
-        ongoing.wait(daemon, [tmp_path / "missing", small, large])
+        console_workload.wait(daemon, [tmp_path / "missing", small, large])
     assert (large.read_bytes(), small.read_bytes()) == (b"", b"kept")
 
 

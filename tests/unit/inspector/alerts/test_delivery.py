@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chronosd.config.load import parse
-from chronosd.inspector.alerts import courier
+from chronosd.inspector.alerts import apprise_process
 from chronosd.inspector.alerts.delivery import deliver, parcel_for
 from chronosd.inspector.alerts.message import Message
 from tests.support.servers.chat import TOKEN, Chat, MailServer, TlsChat, serving
@@ -58,7 +58,7 @@ def config_with(*urls, more=""):
 
 def send_here(url, message, more=""):
     """Sends from this process, in which ``any_service`` has redirected all requests."""
-    assert courier.send(parcel_for(config_with(url, more=more), 0, message)) is None
+    assert apprise_process.send(parcel_for(config_with(url, more=more), 0, message)) is None
 
 
 @pytest.fixture
@@ -180,7 +180,7 @@ def test_the_courier_exits_at_its_time_limit_even_if_no_process_kills_it():
     with serving(Chat()) as chat:
         chat.mode = "hang"
         parcel = parcel_for(config_with(chat.url), 0, FAILING)
-        script = f"from {courier.__name__} import main; main([{parcel}], 0.1)"
+        script = f"from {apprise_process.__name__} import main; main([{parcel}], 0.1)"
         assert subprocess.check_output([sys.executable, "-c", script], timeout=LONG_S) == b'["timeout"]'
 
 

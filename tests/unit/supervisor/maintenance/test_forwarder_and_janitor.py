@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.broker.commands import Operation
 from chronosd.broker.keys import Namespace
-from chronosd.broker.tasks.sweep import Forwarded, Trimmed
+from chronosd.broker.tasks.maintenance import Forwarded, Trimmed
 from chronosd.config.schema import JanitorConfig
 from chronosd.errors import BrokerRefused, ErrorClass
 from chronosd.supervisor.maintenance.counters import Totals

@@ -21,7 +21,7 @@ from chronosd.supervisor.processes.stacks import (
     stack_for_task,
 )
 from chronosd.worker.execution import stacks as suspended
-from chronosd.worker.execution.stepping import stepped
+from chronosd.worker.execution.current_handler import stepped
 
 DUMP = """\
 Thread 0x00007f01 (most recent call first):

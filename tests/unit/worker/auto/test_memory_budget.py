@@ -6,7 +6,7 @@ import pytest
 
 from chronosd.ipc.reservations import Reservation
 from chronosd.worker.auto.memory_budget import PATIENCE_S
-from chronosd.worker.auto.needs import MIB
+from chronosd.worker.auto.memory_needs import MIB
 from tests.support.rigs.memory_machine import FOREVER, Job, Machine, OutOfMemory, jobs
 
 

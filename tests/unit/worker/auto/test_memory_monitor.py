@@ -7,10 +7,10 @@ import pytest
 
 from chronosd.ipc.costs import Costs, checksum
 from chronosd.ipc.reservations import Reservation, Reservations
-from chronosd.worker.auto.gauge import Use
 from chronosd.worker.auto.memory_budget import MemoryBudget
+from chronosd.worker.auto.memory_gauge import Use
 from chronosd.worker.auto.memory_monitor import MemoryMonitor
-from chronosd.worker.auto.needs import MIB, Needs
+from chronosd.worker.auto.memory_needs import MIB, Needs
 
 
 class Task:

@@ -58,7 +58,7 @@ class Chores:
             "workflows": WorkflowRecords().check,
             "unreported": self._enqueue_notices,
         }
-        """By the name of its key; see `chronosd.broker.tasks.sweep.Forwarded`."""
+        """By the name of its key; see `chronosd.broker.tasks.maintenance.Forwarded`."""
         if stored is not None:
             self._chores["due"] = stored.fire
         self._due_at: dict[tuple[QueueKeys, str], float] = {}

@@ -10,7 +10,7 @@ from chronosd.broker.admin.actions import run_task
 from chronosd.broker.commands import BATCH
 from chronosd.broker.keys import GROUP
 from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks import finish, sweep
+from chronosd.broker.tasks import finish, maintenance
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
 from chronosd.broker.tasks.finish import Archived, Retried
 from chronosd.errors import BrokerRefused, ErrorClass
@@ -54,8 +54,8 @@ def test_what_is_due_becomes_ready_oldest_first_and_the_rest_waits(bench: Bench,
 @WAITING
 def test_no_more_than_the_limit_is_moved_and_more_is_due_now(bench: Bench, state: State) -> None:
     due(bench, state, **{f"t{i}": float(i) for i in range(BATCH + 1)})
-    assert bench.forward(state) == sweep.Forwarded(BATCH, 0, 0.0)
-    assert bench.forward(state) == sweep.Forwarded(1, 0, None)
+    assert bench.forward(state) == maintenance.Forwarded(BATCH, 0, 0.0)
+    assert bench.forward(state) == maintenance.Forwarded(1, 0, None)
     bench.look().check()
 
 
@@ -84,7 +84,7 @@ def test_a_stream_key_of_another_type_loses_nothing_that_is_due(bench: Bench) ->
 def test_garbage_in_a_waiting_set_does_not_stop_the_rest(bench: Bench) -> None:
     due(bench, State.RETRY, a=1.0)
     bench.redis.zadd(bench.queue.retry, {b"\xff\xfe": float("-inf"), "": 0.0, "a b{}": 0.5})
-    assert bench.forward(State.RETRY) == sweep.Forwarded(1, 3, None)
+    assert bench.forward(State.RETRY) == maintenance.Forwarded(1, 3, None)
 
 
 @pytest.mark.parametrize("score", [float("inf"), 1e300, 1e17])
@@ -113,7 +113,7 @@ def test_a_message_goes_through_the_set_byte_for_byte(bench: Bench, raw: bytes) 
 def test_renewal_keeps_leases_and_counts_no_delivery(bench: Bench) -> None:
     run = bench.take("a")
     bench.redis.xclaim(bench.queue.stream, GROUP, "c1", 0, [run.entry], idle=60_000, justid=True)
-    assert bench.run(sweep.renew_leases(bench.queue, "c1", [run.entry.decode()])) == []
+    assert bench.run(maintenance.renew_leases(bench.queue, "c1", [run.entry.decode()])) == []
     assert idle_ms(bench, run.entry) < 30_000
     (item,) = bench.redis.xpending_range(bench.queue.stream, GROUP, "-", "+", 1)  # type: ignore[misc]
     assert item["times_delivered"] == 1
@@ -126,7 +126,7 @@ def test_renewal_tells_what_is_lost_and_takes_nothing_from_its_new_owner(bench: 
     bench.redis.xclaim(bench.queue.stream, GROUP, "c2", 0, [b], idle=60_000, justid=True)
     bench.redis.xack(bench.queue.stream, GROUP, c)
     entries = [a.decode(), b.decode(), c.decode(), "1-1"]
-    assert bench.run(sweep.renew_leases(bench.queue, "c1", entries)) == entries[1:]
+    assert bench.run(maintenance.renew_leases(bench.queue, "c1", entries)) == entries[1:]
     assert bench.look().owned[b.decode()] == ("b", "c2")
     assert idle_ms(bench, b) > 30_000
 
@@ -135,7 +135,7 @@ def test_a_run_whose_entry_was_deleted_can_still_end_its_task(bench: Bench) -> N
     # XDEL or XTRIM by an operator; XCLAIM would have cleared the pending entry, and the task stayed for ever.
     run = bench.take("a")
     bench.redis.xdel(bench.queue.stream, run.entry)
-    assert bench.run(sweep.renew_leases(bench.queue, "c1", [run.entry.decode()])) == []
+    assert bench.run(maintenance.renew_leases(bench.queue, "c1", [run.entry.decode()])) == []
     assert bench.done(run) == []
     assert bench.look().hashes == {}
 
@@ -154,7 +154,7 @@ def test_the_lock_of_a_running_task_is_lengthened_for_its_owner_and_never_shorte
     bench.redis.set(long, "b", px=36_000_000)
     bench.redis.set(foreign, "somebody else", px=5_000)
     entries = [run.entry.decode() for run in bench.fetch()]
-    assert bench.run(sweep.renew_leases(bench.queue, "c1", entries, lock_s=60.0)) == []
+    assert bench.run(maintenance.renew_leases(bench.queue, "c1", entries, lock_s=60.0)) == []
     assert 50_000 < int(bench.redis.pttl(short)) <= 60_000
     assert int(bench.redis.pttl(long)) > 35_000_000
     assert int(bench.redis.pttl(foreign)) <= 5_000
@@ -164,30 +164,30 @@ def test_more_leases_than_a_page_are_renewed_at_once(bench: Bench) -> None:
     bench.group()
     bench.add(*(f"t{i}" for i in range(BATCH)))
     entries = [run.entry.decode() for run in bench.fetch(count=BATCH)]
-    assert bench.run(sweep.renew_leases(bench.queue, "c1", entries)) == []
-    assert bench.run(sweep.renew_leases(bench.queue, "c2", entries)) == entries
+    assert bench.run(maintenance.renew_leases(bench.queue, "c1", entries)) == []
+    assert bench.run(maintenance.renew_leases(bench.queue, "c2", entries)) == entries
 
 
 def test_what_was_claimed_from_a_live_owner_is_given_back(bench: Bench) -> None:
     run = bench.take("a")
     bench.redis.xclaim(bench.queue.stream, GROUP, "recoverer", 0, [run.entry], justid=True)
-    bench.run(sweep.claim_for(bench.queue, "c1", [run.entry.decode()]))
+    bench.run(maintenance.claim_for(bench.queue, "c1", [run.entry.decode()]))
     assert bench.look().active == {"a": "c1"}
 
 
 def test_a_dead_consumer_is_deleted_only_when_nothing_is_pending_for_it(bench: Bench) -> None:
     run = bench.take("a")
-    assert bench.run(sweep.drop_consumer(bench.queue, "c1")) == "busy"
+    assert bench.run(maintenance.drop_consumer(bench.queue, "c1")) == "busy"
     assert bench.look().active == {"a": "c1"}
     bench.done(run)
-    assert bench.run(sweep.drop_consumer(bench.queue, "c1")) == "deleted"
-    assert bench.run(sweep.drop_consumer(bench.queue, "c1")) == "absent"
+    assert bench.run(maintenance.drop_consumer(bench.queue, "c1")) == "deleted"
+    assert bench.run(maintenance.drop_consumer(bench.queue, "c1")) == "absent"
     assert bench.redis.xinfo_consumers(bench.queue.stream, GROUP) == []
 
 
 def test_dropping_a_consumer_of_a_group_that_is_gone_asks_to_recreate_it(bench: Bench) -> None:
     with pytest.raises(BrokerRefused) as caught:
-        bench.run(sweep.drop_consumer(bench.queue, "c1"))
+        bench.run(maintenance.drop_consumer(bench.queue, "c1"))
     assert caught.value.trouble is ErrorClass.RECREATE
 
 
@@ -203,34 +203,38 @@ def archived(bench: Bench, *ids: str) -> None:
 def test_the_janitor_deletes_what_is_past_its_age_then_the_oldest_above_the_number(bench: Bench) -> None:
     archived(bench, "a", "b", "c", "d")
     bench.redis.zadd(bench.queue.archived, {"a": 1.0, "b": 2.0})
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, 3600, 1)) == sweep.Trimmed(2, 1)
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, 3600, 1)) == maintenance.Trimmed(2, 1)
     found = bench.look()
     found.check()
     assert len(found.hashes) == 1
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, 3600, 1)) == sweep.Trimmed(0, 0)
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, 3600, 1)) == maintenance.Trimmed(0, 0)
 
 
 def test_the_surplus_is_what_a_sweep_would_delete(bench: Bench) -> None:
     now = time.time()
     bench.redis.zadd(bench.queue.completed, {f"t{i}": now - 5 + i for i in range(10)})
-    assert bench.run(sweep.count_trimmable(bench.queue, State.COMPLETED, 0.0, 0)) == 6
-    assert bench.run(sweep.count_trimmable(bench.queue, State.COMPLETED, 0.0, 2)) == 8
-    assert bench.run(sweep.count_trimmable(bench.queue, State.COMPLETED, None, 0)) == 0
-    assert bench.run(sweep.count_trimmable(bench.queue, State.ARCHIVED, 0.0, 2)) == 0
+    assert bench.run(maintenance.count_trimmable(bench.queue, State.COMPLETED, 0.0, 0)) == 6
+    assert bench.run(maintenance.count_trimmable(bench.queue, State.COMPLETED, 0.0, 2)) == 8
+    assert bench.run(maintenance.count_trimmable(bench.queue, State.COMPLETED, None, 0)) == 0
+    assert bench.run(maintenance.count_trimmable(bench.queue, State.ARCHIVED, 0.0, 2)) == 0
 
 
 def test_without_limits_the_janitor_deletes_nothing(bench: Bench) -> None:
     archived(bench, "a")
     bench.redis.zadd(bench.queue.archived, {"a": 1.0})
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, None, 0)) == sweep.Trimmed(0, 0)
-    assert bench.run(sweep.trim(bench.queue, State.COMPLETED, 0, 0)) == sweep.Trimmed(0, 0)
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, None, 0)) == maintenance.Trimmed(0, 0)
+    assert bench.run(maintenance.trim(bench.queue, State.COMPLETED, 0, 0)) == maintenance.Trimmed(0, 0)
     assert bench.look().places("a") == [State.ARCHIVED]
 
 
 def test_the_janitor_deletes_no_more_than_its_limit_in_one_call(bench: Bench) -> None:
     archived(bench, *(f"t{i}" for i in range(20)))
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, 0, 0, limit=8)) == sweep.Trimmed(8, 0)
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, None, 5, limit=4)) == sweep.Trimmed(0, 4)
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, 0, 0, limit=8)) == maintenance.Trimmed(
+        8, 0
+    )
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, None, 5, limit=4)) == maintenance.Trimmed(
+        0, 4
+    )
     found = bench.look()
     found.check()
     assert len(found.hashes) == 8
@@ -243,7 +247,7 @@ def test_the_janitor_never_deletes_a_task_that_lives_again(bench: Bench) -> None
     bench.redis.hset(bench.queue.task("a"), "state", "1")
     bench.redis.delete(bench.queue.task("odd"))
     bench.redis.set(bench.queue.task("odd"), "x")
-    assert bench.run(sweep.trim(bench.queue, State.ARCHIVED, 0, 0)) == sweep.Trimmed(2, 0)
+    assert bench.run(maintenance.trim(bench.queue, State.ARCHIVED, 0, 0)) == maintenance.Trimmed(2, 0)
     found = bench.look()
     found.check()
     assert found.waiting == ["a"]
@@ -307,7 +311,7 @@ def test_forwarding_reports_the_index_and_the_chores_whatever_the_type_of_their_
         due(bench, State.RETRY, a=1.0)
     for name in keys:
         bench.redis.set(getattr(bench.queue, name), "x")
-    assert bench.forward(State.RETRY) == sweep.Forwarded(int(has_due_task), 0, None, is_indexed, chores)
+    assert bench.forward(State.RETRY) == maintenance.Forwarded(int(has_due_task), 0, None, is_indexed, chores)
 
 
 @pytest.mark.parametrize(("score", "is_due"), [(1.0, True), (-1.0, True), (1e11, False), (-1e11, False)])

@@ -11,7 +11,7 @@ import pytest
 from chronosd import current_task
 from chronosd.broker.tasks.steps import Wait
 from chronosd.handlers.durable import parking
-from chronosd.handlers.durable.provisional import EarlyWakes
+from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.handlers.outcome import Sleeping
 from tests.support.rigs.attempts import Attempts
 

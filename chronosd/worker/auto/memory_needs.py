@@ -268,7 +268,7 @@ class Needs:
         """Divides the change since the last call among the kinds.
 
         Args:
-            used, peak: see `chronosd.worker.auto.gauge.Use`.
+            used, peak: see `chronosd.worker.auto.memory_gauge.Use`.
             running: the number of running tasks by kind, including those that `add_task` has not counted.
         """
         before = used if self._used is None else self._used

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from chronosd.config.levels import is_implied, levels_of, named_queues
 from chronosd.config.load import parse
+from chronosd.config.priority_queues import is_implied, levels_of, named_queues
 from chronosd.config.schema import Config
 
 

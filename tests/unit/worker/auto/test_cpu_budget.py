@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from chronosd.ipc.costs import Costs
-from chronosd.worker.auto.budget import Budget, Sample, Usage
+from chronosd.worker.auto.cpu_budget import Budget, Sample, Usage
 from chronosd.worker.auto.overload import is_overloaded
 from tests.support.rigs.cpu_samples import recorded
 

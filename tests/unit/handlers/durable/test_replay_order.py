@@ -11,7 +11,7 @@ import pytest
 from chronosd import current_task
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
-from chronosd.handlers.durable import order
+from chronosd.handlers.durable import replay_order
 from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
 from tests.support.loops import run_on_uvloop
@@ -112,8 +112,8 @@ def collecting(shape, shop, seen):
 @pytest.fixture
 def patient(monkeypatch):
     """A replay that waits for the grace period runs into the timeout of the test."""
-    monkeypatch.setattr(order, "GRACE_S", 3600)
-    monkeypatch.setattr(order, "_SHARE_OF_TIMEOUT", 10)
+    monkeypatch.setattr(replay_order, "GRACE_S", 3600)
+    monkeypatch.setattr(replay_order, "_SHARE_OF_TIMEOUT", 10)
 
 
 @pytest.mark.parametrize("sequence", ["cba", "bac"])
@@ -249,7 +249,7 @@ def test_a_branch_that_is_late_beyond_the_grace_period_is_reported(monkeypatch, 
 
         await asyncio.gather(shop.append(quotes, "a"), late())
 
-    monkeypatch.setattr(order, "GRACE_S", 0.01)
+    monkeypatch.setattr(replay_order, "GRACE_S", 0.01)
     seen = []
     assert Attempts(collecting(stalling, Shop("ba"), seen)).until_awake() == Succeeded()
     assert (seen, caplog.text.count(LATE)) == (["ba", "ab"], 1)
@@ -307,7 +307,7 @@ def test_steps_that_are_gathered_directly_need_no_gap_between_them(monkeypatch):
     async def handler(task):
         return await asyncio.gather(*(task.step(str(number), int, number) for number in range(3)))
 
-    monkeypatch.setattr(order, "_GAP", 10**15)
+    monkeypatch.setattr(replay_order, "_GAP", 10**15)
     assert Attempts(handler).one() == Succeeded(b"[0,1,2]")
 
 
@@ -382,7 +382,7 @@ def test_a_replay_does_not_wait_for_a_turn_until_asyncio_wait_times_out(patient,
     async def in_long_wait(call):
         await asyncio.wait([asyncio.ensure_future(call)], timeout=3600)
 
-    monkeypatch.setattr(order, "_SHARE_OF_WAIT", 0.0)
+    monkeypatch.setattr(replay_order, "_SHARE_OF_WAIT", 0.0)
     assert Attempts(paying(in_long_wait, Shop("ab"), [])).until_awake() == Succeeded()
 
 
@@ -424,7 +424,7 @@ def test_the_steps_of_a_periodic_branch_do_not_use_up_the_timeout_of_a_replay(pa
     shop = Shop("ab")
     attempts = Attempts(handler)
     assert isinstance(attempts.one(), Sleeping)
-    monkeypatch.setattr(order, "_SHARE_OF_TIMEOUT", 0.0001)
+    monkeypatch.setattr(replay_order, "_SHARE_OF_TIMEOUT", 0.0001)
     assert attempts.one() == Succeeded()
 
 
@@ -453,7 +453,7 @@ def test_a_retry_of_many_branches_inspects_them_only_within_the_grace_period(mon
     monkeypatch.setattr(Suspension, "snapshot", counting)
     attempts = Attempts(handler)
     assert isinstance(attempts.one(), Failed)
-    monkeypatch.setattr(order, "GRACE_S", 0.05)
+    monkeypatch.setattr(replay_order, "GRACE_S", 0.05)
     first, seen = seen, []
     assert attempts.one() == Succeeded()
     assert [number for number in seen if number in first] == first

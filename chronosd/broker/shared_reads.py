@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
-from chronosd.broker.admin.loads import with_loads
+from chronosd.broker.admin.load_estimates import with_loads
 from chronosd.broker.commands import Command, Operation
 from chronosd.errors import BrokerError
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from chronosd.ipc import turn as turn_module
+from chronosd.ipc import last_attempt_lock as turn_module
 from chronosd.ipc.board import Board, Cell
-from chronosd.ipc.turn import Turn
+from chronosd.ipc.last_attempt_lock import Turn
 
 
 def test_turns_without_a_pause_count_as_one(tmp_path, monkeypatch):

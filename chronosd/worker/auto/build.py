@@ -9,13 +9,13 @@ from chronosd.ipc.board import Board
 from chronosd.ipc.costs import Costs
 from chronosd.ipc.reservations import Reservations
 from chronosd.worker.auto import allocator
-from chronosd.worker.auto.budget import Budget
+from chronosd.worker.auto.cpu_budget import Budget
 from chronosd.worker.auto.cpu_monitor import CpuMonitor
-from chronosd.worker.auto.gauge import Gauge
 from chronosd.worker.auto.governor import Governor
 from chronosd.worker.auto.memory_budget import MemoryBudget
+from chronosd.worker.auto.memory_gauge import Gauge
 from chronosd.worker.auto.memory_monitor import MemoryMonitor
-from chronosd.worker.auto.needs import Needs, stored_needs
+from chronosd.worker.auto.memory_needs import Needs, stored_needs
 from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.auto.stages import stages_of
 from chronosd.worker.execution.execute import Executor

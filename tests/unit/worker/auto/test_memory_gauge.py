@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from chronosd.worker.auto.gauge import Gauge
-from chronosd.worker.auto.needs import MIB
+from chronosd.worker.auto.memory_gauge import Gauge
+from chronosd.worker.auto.memory_needs import MIB
 from tests.support.waiting import wait_until
 
 HOST = 8000
@@ -96,7 +96,7 @@ def test_without_proc_the_host_and_the_process_are_measured(tmp_path):
 
 
 def printed_by(source, **variables):
-    prelude = "import os, subprocess, sys, threading\nfrom chronosd.worker.auto.gauge import Gauge\n"
+    prelude = "import os, subprocess, sys, threading\nfrom chronosd.worker.auto.memory_gauge import Gauge\n"
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MALLOC_")}
     command = [sys.executable, "-c", prelude + source]
     output = subprocess.check_output(command, env=environment | variables, timeout=300)

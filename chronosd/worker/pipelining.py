@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from chronosd.errors import BrokerError
 from chronosd.worker.blocking import wait_for_event
 from chronosd.worker.cycle import MAX_UNDER_WAY, MIN_TO_OVERLAP, Cycle, compose_cycle
-from chronosd.worker.execution.hiding import hide
+from chronosd.worker.execution.hidden_tasks import hide
 from chronosd.worker.intake import admit_fetched
 from chronosd.worker.prefetch import PREFETCH_S
 from chronosd.worker.replies import receive_replies

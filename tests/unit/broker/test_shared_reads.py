@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd.broker.commands import redis_command, send
-from chronosd.broker.together import SharedRead, together
+from chronosd.broker.shared_reads import SharedRead, together
 from chronosd.errors import BrokerRefused
 
 

@@ -7,10 +7,10 @@ from typing import Any
 from chronosd.broker.message import DEFAULT_MAX_RETRY
 from chronosd.config.command_line import command
 from chronosd.config.durations import format_size, span
-from chronosd.config.levels import is_implied, named_queue_of, named_queues
 from chronosd.config.listen import is_any_port
 from chronosd.config.passwords import mask
 from chronosd.config.pools import pools_of, worker_config
+from chronosd.config.priority_queues import is_implied, named_queue_of, named_queues
 from chronosd.config.rates import Rate
 from chronosd.config.retry import RetryDelay
 from chronosd.config.schema import (

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from chronosd.config.cron import Cron, parse, upcoming
-from chronosd.config.daylight import daylight_warning
+from chronosd.config.daylight_saving import daylight_warning
 
 NOW = datetime(2025, 1, 1, tzinfo=UTC).timestamp()
 

@@ -9,7 +9,7 @@ import pytest
 from chronosd.errors import BrokerUnavailable
 from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.worker import failures
-from chronosd.worker.holdups import Holdups
+from chronosd.worker.write_failures import Holdups
 
 ERROR = BrokerUnavailable("not confirmed")
 RUN, OTHER = object(), object()

@@ -1,7 +1,7 @@
 """Presents the queues ``NAME.high``, ``NAME`` and ``NAME.low`` of a Django project to operators as one queue.
 
-These are the levels of the queue ``NAME``: see :mod:`chronosd.config.levels`. Without a configuration, or
-without ``django`` in it, each queue is its own only level.
+These are the levels of the queue ``NAME``: see :mod:`chronosd.config.priority_queues`. Without a
+configuration, or without ``django`` in it, each queue is its own only level.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from chronosd.config import levels
+from chronosd.config import priority_queues
 from chronosd.errors import TaskNotFound
 from chronosd.task import State
 
@@ -23,12 +23,12 @@ T = TypeVar("T")
 
 def levels_of(config: Config | None, queue: str) -> tuple[str, ...]:
     """The queues that hold the tasks of ``queue``, highest priority first."""
-    return (queue,) if config is None else levels.levels_of(config, queue)
+    return (queue,) if config is None else priority_queues.levels_of(config, queue)
 
 
 def named_queue_of(config: Config | None, level: str) -> str:
     """The name under which a level is shown: ``emails`` for ``emails.high``."""
-    return level if config is None else levels.named_queue_of(config, level)
+    return level if config is None else priority_queues.named_queue_of(config, level)
 
 
 def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> T:
@@ -44,7 +44,7 @@ def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> 
 
 def without_implied(config: Config | None, names: Iterable[str]) -> list[str]:
     """The names, except for levels that the configuration does not list."""
-    return [name for name in names if config is None or not levels.is_implied(config, name)]
+    return [name for name in names if config is None or not priority_queues.is_implied(config, name)]
 
 
 def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from chronosd.broker.embedded.held_data import DATA, MANIFEST, HeldData
 from chronosd.broker.embedded.linked_data import LINKS, NOTE
+from chronosd.broker.embedded.open_data_files import DATA, MANIFEST, HeldData
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.embedded.url import SOCKET, ping
 from chronosd.errors import ChronosError

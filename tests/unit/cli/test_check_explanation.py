@@ -2,7 +2,7 @@
 
 import pytest
 
-from chronosd.cli.check_meaning import describe
+from chronosd.cli.check_explanation import describe
 from chronosd.config.load import load
 from chronosd.handlers.loading.check import check_imports
 from tests.support.apps.application import own_application as own_application

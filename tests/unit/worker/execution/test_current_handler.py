@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chronosd.ipc.board import Cell
-from chronosd.worker.execution import stepping
+from chronosd.worker.execution import current_handler
 
 
 @dataclass
@@ -29,7 +29,7 @@ class Cells:
 
 def stepped(coroutine: Any, cells: Any = None) -> Any:
     async def outer() -> Any:
-        return await stepping.stepped(coroutine, Cells([]) if cells is None else cells, 7)
+        return await current_handler.stepped(coroutine, Cells([]) if cells is None else cells, 7)
 
     return outer()
 
@@ -89,7 +89,7 @@ def test_a_thrown_exception_has_only_the_handlers_frames() -> None:
             return " ".join(frame.name for frame in traceback.extract_tb(error.__traceback__))
         return "not thrown"
 
-    one = stepping.stepped(handler(), Cells([]), 7)  # type: ignore[arg-type]
+    one = current_handler.stepped(handler(), Cells([]), 7)  # type: ignore[arg-type]
     assert one.send(None) == "paused"
     with pytest.raises(StopIteration) as stop:
         one.throw(ValueError("v"))
