@@ -86,7 +86,7 @@ class MemberDone:
     """Reports that a member of a group has succeeded; the last one enqueues the group's callback."""
 
     group: GroupSpec
-    slot: str
+    member_id: str
     index: int
     result: bytes
     """Base64 of the result's JSON; empty for a member that returned nothing."""
@@ -97,7 +97,7 @@ class MemberDone:
     def words(self) -> tuple[Any, ...]:
         """As follow.lua takes it."""
         group = self.group
-        report = ("member", *group.keys, self.slot, self.index, group.size, self.result)
+        report = ("member", *group.keys, self.member_id, self.index, group.size, self.result)
         return (*report, *group.message, *follow_words(self.then))
 
 
@@ -154,14 +154,14 @@ class GroupEnds:
     """Ends a group whose member was deleted: archives its callback, with the results so far."""
 
     group: GroupSpec
-    slot: str
+    member_id: str
     then: Sequence[NextTask] = ()
     """Enqueued if the group was open."""
 
     @property
     def words(self) -> tuple[Any, ...]:
         """As follow.lua takes it."""
-        end = ("end", *self.group.keys, self.slot, self.group.size)
+        end = ("end", *self.group.keys, self.member_id, self.group.size)
         return (*end, *self.group.message, *follow_words(self.then))
 
 

@@ -27,7 +27,7 @@ _Announced = list[tuple[Draft, OutgoingTask]]
 _in_hook = ContextVar("chronosd_in_hook", default=False)
 """The tasks that a hook enqueues are not reported, or it would call itself forever."""
 
-_turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+_order_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
 
 @contextmanager
@@ -50,7 +50,7 @@ async def areporting(drafts: Sequence[Draft]) -> AsyncIterator[None]:
     announced: _Announced = []
     has_raised = True
     try:
-        async with _turn(drafts):
+        async with _order_lock(drafts):
             for hook, task in _announcements(drafts, announced):
                 await _acall(hook, task)
         yield
@@ -69,11 +69,11 @@ async def areport_rejected(drafts: Iterable[Draft]) -> None:
     await _aretract(_tasks_of(filter(_rejection, drafts)), False)
 
 
-def _turn(drafts: Sequence[Draft]) -> asyncio.Lock:
+def _order_lock(drafts: Sequence[Draft]) -> asyncio.Lock:
     """Concurrent calls with a key or a debounce keep their order, however long their hooks take."""
     if _in_hook.get() or not any(draft.new.flow and draft.new.flow.is_ordered for draft in drafts):
         return asyncio.Lock()
-    return _turns.setdefault(asyncio.get_running_loop(), asyncio.Lock())
+    return _order_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
 def _tasks_of(drafts: Iterable[Draft]) -> Iterator[tuple[Draft, OutgoingTask]]:

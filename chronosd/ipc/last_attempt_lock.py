@@ -1,8 +1,8 @@
 """A pool's turn for a last attempt after timeouts: a lock on a file beside the boards.
 
 The kernel releases the lock when its worker dies, and the workers of a reload find the same file. The file
-holds the monotonic nanoseconds at which the turn was taken. So does `Cell.TURN_SINCE` on the holder's board,
-from which the supervisor learns which worker to replace.
+holds the monotonic nanoseconds at which the turn was taken. So does `Cell.LAST_ATTEMPT_SINCE` on the holder's
+board, from which the supervisor learns which worker to replace.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PAUSE_NS = 20_000_000
 """Turns of one worker with a shorter pause count as one: many brief ones occupy it like a long one."""
 
 
-class Turn:
+class LastAttemptLock:
     """One worker's access to the turn, open until the process ends. Raises OSError.
 
     Args:
@@ -46,15 +46,15 @@ class Turn:
             return False
         if (now_ns := time.monotonic_ns()) - self._released_ns > _PAUSE_NS:
             self._since_ns = now_ns
-        self._cells[Cell.TURN_SINCE] = self._since_ns
+        self._cells[Cell.LAST_ATTEMPT_SINCE] = self._since_ns
         os.pwrite(self._fd, self._since_ns.to_bytes(_BYTES), 0)
         self._on_taken()
         return True
 
     def release(self) -> None:
         """Frees the turn if this worker has it."""
-        if self._cells[Cell.TURN_SINCE]:
-            self._cells[Cell.TURN_SINCE], self._released_ns = 0, time.monotonic_ns()
+        if self._cells[Cell.LAST_ATTEMPT_SINCE]:
+            self._cells[Cell.LAST_ATTEMPT_SINCE], self._released_ns = 0, time.monotonic_ns()
             unlock(self._fd, 0)
 
     def age_s(self) -> float:

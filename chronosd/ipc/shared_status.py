@@ -31,7 +31,7 @@ _TRIES = 200
 _PAUSE_S = 0.001
 
 
-class Page:
+class SharedStatus:
     """One writer, any number of readers: forks of this process, or processes that map the same ``fd``."""
 
     def __init__(self, size: int = SIZE, fd: int = -1) -> None:
@@ -106,7 +106,7 @@ class WebSpec:
 
     listening: socket.socket
     """Bound by the supervisor, so that a restart of the web process refuses no connection."""
-    page: Page
+    shared_status: SharedStatus
     log_level: str
     log_format: str
     console: ConsoleSpec | None = None

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 
 import orjson
 
-from chronosd.ipc.board import SLOT_CELLS, Board, Cell
+from chronosd.ipc.board import ROW_CELLS, Board, Cell
 from chronosd.ipc.metrics import BOUNDS_S, BUCKETS, OTHER, OUTCOMES, CountedOutcome
 
 _NAMES_CELLS = 1024
@@ -79,7 +79,7 @@ class Tally:
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         return row + _COUNTS + outcome
 
-    def ended(self, queue: int, kind: str, outcome: int, slot: int, started_ns: int, now_ns: int) -> int:
+    def ended(self, queue: int, kind: str, outcome: int, board_row: int, started_ns: int, now_ns: int) -> int:
         """A handler has ended: observes how long it took, and how long its task had been pending before.
 
         Returns the cell that counts the outcome once Redis has confirmed it. Instants are monotonic.
@@ -94,7 +94,7 @@ class Tally:
         cells[at] += 1
         clock = cells[_SERVER_CLOCK]
         if clock:
-            waited = started_ns + clock - cells[self._ready_at + slot * SLOT_CELLS] * 1_000_000
+            waited = started_ns + clock - cells[self._ready_at + board_row * ROW_CELLS] * 1_000_000
             at = self._latency_at + queue * _HISTOGRAM
             if waited > 0:  # the clocks may differ by a little
                 if waited > _MAX_NS:

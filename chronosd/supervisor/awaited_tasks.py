@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 
 from chronosd.broker.admin.daemons import AwaitedTask
-from chronosd.ipc.board import Slot, SlotState
+from chronosd.ipc.board import BoardRow, RowState
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.task_lookup import TaskLookup
 from chronosd.supervisor.processes.fleet import Fleet
@@ -46,7 +46,7 @@ class AwaitedTasks:
         self._seen_changes = self._fleet.changes
         self._since = {worker: self._since.get(worker, now) for worker in self._awaited_workers()}
         self._check_at = now + _CHECK_EVERY_S if self._since else inf
-        entries = [(slot.queue, slot.entry) for _, slot in self._oldest()]
+        entries = [(row.queue, row.entry) for _, row in self._oldest()]
         self._task_lookup.ask(entries)
         if entries and now >= max(self._warn_at, min(self._since.values()) + _WARN_AFTER_S):
             self._warn_at = now + _WARN_EVERY_S
@@ -54,7 +54,7 @@ class AwaitedTasks:
 
     def tasks(self, now: float) -> list[AwaitedTask]:
         """The awaited tasks that have run longest."""
-        found = (self._describe(worker, slot, now) for worker, slot in self._oldest())
+        found = (self._describe(worker, row, now) for worker, row in self._oldest())
         return [task for task in found if task.is_reload or task.awaited_s >= _WARN_AFTER_S]
 
     def _awaited_workers(self) -> list[SupervisedWorker]:
@@ -71,20 +71,20 @@ class AwaitedTasks:
                 found.append(place.worker)
         return found
 
-    def _oldest(self) -> list[tuple[SupervisedWorker, Slot]]:
+    def _oldest(self) -> list[tuple[SupervisedWorker, BoardRow]]:
         workers = [] if self._fleet.stopping else [worker for worker in self._since if worker.exit is None]
-        held = ((worker, slot) for worker in workers for slot in worker.board.read())
-        running = [(worker, slot) for worker, slot in held if slot.state is SlotState.RUNNING]
+        held = ((worker, row) for worker in workers for row in worker.board.read())
+        running = [(worker, row) for worker, row in held if row.state is RowState.RUNNING]
         return sorted(running, key=lambda pair: pair[1].started_ns)[:_MAX_LISTED]
 
-    def _describe(self, worker: SupervisedWorker, slot: Slot, now: float) -> AwaitedTask:
-        task_id, kind = self._task_lookup.of((slot.queue, slot.entry)) or ("", "")
+    def _describe(self, worker: SupervisedWorker, row: BoardRow, now: float) -> AwaitedTask:
+        task_id, kind = self._task_lookup.of((row.queue, row.entry)) or ("", "")
         pool = worker.pool
         return AwaitedTask(
-            queue=slot.queue,
+            queue=row.queue,
             id=printable(task_id),
             kind=printable(kind),
-            running_s=round(now - slot.started_ns / 1e9, 1),
+            running_s=round(now - row.started_ns / 1e9, 1),
             awaited_s=round(now - self._since[worker], 1),
             is_reload=self._fleet.is_closed,
             needs_force=not pool.can_interrupt or (pool.is_green and worker.is_blocked(now)),

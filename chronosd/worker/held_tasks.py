@@ -27,8 +27,8 @@ HOARD_S = 0.020
 
 _MAX_CHECK_S = 0.25
 _INDEXED_S = 1.0  # the task may rank above the whole backlog, so requeueing it may cost nothing
-_FIRST_LOOK_S = 0.25
-_LOOK_S = 1.0
+_FIRST_POLL_S = 0.25
+_POLL_S = 1.0
 
 
 async def review_buffer(worker: WorkerState) -> None:
@@ -50,7 +50,7 @@ async def review_buffer(worker: WorkerState) -> None:
             if not await _is_better_kept(worker, queue, now - at):
                 requeue_buffered(worker, [queue])
                 if worker.governor is not None:
-                    worker.governor.defer_look(now + _LOOK_S)
+                    worker.governor.defer_poll(now + _POLL_S)
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
@@ -67,9 +67,9 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
     """Lets the next cycle fetch from each closed queue, up to the last task that could start."""
     now, since = time.monotonic(), governor.limited_since
-    if since is None or now < max(since + _FIRST_LOOK_S, governor.look_at) or not worker.mode.is_fetching:
+    if since is None or now < max(since + _FIRST_POLL_S, governor.poll_at) or not worker.mode.is_fetching:
         return
-    governor.defer_look(now + _LOOK_S)
+    governor.defer_poll(now + _POLL_S)
     for queue in worker.closed_queues().difference(worker.failures.queues_in_backoff()):
         if worker.free_slots <= 0:
             return
@@ -84,7 +84,7 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
             worker.picker.report(queue, 1, 0)
         if count := _up_to_last_startable(worker, governor, queue, [task.kind for task in page.tasks]):
             governor.begin_look_ahead(queue, count)
-            governor.defer_look(now + HOARD_S)
+            governor.defer_poll(now + HOARD_S)
 
 
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:

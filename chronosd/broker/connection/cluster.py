@@ -230,10 +230,10 @@ class Nodes:
         """Whether a patient call leaves its request to a stalled node open: not after a failover."""
         if not self._is_awaited(self._lost(node, error), commands):
             return False
-        yield from self._look_for_failover()
+        yield from self._poll_for_failover()
         return node in self.slots.owners
 
-    def _look_for_failover(self) -> Routing[None]:
+    def _poll_for_failover(self) -> Routing[None]:
         """Asks one node for the map. If that fails, the known map stays, and the call keeps waiting."""
         if self._is_stale:
             with suppress(BrokerError):
@@ -315,7 +315,7 @@ class Nodes:
         results, left = yield from self._ask_once(commands, confirm, timeout_s)
         while resend and left and monotonic() + _PAUSE_S < wait_until:
             yield _PAUSE_S
-            yield from self._look_for_failover()
+            yield from self._poll_for_failover()
             again, still_left = yield from self._ask_once([commands[i] for i in left], confirm, timeout_s)
             for i, result in zip(left, again, strict=True):
                 if isinstance(result, BrokerUnavailable):
@@ -394,15 +394,15 @@ class Nodes:
         """SCAN over one primary after the other: their number is a part of the cursor."""
         nodes = self.slots.primaries
         cursor, _, number = text(command.words[1]).partition("@")
-        turn = min(int(number or 0), len(nodes) - 1)
+        position = min(int(number or 0), len(nodes) - 1)
 
         def parse(reply: Any) -> Any:
             following = text(reply[0])
             if following != "0":
-                return command.parse([f"{following}@{turn}", reply[1]])
-            return command.parse([f"0@{turn + 1}" if turn + 1 < len(nodes) else "0", reply[1]])
+                return command.parse([f"{following}@{position}", reply[1]])
+            return command.parse([f"0@{position + 1}" if position + 1 < len(nodes) else "0", reply[1]])
 
-        return nodes[turn], replace(command, words=("SCAN", cursor, *command.words[2:]), parse=parse)
+        return nodes[position], replace(command, words=("SCAN", cursor, *command.words[2:]), parse=parse)
 
 
 def is_blocking(commands: Sequence[Command[Any]]) -> bool:

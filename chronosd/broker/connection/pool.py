@@ -25,7 +25,7 @@ IDLE_S = 5.0
 """A surplus connection is closed after it has been unused for between one and two times this."""
 
 
-class Turns:
+class FairSemaphore:
     """Lets ``limit`` threads make a call at a time. The others wait, and go in the order of their arrival.
 
     It counts threads and not connections: a call that needs a second connection, as on a cluster or from a
@@ -78,15 +78,15 @@ class Turns:
                 self._waiters.pop(following).release()
 
     @contextlib.contextmanager
-    def stepping_aside(self, until: float) -> Iterator[None]:
+    def released_while_waiting(self, until: float) -> Iterator[None]:
         """Gives up the current thread's turn while it waits for a stalled node, for calls to other nodes."""
-        had_turn = threading.get_ident() in self._holders
-        if had_turn:
+        had_permit = threading.get_ident() in self._holders
+        if had_permit:
             self.release()
         try:
             yield
         finally:
-            if had_turn:
+            if had_permit:
                 with contextlib.suppress(TimeoutError):  # the call notices that its time is up
                     self.acquire(until - monotonic())
 

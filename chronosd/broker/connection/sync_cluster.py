@@ -59,7 +59,7 @@ class SyncClusterRunner(SyncRunner):
         if node not in self._runners:
             target, name = self.target.node(node), self._client_name
             self._runners[node] = SyncRunner(
-                target, timeout_s=self.timeout_s, client_name=name, max_connections=self._turns.limit
+                target, timeout_s=self.timeout_s, client_name=name, max_connections=self._semaphore.limit
             )
         return self._runners[node]
 
@@ -71,7 +71,7 @@ class SyncClusterRunner(SyncRunner):
                     deadline = self._nodes.round_trip_deadline(until) if waits else until
                     step = steps.send(self._exchange(step, deadline, waits))
                 else:
-                    with self._turns.stepping_aside(until):
+                    with self._semaphore.released_while_waiting(until):
                         time.sleep(step)
                     step = next(steps)
         except StopIteration as end:
@@ -107,7 +107,7 @@ class SyncClusterRunner(SyncRunner):
         runner, until = self._runner(node), connection.deadline.at
         is_stalled = waits and self._nodes.has_stalled(node)
         try:
-            with self._turns.stepping_aside(until) if is_stalled else nullcontext():
+            with self._semaphore.released_while_waiting(until) if is_stalled else nullcontext():
                 if connection.has_reply(self._nodes.patience_s):
                     return True
                 try:

@@ -28,7 +28,7 @@ class Forwarded:
     """Seconds until the next task is due; 0 if more are due now; None if the set is empty."""
     is_indexed: bool = False
     """The queue has an index, which the supervisor has to maintain."""
-    chores: tuple[str, ...] = ()
+    due_jobs: tuple[str, ...] = ()
     """The queue's due chores: ``due``, ``failed`` and ``unreported`` if those keys exist, and ``workflows``
     if a check is due."""
 
@@ -37,9 +37,9 @@ def forward(queue: QueueKeys, state: State, limit: int = BATCH) -> Command[Forwa
     """Moves up to ``limit`` due tasks from a sorted set (SCHEDULED or RETRY) to the stream (``XADD``)."""
 
     def parse(reply: Any) -> Forwarded:
-        moved, dropped, wait_ms, index_keys, chores = reply
+        moved, dropped, wait_ms, index_keys, due_jobs = reply
         wait_s = int(wait_ms) / 1000 if wait_ms else None
-        return Forwarded(moved, dropped, wait_s, index_keys > 0, tuple(map(text, chores)))
+        return Forwarded(moved, dropped, wait_s, index_keys > 0, tuple(map(text, due_jobs)))
 
     keys = (queue.stream, queue.set_of(state), *_reported_keys(queue))
     return call("forward", keys, [queue.task_prefix, limit], parse)

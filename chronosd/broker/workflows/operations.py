@@ -35,7 +35,7 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
             return reading.workflow()
     search = yield from search_queues(namespace, any_id)
     if scan is None:
-        scan = bool(search.found.tasks or search.found.open_slots) or not is_recorded(any_id)
+        scan = bool(search.found.tasks or search.found.open_members) or not is_recorded(any_id)
     if scan and search.may_have_missed:
         search = yield from scan_keys(namespace, any_id)
     return search.found.status()

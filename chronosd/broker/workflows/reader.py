@@ -202,8 +202,8 @@ class _Reader:
                     yield redis_command("SMISMEMBER", queue.failed, *ids), partial(self._add_unreported, ids)
                     if spans_nodes(self._record.id):
                         yield redis_command("XLEN", queue.follow_ups), partial(self._add_reports, stage, ids)
-                    slots = [group_of(task_id)[1] for task_id in ids]
-                    yield redis_command("SMISMEMBER", members, *slots), partial(self._add_awaited, ids)
+                    member_ids = [group_of(task_id)[1] for task_id in ids]
+                    yield redis_command("SMISMEMBER", members, *member_ids), partial(self._add_awaited, ids)
 
     def errors(self, tasks: Iterable[PlannedTask]) -> Iterator[_Read]:
         for task in tasks:

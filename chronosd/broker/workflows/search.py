@@ -116,7 +116,7 @@ class Search:
             self._add(queue, tasks)
             self.homes |= dict.fromkeys(map(text, groups), queue)
             records |= {delivery_mark(text(key), queue, text(id_)): task for id_, key, *task in follow_ups}
-        found.open_slots = dict.fromkeys(self.homes, ())
+        found.open_members = dict.fromkeys(self.homes, ())
         marks = [*records, *(queue.stopped(found.id) for queue in queues)]
         exist = yield from send_all([redis_command("EXISTS", mark, parse=bool) for mark in marks])
         found.is_cancelled = any(exist[len(records) :])
@@ -143,12 +143,12 @@ class Search:
                     self.homes[group_of(task_id)[0]] = namespace.queue(task.message.workflow["group_queue"])
         keys = [home.group(group_id) for group_id, home in self.homes.items()]
         members: list[Any] = yield from send_all([redis_command("SMEMBERS", key) for key in keys])
-        for group_id, slots in zip(self.homes, members, strict=True):
-            if slots:
-                self.found.open_slots[group_id] = set(map(text, slots))
+        for group_id, member_ids in zip(self.homes, members, strict=True):
+            if member_ids:
+                self.found.open_members[group_id] = set(map(text, member_ids))
         for task_id, task in tasks.items():  # on a cluster, a group without a callback may have a set too
             if task.message and group_of(task_id)[1] and "group_id" not in task.message.workflow:
-                self.found.open_slots.pop(group_of(task_id)[0], None)
+                self.found.open_members.pop(group_of(task_id)[0], None)
 
     def _add(self, queue: QueueKeys, rows: Iterable[Sequence[Any]]) -> None:
         for task_id, state, error, is_unreported, msg in rows:

@@ -36,7 +36,7 @@ class FoundWorkflow:
 
     id: str
     tasks: dict[str, FoundTask] = field(default_factory=dict)
-    open_slots: dict[str, Collection[str]] = field(default_factory=dict)
+    open_members: dict[str, Collection[str]] = field(default_factory=dict)
     """By the id of each open group, the members that it waits for."""
     is_moving: bool = False
     """Whether a daemon has yet to deliver a follow-up or to report a failure."""
@@ -51,7 +51,7 @@ class FoundWorkflow:
     def is_whole(self) -> bool:
         """Whether the tasks that were found account for all its unfinished work."""
         unfinished = {id_: task for id_, task in self.tasks.items() if task.state is not State.COMPLETED}
-        if awaited := {slot for slots in self.open_slots.values() for slot in slots}:
+        if awaited := {member_id for member_ids in self.open_members.values() for member_id in member_ids}:
             return awaited <= {group_of(task_id)[1] for task_id in unfinished}
         return any(  # the callback of a group that has lost a member is archived while the others run
             not group_of(task_id)[1] and not (task_id.endswith(":cb") and task.state is State.ARCHIVED)
@@ -60,7 +60,7 @@ class FoundWorkflow:
 
     def status(self) -> Workflow:
         """Raises TaskNotFound if nothing was found."""
-        if not (self.tasks or self.open_slots or self.is_moving or self.is_cancelled):
+        if not (self.tasks or self.open_members or self.is_moving or self.is_cancelled):
             raise TaskNotFound(
                 f"no chain or group {self.id!r}; a finished workflow is deleted soon after its last task"
             )
@@ -74,7 +74,7 @@ class FoundWorkflow:
         if self.is_cancelled:
             return Workflow(self.id, "cancelled", tasks)
         blocked_by = tuple(part for part in tasks if part.state == "archived" and self._is_awaited(part.id))
-        if self.is_running or (self.open_slots and not blocked_by):
+        if self.is_running or (self.open_members and not blocked_by):
             return Workflow(self.id, "running", tasks, blocked_by)
         return Workflow(self.id, "blocked" if blocked_by else "finished", tasks, blocked_by)
 
@@ -82,9 +82,9 @@ class FoundWorkflow:
         """False for a member whose group has gone on without it, or is about to."""
         if self.tasks[task_id].is_unreported:
             return False
-        message, (group_id, slot) = self.tasks[task_id].message, group_of(task_id)
+        message, (group_id, member_id) = self.tasks[task_id].message, group_of(task_id)
         has_callback = message is not None and "group_id" in message.workflow
-        return not has_callback or slot in self.open_slots.get(group_id, ())
+        return not has_callback or member_id in self.open_members.get(group_id, ())
 
     def _to_come(self) -> Iterator[WorkflowPart]:
         state = "cancelled" if self.is_cancelled else "waiting"
@@ -94,7 +94,9 @@ class FoundWorkflow:
             links = [*_linked(task_id.removesuffix(":cb"), fields.get("chain", ()))]
             if task.state is State.COMPLETED:
                 links.clear()
-            is_open = group_id in self.open_slots or (self.is_cancelled and task.state is not State.COMPLETED)
+            is_open = group_id in self.open_members or (
+                self.is_cancelled and task.state is not State.COMPLETED
+            )
             if is_open and "group_callback" in fields and group_id not in groups:
                 groups.add(group_id)
                 links.append((f"{group_id}:cb", fields["group_callback"]))
@@ -108,15 +110,15 @@ class FoundWorkflow:
         counts: dict[str, int] = {}  # by the text before the number
         taken = set[str]()
         for task_id in known:
-            (link, _, member, step), (group_id, slot) = position_of(task_id), group_of(task_id)
+            (link, _, member, step), (group_id, member_id) = position_of(task_id), group_of(task_id)
             message = self.tasks[task_id].message if task_id in self.tasks else None
             fields = message.workflow if message else {}
             size = max(member, len(fields.get("group_results", ())), fields.get("group_size", 0))
-            taken |= {task_id, group_id, slot}
-            for before, count in ((f"{self.id}:", link), (f"{group_id}:m", size), (f"{slot}:", step)):
+            taken |= {task_id, group_id, member_id}
+            for before, count in ((f"{self.id}:", link), (f"{group_id}:m", size), (f"{member_id}:", step)):
                 counts[before] = max(counts.get(before, 0), min(count, MAX_MEMBERS))
         ids = {f"{before}{number}" for before, count in counts.items() for number in range(count)}
-        awaited = {slot for slots in self.open_slots.values() for slot in slots}
+        awaited = {member_id for member_ids in self.open_members.values() for member_id in member_ids}
         for task_id in (ids | awaited) - taken:
             if workflow_id(task_id):
                 yield WorkflowPart(task_id, "pending" if task_id in awaited else "ended")

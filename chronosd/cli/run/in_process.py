@@ -21,7 +21,7 @@ from chronosd.config import paths
 from chronosd.config.schema import Config
 from chronosd.errors import HandlerImportError
 from chronosd.handlers.loading.imports import prepend_path
-from chronosd.in_process.engine import CLOSING_S, LOOK_S, Engine
+from chronosd.in_process.engine import CLOSING_S, POLL_S, Engine
 from chronosd.linux import IS_UNIX
 from chronosd.supervisor.processes.worker import EXIT_COULD_NOT_LOAD
 from chronosd.supervisor.systemd import Notifier
@@ -50,7 +50,7 @@ def run(config: Config, *, burst: bool) -> int:
         except HandlerImportError as error:
             return say(error.problems, EXIT_COULD_NOT_LOAD)
         while engine.is_running and not engine.is_stopping:
-            concurrent.futures.wait([engine.ended], LOOK_S)
+            concurrent.futures.wait([engine.ended], POLL_S)
             _take_caught_signals(engine)
             if notifier.watchdog_s is not None:
                 notifier.watchdog()

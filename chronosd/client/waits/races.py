@@ -92,7 +92,7 @@ class Race:
         """The names under which its options are stored."""
         return [option.step for option in self._options.values()]
 
-    def look(self, wait: Wait | None) -> Calls[bytes]:
+    def poll(self, wait: Wait | None) -> Calls[bytes]:
         """See `chronosd.handlers.durable.waits.Waiting`."""
         if wait is None or not wait.is_decided:
             wait = yield from self._decide(wait)

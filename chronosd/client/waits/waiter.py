@@ -43,7 +43,7 @@ class Waiter:
             child = as_workflow(name, child)
         wanted = declared_result(child) if type_ is None else type_
 
-        def look(wait: Wait | None) -> Calls[bytes]:
+        def poll(wait: Wait | None) -> Calls[bytes]:
             children = Children(self._core, self._task, self._steps)
             return (yield from children.result(name, child, wait or Wait())) + CHILD_MARK
 
@@ -51,7 +51,7 @@ class Waiter:
             return Children(self._core, self._task, self._steps).stop(name)
 
         read = result_reader(wanted, f"the result of step {name!r}")
-        return self._steps.waits.wait(name, "run", Waiting(look, read, stop=stop))
+        return self._steps.waits.wait(name, "run", Waiting(poll, read, stop=stop))
 
     def wait_for(self, name: str, timeout: Any, type_: Any, signal: str | None) -> Any:
         """See `chronosd.Task.wait_for`."""
@@ -76,7 +76,7 @@ class Waiter:
         for step in (name, *race.steps):
             ledger.check_unused(step, "first")
         ledger.used.update(race.steps)
-        waiting = Waiting(race.look, race.read, clean_up=race.clean_up, unbegun=race.unbegun, stop=race.stop)
+        waiting = Waiting(race.poll, race.read, clean_up=race.clean_up, unbegun=race.unbegun, stop=race.stop)
         return self._steps.waits.wait(name, "first", waiting)
 
 

@@ -148,22 +148,22 @@ class GroupPlan:
         self, drafter: Drafter, member: WorkflowTask | Chain, shared: dict[str, Any], headers: str
     ) -> None:
         index = len(self.members)
-        slot = f"{self.id}:m{index}"
+        member_id = f"{self.id}:m{index}"
         if isinstance(member, Chain):
-            message, first = member.first(slot)
-            own: dict[str, Any] = {"group_index": index, "group_member_id": slot}
+            message, first = member.first(member_id)
+            own: dict[str, Any] = {"group_index": index, "group_member_id": member_id}
         else:
-            message, first = replace(member.message, id=slot, workflow={}), member
+            message, first = replace(member.message, id=member_id, workflow={}), member
             own = {"group_index": index}
-        waits_s, plan = 0, _plan(member, slot)
+        waits_s, plan = 0, _plan(member, member_id)
         if self.has_callback:
             message.workflow |= shared | own
             waits_s = math.ceil(sum(task.wait_ms for task in tasks_of(member)) / 1000)
         else:
-            slot = ""
+            member_id = ""
         draft = _draft(drafter, message, first, headers, self._defaults)
         self.drafts.append(draft)
-        self.members.append(NewMember(slot, draft.queue, draft.new, waits_s, plan))
+        self.members.append(NewMember(member_id, draft.queue, draft.new, waits_s, plan))
 
     @property
     def commands(self) -> list[Command[Any]]:

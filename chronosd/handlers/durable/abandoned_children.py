@@ -18,7 +18,7 @@ from chronosd.handlers.durable.branches import Branch
 from chronosd.handlers.durable.calls import Calls, drive_async
 from chronosd.handlers.durable.parking import POLL_S
 
-_TURNS: Final = 8
+_LOOP_ITERATIONS: Final = 8
 """Turns of the event loop in which a cancellation reaches the branches of nested groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
@@ -58,7 +58,7 @@ class Abandoned:
     async def has_any(self) -> bool:
         """Whether there are such waits, including those that are being cancelled with the current branch."""
         own = asyncio.current_task()
-        for _ in range(_TURNS if self._waiting and own is not None and own.cancelling() else 0):
+        for _ in range(_LOOP_ITERATIONS if self._waiting and own is not None and own.cancelling() else 0):
             await asyncio.sleep(0)
         while self._is_any_ending(own):  # noqa: ASYNC110 - it first finishes enqueueing its child
             await asyncio.sleep(POLL_S[0])

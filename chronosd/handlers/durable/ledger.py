@@ -241,7 +241,7 @@ class Ledger:
             place: see `chronosd.handlers.durable.step_errors.place_of`; None for a wait.
         """
         self.suspension.refuse_if_stopped(name)
-        self.suspension.look_for_clean_up()
+        self.suspension.detect_clean_up()
         is_text = isinstance(name, str) and name.isprintable()  # it is not checked yet
         if is_text:
             self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)

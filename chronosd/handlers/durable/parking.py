@@ -28,17 +28,17 @@ GRACE_S: Final = 5.0
 """How long a branch may do I/O outside steps after the last step or wait has ended. It cannot be told from an
 endless heartbeat."""
 
-LOOK_S: Final = 1.0
-_LOOKS_PER_S: Final = 100
+EVENT_POLL_S: Final = 1.0
+_POLLS_PER_S: Final = 100
 """While other branches are busy, parked waits look for their events again, but no more often than this."""
 
-_TURNS: Final = 5
+_LOOP_ITERATIONS: Final = 5
 """Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
 
 _LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
 """The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
 
-_CANCEL_TURNS: Final = 20
+_CANCEL_ITERATIONS: Final = 20
 """Turns in which a cancellation passes down nested task groups. A second one would interrupt a clean-up."""
 
 POLL_S: Final = (0.001, 0.05)
@@ -141,7 +141,7 @@ class Parking:
         self._stopped: set[Branch] = set()
         self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
-        self._progressed_at = self._look_at = time.monotonic()
+        self._progressed_at = self._poll_at = time.monotonic()
         self._poll_s = POLL_S[0]
         self.has_cut_off = False
         """The sleep has ended a branch that might have gone on."""
@@ -178,7 +178,7 @@ class Parking:
         assert branch is not None
         future: asyncio.Future[None] = self.loop.create_future()
         self._parked[branch] = future, sleep
-        self._look_at = time.monotonic() + max(LOOK_S, len(self._parked) / _LOOKS_PER_S)
+        self._poll_at = time.monotonic() + max(EVENT_POLL_S, len(self._parked) / _POLLS_PER_S)
         for member in work.lineage():
             member.parked += 1
         self._check_soon()
@@ -207,9 +207,9 @@ class Parking:
     def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
         self._handle = reschedule(self.loop, self._handle, delay_s, callback, *args)
 
-    def _after_turns(self, turns: int, callback: Callable[..., None], *args: object) -> None:
+    def _after_iterations(self, turns: int, callback: Callable[..., None], *args: object) -> None:
         if turns:
-            self._schedule(0.0, self._after_turns, turns - 1, callback, *args)
+            self._schedule(0.0, self._after_iterations, turns - 1, callback, *args)
         else:
             callback(*args)
 
@@ -221,7 +221,7 @@ class Parking:
         if len(self.sleeps) < len(self._parked):  # one is about to go on, or was cancelled
             self._check_soon()
         elif any(not work.parked for work in list(self._working)):
-            self._wait_for_others(now, self._look_at - now)
+            self._wait_for_others(now, self._poll_at - now)
         elif now < self._progressed_at + self._grace_s(
             snapshot := Snapshot(self._task, self._root, self._parked)
         ):
@@ -233,15 +233,15 @@ class Parking:
         elif [*snapshot.awaited] == [self._root] or (earlier and earlier.awaited == snapshot.awaited):
             self._end(snapshot)
         else:
-            self._after_turns(_TURNS, self._check, snapshot)
+            self._after_iterations(_LOOP_ITERATIONS, self._check, snapshot)
 
     def _wait_for_others(self, now: float, delay_s: float) -> None:
-        if now < self._look_at:
+        if now < self._poll_at:
             self._schedule(max(delay_s, POLL_S[0]), self._check)
         else:
-            self.look_again()
+            self.poll_again()
 
-    def look_again(self) -> None:
+    def poll_again(self) -> None:
         """Lets the parked waits go on."""
         for future, _ in self._parked.values():
             if not future.done():
@@ -299,7 +299,7 @@ class Parking:
             self._fail(self._root)
         else:
             self._has_cancelled = self._root.cancel("sleep")
-        self._after_turns(_TURNS, self._cancel_others)
+        self._after_iterations(_LOOP_ITERATIONS, self._cancel_others)
 
     def _own(self, branches: list[Branch]) -> None:
         self._owned = {branch: branch.cancelling() for branch in branches if branch is not self._root}
@@ -314,7 +314,7 @@ class Parking:
         self._own(snapshot.owned() if self._root is not None else self.branches)
         self._has_cancelled = self._root is not None and self._root.cancel("request")
         self._is_cancelling = True
-        self._after_turns(_CANCEL_TURNS, self._end_cancelling)
+        self._after_iterations(_CANCEL_ITERATIONS, self._end_cancelling)
 
     def _end_cancelling(self) -> None:
         self._is_cancelling = False

@@ -26,7 +26,7 @@ from chronosd.handlers.durable.branches import Branch, Snapshot, frames_of
 from chronosd.handlers.durable.clean_up import CleanUp, WatchedSleep, names_cancellation
 from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.handlers.durable.parking import (
-    LOOK_S,
+    EVENT_POLL_S,
     POLL_S,
     Parking,
     Work,
@@ -123,14 +123,14 @@ class Suspension:
 
         Otherwise it ends the attempt.
         """
-        look_at = time.monotonic() + min(LOOK_S, sleep.delay_s)
+        poll_at = time.monotonic() + min(EVENT_POLL_S, sleep.delay_s)
         self._lingering[work] = sleep
         for member in work.lineage():
             member.parked += 1
         try:
             while not self.is_frozen and self._may_others_go_on(work):
                 time.sleep(POLL_S[1])
-                if time.monotonic() >= look_at:
+                if time.monotonic() >= poll_at:
                     return
         finally:
             del self._lingering[work]
@@ -219,7 +219,7 @@ class Suspension:
         around = [member.name for work in working if work.outer for member in work.outer.lineage()]
         self.clean_up.note_stop([work.name for work in working], around)
 
-    def look_for_clean_up(self) -> None:
+    def detect_clean_up(self) -> None:
         """The handler calls a step or wait: see `CleanUp.is_named`."""
         if self.clean_up.is_named:
             return
@@ -229,14 +229,14 @@ class Suspension:
         if names_cancellation(frames):
             self.clean_up.is_named = True
 
-    async def look_at_open_blocks(self) -> None:
+    async def inspect_open_blocks(self) -> None:
         """Notes a clean-up in an ``__aexit__`` method. Only a suspended branch shows its open blocks."""
         branches = filter(None, [asyncio.current_task()])
 
-        def look() -> None:
+        def inspect_blocks() -> None:
             self.clean_up.note_code_around_wait(self.snapshot(running_task.get(), branches).exit_methods())
 
-        asyncio.get_running_loop().call_soon(look)
+        asyncio.get_running_loop().call_soon(inspect_blocks)
         await asyncio.sleep(0)
 
     def note_stop_before(self, name: str) -> None:
@@ -269,7 +269,7 @@ class Suspension:
         """The clean-up begins although not all branches are parked. Those that are get the cancellation."""
         was_due, self.clean_up.is_due = self.clean_up.is_due, False
         if was_due and (parking := self._parking) is not None and not parking.loop.is_closed():
-            parking.loop.call_soon_threadsafe(parking.look_again, context=Context())
+            parking.loop.call_soon_threadsafe(parking.poll_again, context=Context())
 
     def expect_clean_up(self, branch: Branch | None) -> None:
         """See `Parking.expect_clean_up`."""
@@ -328,10 +328,10 @@ class Suspension:
         is_own = parking is not None and parking.loop is asyncio.get_running_loop()
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
 
-    def look_again(self) -> None:
+    def poll_again(self) -> None:
         """Has the parked waits look for their events at once."""
         if self._parking is not None and self._parking.loop is asyncio.get_running_loop():
-            self._parking.look_again()
+            self._parking.poll_again()
 
     def work(self, field: str) -> Work:
         """Surrounds a step or wait."""

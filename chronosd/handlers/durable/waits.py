@@ -47,14 +47,14 @@ _BROKER_RETRY_S = 5
 """If Redis is down or full, a wait is repeated after this time. As with a step, that uses up no retry."""
 
 
-_Look = Callable[[Turn | None], Calls[None]]
+_Poll = Callable[[Turn | None], Calls[None]]
 """Stores the result of a wait that has ended, together with its turn. Otherwise raises `Sleep`."""
 
 
 class Waiting(NamedTuple):
     """The functions that implement a wait for a child, a signal or a race."""
 
-    look: Callable[[Wait | None], Calls[bytes]]
+    poll: Callable[[Wait | None], Calls[bytes]]
     """Gets what is stored of the wait. Returns the JSON of the result, or raises `Sleep`."""
     read: Callable[[bytes], Any]
     """Converts the JSON of the result to the value that the handler gets."""
@@ -106,12 +106,12 @@ class Waits:
                 f"sleep {name!r}: the task has too many steps; to wait in a loop, raise RetryIn(delay,"
                 " charge=False)"
             )
-        look = partial(self._timer, name, delay_s)
+        poll = partial(self._timer, name, delay_s)
         if not ledger.is_async():
-            self._wait_sync(call, look)
+            self._wait_sync(call, poll)
         elif not discards_result(caller):
             ledger.unawaited.sleeps[name] = sleep, asyncio.current_task()
-            return ledger.unawaited.add(name, self._wait_async(call, look, lambda: None))
+            return ledger.unawaited.add(name, self._wait_async(call, poll, lambda: None))
         else:
             if ledger.clean_up.is_unfinished(name, sleep is None):
                 ledger.stop_if_cancelled(call)
@@ -148,15 +148,15 @@ class Waits:
         """Waits for an event, and returns the handler's value; an awaitable in async handlers."""
         ledger = self._ledger
         call = ledger.begin(name, sort)
-        look = partial(self._look, name, waiting)
+        poll = partial(self._poll, name, waiting)
 
         def read() -> Any:
             return waiting.read(result_of(ledger.fields[Field.STEP + name]))
 
         if ledger.is_async():
-            return ledger.unawaited.add(name, self._wait_async(call, look, read, waiting))
+            return ledger.unawaited.add(name, self._wait_async(call, poll, read, waiting))
         ledger.note_progress()
-        self._wait_sync(call, look, waiting.stop)
+        self._wait_sync(call, poll, waiting.stop)
         ledger.note_success(call)
         return read()
 
@@ -214,7 +214,7 @@ class Waits:
             yield from self._storing(ASLEEP_NOTE, self._ledger.clean_up.work_note()[ASLEEP_NOTE])
             self._ledger.clean_up.is_replaying = False
 
-    def _wait_sync(self, call: Call, look: _Look, stop: Stop | None = None) -> None:
+    def _wait_sync(self, call: Call, poll: _Poll, stop: Stop | None = None) -> None:
         ledger = self._ledger
         with ledger.working(call) as work:
             work.is_wait = True
@@ -223,14 +223,14 @@ class Waits:
             except Interrupted:
                 self._abandoned.add(call.name, stop)
                 raise
-            self._look_until_ended(call, look, work)
+            self._poll_until_ended(call, poll, work)
 
-    def _look_until_ended(self, call: Call, look: _Look, work: Work) -> None:
+    def _poll_until_ended(self, call: Call, poll: _Poll, work: Work) -> None:
         ledger = self._ledger
         with self._ending_attempt(call.name):
             while True:
                 try:
-                    return drive(look(None))
+                    return drive(poll(None))
                 except Sleep as wanted:
                     sleep = wanted
                 self._keep_open(sleep)
@@ -240,7 +240,7 @@ class Waits:
                 ledger.suspension.linger(work, sleep)
 
     async def _wait_async(
-        self, call: Call, look: _Look, read: Callable[[], T], waiting: Waiting | None = None
+        self, call: Call, poll: _Poll, read: Callable[[], T], waiting: Waiting | None = None
     ) -> T:
         ledger = self._ledger
         unbegun, stop = (waiting.unbegun, waiting.stop) if waiting else (None, None)
@@ -250,7 +250,7 @@ class Waits:
             work.is_wait = True
             try:
                 with self._abandoned.watching(call.name, None if is_replay else stop):
-                    await self._begin_and_end(call, look, work, turn)
+                    await self._begin_and_end(call, poll, work, turn)
             except asyncio.CancelledError:
                 if unbegun is not None and ledger.is_live and not is_replay:
                     self._give_back(call.name, unbegun)
@@ -262,23 +262,23 @@ class Waits:
             ledger.note_success(call)
             return read()
 
-    async def _begin_and_end(self, call: Call, look: _Look, work: Work, turn: Turn) -> None:
+    async def _begin_and_end(self, call: Call, poll: _Poll, work: Work, turn: Turn) -> None:
         ledger = self._ledger
         try:
             await ledger.begin_async(call)
             await self.admit_async(call, work)
             ledger.note_progress()
-            await self._end_in_turn(look, work, turn)
+            await self._end_in_turn(poll, work, turn)
         except BrokerError:  # it postpones the attempt
-            await ledger.suspension.look_at_open_blocks()
+            await ledger.suspension.inspect_open_blocks()
             raise
 
-    async def _end_in_turn(self, look: _Look, work: Work, turn: Turn) -> None:
+    async def _end_in_turn(self, poll: _Poll, work: Work, turn: Turn) -> None:
         """Returns, or raises the failure of a child, once the wait has ended and the handler may know."""
         ledger = self._ledger
         while True:
             try:
-                await drive_async(look(turn))
+                await drive_async(poll(turn))
             except Sleep as wanted:
                 sleep = wanted
             except SubtaskFailed:
@@ -301,7 +301,7 @@ class Waits:
             ledger.fields.pop(field, None)
             ledger.waits[field] = unbegun
             ledger.store_soon({field: unbegun.encode()})
-            ledger.suspension.look_again()
+            ledger.suspension.poll_again()
 
     @contextmanager
     def _ending_attempt(self, name: str) -> Iterator[None]:
@@ -318,12 +318,12 @@ class Waits:
                 self._ledger.suspension.interrupt(error)
             raise
 
-    def _look(self, name: str, waiting: Waiting, turn: Turn | None) -> Calls[None]:
+    def _poll(self, name: str, waiting: Waiting, turn: Turn | None) -> Calls[None]:
         ledger, field = self._ledger, Field.STEP + name
         if ledger.store is not None and not ledger.store.may_replay:
             yield from self._storing(Field.STEPS, b"1")
         if field not in ledger.fields:
-            raw = yield from waiting.look(ledger.waits.get(field))
+            raw = yield from waiting.poll(ledger.waits.get(field))
             ledger.count(name, raw)
             ends_replay = ledger.clean_up.work_note() if ledger.clean_up.is_replaying else {}
             ledger.store_soon(ledger.turn_fields(turn) | ends_replay)

@@ -94,7 +94,7 @@ class _Pass:
         trouble = (
             _Trouble(self._failed, self._spec.failure, is_certain=True)
             if self._spec.failure
-            else self._look()
+            else self._check_in_redis()
         )
         now = time.time()
         memory.outage_since = (memory.outage_since or now) if trouble else None
@@ -106,7 +106,7 @@ class _Pass:
         error = (trouble and trouble.error) or self._url_problem() or self._delivery_problem()
         return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error, failure)
 
-    def _look(self) -> _Trouble | None:
+    def _check_in_redis(self) -> _Trouble | None:
         """Does the pass's work in Redis. Returns what has prevented that, if anything."""
         try:
             with self._connect() as inspector:

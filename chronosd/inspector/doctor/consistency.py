@@ -333,7 +333,7 @@ class Census:
             yield from self._walk_pending(queue)
         yield from self._walk_hashes()
         for queue in list(self._queues.values()):
-            yield from self._look(queue, self._entries.pop(queue.name, {}))
+            yield from self._check_tasks(queue, self._entries.pop(queue.name, {}))
             for state in SET_STATES:
                 yield from self._walk_set(queue, state)
 
@@ -387,7 +387,9 @@ class Census:
             if isinstance(reply, BrokerError):
                 return  # no sorted set, which is a finding of the queue's
             cursor, pairs = text(reply[0]), reply[1]
-            yield from self._look(queue, {task_id: [] for task_id in pairs[::2] if task_id not in read})
+            yield from self._check_tasks(
+                queue, {task_id: [] for task_id in pairs[::2] if task_id not in read}
+            )
             if cursor == "0":
                 return
 
@@ -412,7 +414,7 @@ class Census:
             for name in [name for name, ids in by_queue.items() if len(ids) >= _TOGETHER or cursor == "0"]:
                 ids = by_queue.pop(name)
                 self.tasks += len(ids)
-                yield from self._look(self._queues[name], ids, with_messages=True)
+                yield from self._check_tasks(self._queues[name], ids, with_messages=True)
             if cursor == "0":
                 return
 
@@ -425,7 +427,7 @@ class Census:
                 return None
         return name
 
-    def _look(self, queue: QueueKeys, ids: Entries, *, with_messages: bool = False) -> Operation[None]:
+    def _check_tasks(self, queue: QueueKeys, ids: Entries, *, with_messages: bool = False) -> Operation[None]:
         for facts in (yield from self._facts(queue, ids, with_messages=with_messages)):
             if misplaced(queue, facts):
                 self._suspects.setdefault(queue.name, {})[facts.task_id] = ids[facts.task_id]

@@ -190,7 +190,7 @@ def _free_slots(places: Sequence[WorkerPlace], now: float) -> int:
 
 def _ages_s(place: WorkerPlace, now: float) -> list[float]:
     """How long its worker has held each of its tasks."""
-    return [now - slot.claimed_ns / 1e9 for slot in place.worker.board.read()] if place.worker else []
+    return [now - row.claimed_ns / 1e9 for row in place.worker.board.read()] if place.worker else []
 
 
 def _tasks_per_worker(places: Sequence[WorkerPlace]) -> int:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from chronosd.broker.admin.history import KindCounts
 from chronosd.broker.tasks.settle import Settled
 from chronosd.ipc import tally
-from chronosd.ipc.board import Board, Cell, SlotState
+from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.ipc.metrics import (
     DURATION,
     LATENCY,
@@ -169,14 +169,14 @@ class Totals:
 def unconfirmed_on(board: Board) -> Unconfirmed:
     """The tasks on a dead worker's board that have ended and are not counted."""
     found: Unconfirmed = {}
-    for slot in board.read():
-        end = tally.end_of(board, slot.counter) if slot.counter and not slot.is_counted else None
+    for row in board.read():
+        end = tally.end_of(board, row.counter) if row.counter and not row.is_counted else None
         if end is not None:
-            found[slot.queue, slot.entry] = end
+            found[row.queue, row.entry] = end
     return found
 
 
 def senders_on(board: Board) -> frozenset[tuple[str, str]]:
     """The queue and entry of each task with the outcome `Sent`, the only success that has no counter."""
-    succeeded = (slot for slot in board.read() if slot.state is SlotState.SUCCEEDED)
-    return frozenset((slot.queue, slot.entry) for slot in succeeded if not slot.counter)
+    succeeded = (row for row in board.read() if row.state is RowState.SUCCEEDED)
+    return frozenset((row.queue, row.entry) for row in succeeded if not row.counter)

@@ -22,7 +22,7 @@ from chronosd.broker.commands import Operation, in_parts, text
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks import maintenance
 from chronosd.errors import BrokerError
-from chronosd.ipc.board import SlotState
+from chronosd.ipc.board import RowState
 from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
@@ -32,17 +32,17 @@ log = get_logger("chronosd.supervisor")
 
 _CHECK_AGAIN_S = 0.1
 
-UNFINISHED = (SlotState.CLAIMED, SlotState.RUNNING)
+UNFINISHED = (RowState.CLAIMED, RowState.RUNNING)
 
 Lease = tuple[str, str, str]
 """Consumer, queue, entry."""
 
 
-def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, SlotState]]:
+def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowState]]:
     """Yields the lease and state of every task on the workers' boards."""
     for worker in workers:
-        for slot in worker.board.read():
-            yield (worker.board.consumer, slot.queue, slot.entry), slot.state
+        for row in worker.board.read():
+            yield (worker.board.consumer, row.queue, row.entry), row.state
 
 
 class _Renewal(NamedTuple):

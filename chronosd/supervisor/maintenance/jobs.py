@@ -19,7 +19,7 @@ from chronosd.supervisor.maintenance.sleep import Sleeps, never
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
 
-Chore = Callable[[QueueKeys], Operation[float | None]]
+MaintenanceJob = Callable[[QueueKeys], Operation[float | None]]
 """Does one bounded batch in a queue. Returns the seconds until the next batch, or None if no work is left."""
 
 _QUEUES_AT_ONCE = 4
@@ -27,7 +27,7 @@ _AFTER_ERROR_S = 1.0
 _WHILE_PAUSED_S = 1.0
 
 
-class Chores:
+class MaintenanceJobs:
     """One pass does a batch of the chores that have been due longest.
 
     Args:
@@ -36,7 +36,7 @@ class Chores:
         paused: the names of the paused queues.
     """
 
-    name = "chores"
+    name = "chores"  # the loop's name in the status and the metrics
     action = "fire stored schedules, report failed members and revoked tasks, or check workflows"
     interval_s = 5.0
 
@@ -53,27 +53,27 @@ class Chores:
         self._is_standby = is_standby
         self._wake = wake
         self._paused = paused
-        self._chores: dict[str, Chore] = {
+        self._jobs: dict[str, MaintenanceJob] = {
             "failed": report_failures,
             "workflows": WorkflowRecords().check,
             "unreported": self._enqueue_notices,
         }
         """By the name of its key; see `chronosd.broker.tasks.maintenance.Forwarded`."""
         if stored is not None:
-            self._chores["due"] = stored.fire
+            self._jobs["due"] = stored.fire
         self._due_at: dict[tuple[QueueKeys, str], float] = {}
         """By queue and chore; monotonic."""
         self._noted: set[tuple[QueueKeys, str]] = set()
         """Those that were noted since their last batch began, which may have missed the new work."""
         self._errors: dict[tuple[QueueKeys, str], BrokerError] = {}
 
-    def note(self, queue: QueueKeys, chore: str) -> None:
+    def note(self, queue: QueueKeys, job: str) -> None:
         """The forwarder has found the key of a chore, or a worker has written it."""
-        if chore not in self._chores:
+        if job not in self._jobs:
             return
-        self._noted.add((queue, chore))
-        if (queue, chore) not in self._due_at:
-            self._due_at[queue, chore] = time.monotonic()
+        self._noted.add((queue, job))
+        if (queue, job) not in self._due_at:
+            self._due_at[queue, job] = time.monotonic()
             self._wake()
 
     def run_once(self) -> Operation[PassResult]:
@@ -81,7 +81,7 @@ class Chores:
         due = sorted((job for job, at in self._wanted().items() if at <= now), key=self._due_at.__getitem__)
         self._noted.difference_update(due[:_QUEUES_AT_ONCE])
         waits, errors = yield from run_together(
-            {(queue, chore): self._chores[chore](queue) for queue, chore in due[:_QUEUES_AT_ONCE]}
+            {(queue, job): self._jobs[job](queue) for queue, job in due[:_QUEUES_AT_ONCE]}
         )
         now = time.monotonic()
         for job, wait_s in (waits | dict.fromkeys(errors, _AFTER_ERROR_S)).items():

@@ -29,7 +29,7 @@ from chronosd.supervisor.selector import align_to_tick
 
 log = get_logger("chronosd.supervisor")
 
-_LOOK_S = 1.0
+_POLL_S = 1.0
 
 
 def remember_directory(config: Config) -> None:
@@ -198,7 +198,7 @@ class ReleaseWatcher:
 
     def tick(self, now: float) -> None:
         """Looks whether the link has changed."""
-        self.due_at = align_to_tick(now + _LOOK_S, now)
+        self.due_at = align_to_tick(now + _POLL_S, now)
         release = os.path.realpath(self._base)
         if release == self._seen or not os.path.isdir(release):
             return

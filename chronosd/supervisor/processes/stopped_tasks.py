@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from chronosd.broker.tasks.adapted import Stop, StoppedTask
-from chronosd.ipc.board import SlotState
+from chronosd.ipc.board import RowState
 from chronosd.supervisor.processes.fleet import Fleet
 from chronosd.supervisor.processes.worker import SupervisedWorker
 
@@ -38,19 +38,19 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
     """The tasks that the worker could not interrupt."""
-    for slot in worker.board.read():
-        entry, detail = (slot.queue, slot.entry), ""
-        if slot.state is not SlotState.RUNNING:
+    for row in worker.board.read():
+        entry, detail = (row.queue, row.entry), ""
+        if row.state is not RowState.RUNNING:
             continue
         if entry in worker.cancelled:
             stop = Stop.TERMINATED
-        elif 0 < slot.deadline_ns < now_ns:
-            stop, detail = Stop.TIMED_OUT, str(round((slot.deadline_ns - slot.started_ns) / 1e9, 3))
+        elif 0 < row.deadline_ns < now_ns:
+            stop, detail = Stop.TIMED_OUT, str(round((row.deadline_ns - row.started_ns) / 1e9, 3))
         elif worker.has_aborted or (worker.killed and is_stopping):
             stop = Stop.CUT_OFF
         elif worker.pool.uses_main_thread:
             stop = Stop.DIED
         else:
             continue
-        ran_s, own_stack = (now_ns - slot.started_ns) / 1e9, stack if entry in worker.blamed else ""
+        ran_s, own_stack = (now_ns - row.started_ns) / 1e9, stack if entry in worker.blamed else ""
         yield StoppedTask(*entry, worker.board.consumer, ran_s, stop, detail, own_stack)

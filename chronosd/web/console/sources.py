@@ -34,7 +34,7 @@ from chronosd.inspector.last_records import Searches
 from chronosd.inspector.operations import PublishedKind, declared_kinds
 from chronosd.inspector.priority_queues import without_empty_levels
 from chronosd.ipc.control_client import DaemonStatus
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.dead_letters import DeadLetters, read_dead_letters
 from chronosd.web.console.jobs import Jobs
 
@@ -194,8 +194,8 @@ class Hosts:
 class Sources:
     """What the pages of one console read. Values that several viewers need are read once for all of them."""
 
-    def __init__(self, page: Page, spec: ConsoleSpec) -> None:
-        self.page = page
+    def __init__(self, shared_status: SharedStatus, spec: ConsoleSpec) -> None:
+        self.shared_status = shared_status
         self.config = spec.config
         self.listed_kinds = list(spec.config.http.enqueue) if spec.config.http else []
         """The kinds that the role operate may enqueue."""
@@ -247,7 +247,7 @@ class Sources:
 
     def status(self) -> DaemonStatus:
         """The status of this daemon; empty before the supervisor has written it."""
-        document = self.page.read()
+        document = self.shared_status.read()
         return DaemonStatus({} if document is None else document["status"])
 
     async def require_queues(self) -> tuple[QueueStats, ...]:

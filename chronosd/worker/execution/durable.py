@@ -36,13 +36,13 @@ async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]
     if isinstance(task.stored, Steps):
         task.stored.check_finished()
         if task.stored.waits.last_checks:
-            await stepped(task.stored.waits.run_last_checks_async(), cells, run.slot + 1)
+            await stepped(task.stored.waits.run_last_checks_async(), cells, run.board_row + 1)
 
 
 async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
     """Lets the other asyncio tasks of a handler that has raised finish their clean-up."""
     if isinstance(task.stored, Steps):
-        await stepped(task.stored.ledger.suspension.wind_up(), cells, run.slot + 1)
+        await stepped(task.stored.ledger.suspension.wind_up(), cells, run.board_row + 1)
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:

@@ -57,7 +57,7 @@ class AdaptedRun:
 class Run:
     """One attempt of a task. It uses ``__slots__``, because one is created per task."""
 
-    slot: int
+    board_row: int
     entry: bytes
     queue: int
     message: Message

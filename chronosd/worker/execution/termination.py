@@ -102,10 +102,10 @@ def _wait_for_signal(error: BaseException) -> None:
         while not _has_arrived and time.monotonic() < until:
             time.sleep(_POLL_S)
     elif _main_loop is not None and threading.current_thread() is not threading.main_thread():
-        has_turned = threading.Event()
+        has_iterated = threading.Event()
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            _main_loop.call_soon_threadsafe(has_turned.set)
-            has_turned.wait(_LOOP_S)
+            _main_loop.call_soon_threadsafe(has_iterated.set)
+            has_iterated.wait(_LOOP_S)
 
 
 def _names_sigterm(error: BaseException) -> bool:

@@ -34,7 +34,7 @@ from chronosd.worker.finish import finish, take_back
 from chronosd.worker.process.lifecycle import Lifecycle
 from chronosd.worker.state.worker import WorkerState
 
-_LOOK_S = 0.01
+_POLL_S = 0.01
 
 _log = log.get_logger("chronosd.worker")
 
@@ -142,14 +142,14 @@ class InProcessWorker(Lifecycle):
         while tasks := [task for task in self._tasks if not task.done() and task is not self._keeper]:
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks, timeout=_LOOK_S)
+            await asyncio.wait(tasks, timeout=_POLL_S)
         for run in worker.marks.waiting:
             executor.unreserve(run)
         for run in list(executor.running):  # only after a failure: no cycle writes their steps or outcomes
             executor.cancel(run, Cancelled.LOST)
         while executor.running or (self._outbox and self._outbox.is_alive):
             worker.step_writer.abandon()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         await self._disconnect()
         await self._client.core.aclose()
         await asyncio.sleep(0)  # transports close their sockets in the next turn

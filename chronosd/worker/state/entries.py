@@ -23,7 +23,7 @@ EntryKey = tuple[int, bytes]
 class UnrunnableEntry:
     """An entry that ends without a run, for example because its message cannot be decoded."""
 
-    slot: int
+    board_row: int
     """-1 if it has none."""
     counter: int
     """The cell of the tally that counts its outcome once Redis has acknowledged it."""
@@ -35,7 +35,7 @@ class Entries:
     def __init__(self, board: Board, tally: Tally) -> None:
         self._board = board
         self._tally = tally
-        self._free_slots = list(range(board.capacity - 1, -1, -1))
+        self._free_rows = list(range(board.capacity - 1, -1, -1))
         self.runs: dict[EntryKey, Run] = {}
         """Every run, whether it is buffered, running or awaits its acknowledgement."""
         self.add = self.runs.__setitem__
@@ -45,27 +45,27 @@ class Entries:
     @property
     def free_count(self) -> int:
         """How many slots are free."""
-        return len(self._free_slots)
+        return len(self._free_rows)
 
     def claim(self, key: EntryKey, now_ns: int) -> int:
         """Puts an entry on the board and returns its slot; -1 if none is free, and the entry must not run."""
-        if not self._free_slots:
+        if not self._free_rows:
             return -1
-        slot = self._free_slots.pop()
-        self._board.claim(slot, key[1], key[0], now_ns)
-        return slot
+        row = self._free_rows.pop()
+        self._board.claim(row, key[1], key[0], now_ns)
+        return row
 
-    def free(self, slot: int) -> None:
+    def free(self, row: int) -> None:
         """Takes an entry off the board."""
-        self._board.free(slot)
-        self._free_slots.append(slot)
+        self._board.free(row)
+        self._free_rows.append(row)
 
     def forget(self, run: Run) -> None:
         """Takes a run off the board whose outcome this worker will not write."""
         self.runs.pop(run.key, None)
-        if run.slot >= 0:
-            self.free(run.slot)
-            run.slot = -1
+        if run.board_row >= 0:
+            self.free(run.board_row)
+            run.board_row = -1
 
     def add_unrunnable(self, key: EntryKey, kind: str, counted: CountedOutcome) -> None:
         """Holds an entry that ends without a run.
@@ -74,10 +74,10 @@ class Entries:
         free, such a death leaves it uncounted.
         """
         counter = self._tally.counter(key[0], kind, counted)
-        slot = self.claim(key, time.monotonic_ns())
-        if slot >= 0:
-            self._board.finish(slot, counter)
-        self.unrunnable[key] = UnrunnableEntry(slot, counter)
+        row = self.claim(key, time.monotonic_ns())
+        if row >= 0:
+            self._board.finish(row, counter)
+        self.unrunnable[key] = UnrunnableEntry(row, counter)
 
     def recount(self, keys: Iterable[EntryKey], counted: CountedOutcome) -> None:
         """Changes the outcome as which these entries will be counted."""
@@ -86,26 +86,26 @@ class Entries:
             if unrunnable is not None:
                 unrunnable.counter = self._tally.instead(unrunnable.counter, counted)
             holder = unrunnable or self.runs.get(key)
-            if holder is not None and holder.slot >= 0:
-                counter = self._board.counter(holder.slot)
+            if holder is not None and holder.board_row >= 0:
+                counter = self._board.counter(holder.board_row)
                 if counter:  # else it is requeued, which is not counted
-                    self._board.finish(holder.slot, self._tally.instead(counter, counted))
+                    self._board.finish(holder.board_row, self._tally.instead(counter, counted))
 
     def acknowledged(self, queue: int, entries: Iterable[bytes]) -> None:
         """Redis has ended these entries: counts their outcomes and frees their slots."""
-        pop, free, free_slots = self.runs.pop, self._board.free, self._free_slots
+        pop, free, free_rows = self.runs.pop, self._board.free, self._free_rows
         for entry in entries:
             run = pop((queue, entry), None)
             if run is not None:
-                free(run.slot)
-                free_slots.append(run.slot)
-                run.slot = -1
+                free(run.board_row)
+                free_rows.append(run.board_row)
+                run.board_row = -1
             elif self.unrunnable:
                 unrunnable = self.unrunnable.pop((queue, entry), None)
                 if unrunnable is None:
                     continue
-                if unrunnable.slot >= 0:
-                    self.free(unrunnable.slot)
+                if unrunnable.board_row >= 0:
+                    self.free(unrunnable.board_row)
                 else:
                     self._tally.count(unrunnable.counter)
 
@@ -117,7 +117,7 @@ class Entries:
         """
         for entry in entries if self.unrunnable else ():
             unrunnable = self.unrunnable.get((queue, entry))
-            if unrunnable is not None and unrunnable.slot >= 0:
-                self._board.finish(unrunnable.slot)  # without a counter: freed, and not counted
-                self.free(unrunnable.slot)
-                unrunnable.slot = -1
+            if unrunnable is not None and unrunnable.board_row >= 0:
+                self._board.finish(unrunnable.board_row)  # without a counter: freed, and not counted
+                self.free(unrunnable.board_row)
+                unrunnable.board_row = -1

@@ -23,7 +23,7 @@ class Arrival(NamedTuple):
 class BodyRead(NamedTuple):
     """The read of a message that was too long for the reply of a fetch."""
 
-    slot: int
+    board_row: int
     task_id: str
     task: asyncio.Task[None]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from chronosd.ipc.last_attempt_lock import Turn
+from chronosd.ipc.last_attempt_lock import LastAttemptLock
 from chronosd.worker.execution.run import Run
 
 FIRST_WAIT_S = 5.0
@@ -72,7 +72,7 @@ class Isolation:
         """A task with so many crashes runs alone."""
         self.run: Run | None = None
         self.waits = IsolationWaits()
-        self.turn: Turn | None = None
+        self.last_attempt_lock: LastAttemptLock | None = None
         """None if the worker would not be replaced."""
         self._leave: Callable[[], object] | None = None
         self._began_at = 0.0
@@ -83,9 +83,9 @@ class Isolation:
         """Whether the worker has been replaced because of its isolated run."""
         return self._leave is not None
 
-    def share(self, turn: Turn) -> None:
+    def share(self, lock: LastAttemptLock) -> None:
         """From now on, last attempts after timeouts take turns with those in the pool's other workers."""
-        self.turn = turn
+        self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
         """The worker has been replaced: its run waits without a limit, and ``leave`` is called after it."""
@@ -123,5 +123,5 @@ class Isolation:
         self.run = None
         if self._leave is not None:
             self._leave()  # the turn lasts until the process exits
-        elif self.turn is not None:
-            self.turn.release()
+        elif self.last_attempt_lock is not None:
+            self.last_attempt_lock.release()

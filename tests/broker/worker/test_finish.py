@@ -8,7 +8,7 @@ import pytest
 from chronosd.broker.message import decode
 from chronosd.handlers.loading.load import make_handler
 from chronosd.handlers.outcome import CANCELLED, Reported
-from chronosd.ipc.board import Board, SlotState
+from chronosd.ipc.board import Board, RowState
 from chronosd.ipc.tally import cells_needed
 from chronosd.values.opaque import OPAQUE
 from chronosd.worker.execution.run import AdaptedRun, Run
@@ -32,7 +32,7 @@ def end(bench, bench_url, tmp_path):
         finish(worker, run, outcome)
         for batch in worker.writes.take(()):
             bench.run(batch.command)
-        return board.read_slot(slot).state
+        return board.read_row(slot).state
 
     yield end_run
     board.close()
@@ -46,4 +46,4 @@ def test_a_cancelled_task_leaves_a_notice_unless_its_adapter_has_seen_the_run(be
 
 
 def test_a_run_that_has_sent_its_retry_is_not_lost_if_its_worker_dies(end):
-    assert end(Reported("retried"), AdaptedRun(is_only=True)) is SlotState.SUCCEEDED
+    assert end(Reported("retried"), AdaptedRun(is_only=True)) is RowState.SUCCEEDED

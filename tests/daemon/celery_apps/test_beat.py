@@ -11,7 +11,7 @@ import pytest
 from chronosd.broker.commands import send
 from chronosd.broker.tasks.beat import lease_beat
 from chronosd.config.load import parse
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from tests.support.apps.celery_beat import IN_SETTINGS, PROGRAM, Hosts, beat_of
 from tests.support.interfaces.visitor import Visitor
@@ -60,7 +60,7 @@ def test_the_page_schedules_says_that_it_omits_beat(tmp_path, redis_url, namespa
     http = "{listen: '127.0.0.1:0'}"
     text = f"queues: [celery]\nnamespace: {namespace}\nhttp: {http}\n{keys}"
     config = parse(text, source="chronos.yaml", base=tmp_path, env={})
-    page = Visitor(build(Page(), ConsoleSpec(config, redis_url, b"", b""))).get("/schedules").text
+    page = Visitor(build(SharedStatus(), ConsoleSpec(config, redis_url, b"", b""))).get("/schedules").text
     assert "No schedules" in page
     assert ("beat are not listed" in page) == is_said
 

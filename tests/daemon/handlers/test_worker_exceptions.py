@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from chronosd.ipc.board import SlotState
+from chronosd.ipc.board import RowState
 from chronosd.task import State
 from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import wait_until
@@ -395,7 +395,7 @@ def test_a_blocked_loop_is_attributed_to_its_task(worker: MakeWorker) -> None:
         """
     ).start()
     one.enqueue_many("fine", 3)
-    wait_until(lambda: len(one.slots(SlotState.RUNNING)) == 3)
+    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 3)
     wait_until(lambda: one.board.current is None)
     one.enqueue("blocks")
     slot = wait_until(lambda: one.board.current)
@@ -422,7 +422,7 @@ def test_a_handler_that_cancels_every_task_it_finds_does_not_end_the_worker(work
     ).start()
     one.wait_blocked()
     bystander = one.enqueue("bystander")
-    wait_until(lambda: one.slots(SlotState.RUNNING))
+    wait_until(lambda: one.slots(RowState.RUNNING))
     one.enqueue("cancels")
     wait_until(lambda: one.succeeded() == 1)
     wait_until(lambda: one.ids(State.RETRY) == {bystander})

@@ -10,7 +10,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import maintenance
 from chronosd.ipc import tally
-from chronosd.ipc.board import Cell, SlotState
+from chronosd.ipc.board import Cell, RowState
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.task import State
 from chronosd.worker.state import isolation
@@ -128,7 +128,7 @@ def test_what_is_ordered_while_it_waits_is_done_at_once(worker: MakeWorker, orde
     one = worker(HANDLERS, max_crashes=3, queues={"default": 1, "other": 1})
     beside_one_that_lasts(one)
     suspect(one, "s", "other")
-    (slot,) = wait_until(lambda: one.slots(SlotState.CLAIMED), what=one.log_tail())
+    (slot,) = wait_until(lambda: one.slots(RowState.CLAIMED), what=one.log_tail())
     other = one.queues["other"]
     entries = [["other", slot.entry]]
     if order == "quiet":
@@ -136,7 +136,7 @@ def test_what_is_ordered_while_it_waits_is_done_at_once(worker: MakeWorker, orde
         wait_until(lambda: one.hash("s", "other")["state"] == b"1")
         assert one.pending("other") == 0
         one.link.send({"t": "resume"})
-        wait_until(lambda: one.slots(SlotState.CLAIMED))
+        wait_until(lambda: one.slots(RowState.CLAIMED))
         end_it(one)
         wait_until(lambda: one.ledger.starts()["s"])
         return

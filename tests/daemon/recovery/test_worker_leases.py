@@ -8,7 +8,7 @@ import pytest
 
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, finish
-from chronosd.ipc.board import Cell, SlotState
+from chronosd.ipc.board import Cell, RowState
 from chronosd.task import State
 from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.waiting import wait_until
@@ -73,7 +73,7 @@ def end_it(one: WorkerProcess) -> None:
     (one.directory / "over").touch()
 
 
-def take_over(one: WorkerProcess, state: SlotState) -> list[str]:
+def take_over(one: WorkerProcess, state: RowState) -> list[str]:
     """Makes the entries in slots of that state another consumer's, as a recoverer of another host does."""
     entries = [slot.entry for slot in one.slots(state)]
     one.redis.xclaim(one.queue.stream, GROUP, "elsewhere", 0, entries)
@@ -83,8 +83,8 @@ def take_over(one: WorkerProcess, state: SlotState) -> list[str]:
 def test_a_lost_lease_cancels_an_async_handler_and_drops_its_result(worker: MakeWorker) -> None:
     one = worker(HANDLERS).start()
     task_id = one.enqueue("awaits")
-    wait_until(lambda: one.slots(SlotState.RUNNING))
-    (entry,) = take_over(one, SlotState.RUNNING)
+    wait_until(lambda: one.slots(RowState.RUNNING))
+    (entry,) = take_over(one, RowState.RUNNING)
     before = one.hash(task_id)
     one.link.send({"t": "lost", "entries": [["default", entry], ["default", "1-1"], ["nowhere", entry]]})
     wait_until(lambda: one.ledger.entries("cancelled"))
@@ -105,7 +105,7 @@ def test_a_lost_lease_drops_the_result_of_a_sync_handler(worker: MakeWorker) -> 
     one = worker(HANDLERS).start()
     task_id = one.enqueue("thread", {"fail": True}, max_retry=0)
     wait_until(one.ledger.starts)  # its slot is also RUNNING while the arguments are validated
-    (entry,) = take_over(one, SlotState.RUNNING)
+    (entry,) = take_over(one, RowState.RUNNING)
     one.link.send({"t": "lost", "entries": [["default", entry]]})
     wait_until(lambda: one.count(Cell.LEASES_LOST) == 1, what=one.log_tail())
     end_it(one)
@@ -123,7 +123,7 @@ def test_a_late_end_of_a_stale_owner_changes_nothing(worker: MakeWorker, kind: s
     one = worker(HANDLERS, concurrency=1).start()
     task_id = one.enqueue(kind, {"fail": fail}, max_retry=5)
     wait_until(one.ledger.starts)
-    (slot,) = one.slots(SlotState.RUNNING)
+    (slot,) = one.slots(RowState.RUNNING)
     # recovered: the task has a new entry, which is another worker's
     one.runner.run(finish.requeue(one.queue, [finish.Requeued(slot.entry.encode(), task_id)]))
     (found,) = one.redis.xreadgroup(GROUP, "elsewhere", {one.queue.stream: ">"})
@@ -145,7 +145,7 @@ def test_a_task_that_another_worker_has_ended_meanwhile_counts_as_a_lost_lease(w
     not counted."""
     one = worker(HANDLERS, concurrency=1).start()
     task_id = one.enqueue("awaits")
-    (slot,) = wait_until(lambda: one.slots(SlotState.RUNNING))
+    (slot,) = wait_until(lambda: one.slots(RowState.RUNNING))
     one.runner.run(finish.requeue(one.queue, [finish.Requeued(slot.entry.encode(), task_id)]))
     (found,) = one.redis.xreadgroup(GROUP, "elsewhere", {one.queue.stream: ">"})
     (delivered,) = one.runner.run(consume.fetch(one.queue, "elsewhere", 0, [found[1][0][0]])).tasks
@@ -165,7 +165,7 @@ def test_what_is_delivered_again_while_it_runs_is_not_started_twice(
     freed twice and one never, and the supervisor killed the worker for it at the deadline."""
     one = worker(HANDLERS, concurrency=3).start()
     running = [one.enqueue("awaits"), one.enqueue("thread")]
-    wait_until(lambda: len(one.slots(SlotState.RUNNING)) == 2)
+    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 2)
     if by == "a blocking read":
         one.wait_blocked()
     if how == "set back":
@@ -189,7 +189,7 @@ def test_what_was_taken_over_while_the_loop_stood_still_is_not_started(worker: M
     one.enqueue_many("tick", 10)
     one.start()
     wait_until(lambda: one.ledger.starts()[blocker])
-    lost = take_over(one, SlotState.CLAIMED)
+    lost = take_over(one, RowState.CLAIMED)
     assert len(lost) == 10, "they were to wait behind the blocker"
     time.sleep(GAP_S)
     end_it(one)
@@ -208,7 +208,7 @@ def test_what_the_server_has_forgotten_before_it_began_is_not_started_and_told_o
     ids = one.enqueue_many("tick", 10)
     one.start()
     wait_until(lambda: one.ledger.starts()[blocker])
-    forgotten = [slot.entry for slot in one.slots(SlotState.CLAIMED)]
+    forgotten = [slot.entry for slot in one.slots(RowState.CLAIMED)]
     assert len(forgotten) == 10, "they were to wait behind the blocker"
     one.redis.xack(one.queue.stream, GROUP, *forgotten)
     one.redis.xdel(one.queue.stream, *forgotten)
@@ -229,7 +229,7 @@ def test_what_was_read_ahead_and_taken_over_meanwhile_is_not_started(worker: Mak
     one.enqueue_many("blocks_once", 1500)
     one.start()
     wait_until(lambda: one.ledger.entries("blocked"), what=one.log_tail())
-    lost = take_over(one, SlotState.CLAIMED)
+    lost = take_over(one, RowState.CLAIMED)
     time.sleep(GAP_S)
     end_it(one)
     wait_until(lambda: len(one.ledger.starts()) == 1500 - len(lost), what=one.log_tail())
@@ -310,7 +310,7 @@ def test_crashes_that_were_never_charged_are_not_the_tasks_own(worker: MakeWorke
     one.redis.hset(one.queue.task(suspect), "crashes", 2)
     one.enqueue("awaits")
     one.start()
-    wait_until(lambda: len(one.slots(SlotState.RUNNING)) == 2)
+    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 2)
 
 
 def test_with_one_crash_allowed_tasks_still_run_side_by_side(worker: MakeWorker) -> None:
@@ -318,7 +318,7 @@ def test_with_one_crash_allowed_tasks_still_run_side_by_side(worker: MakeWorker)
     one = worker(HANDLERS, concurrency=4, max_crashes=1)
     one.enqueue_many("awaits", 4)
     one.start()
-    wait_until(lambda: len(one.slots(SlotState.RUNNING)) == 4)
+    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 4)
 
 
 def test_a_run_that_outlives_its_cycle_is_marked(worker: MakeWorker) -> None:

@@ -9,7 +9,7 @@ import pytest
 from chronosd import Client, Inspector
 from chronosd.cli.main import main
 from chronosd.config.load import parse
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Visitor
 from tests.support.servers.cluster import SHARED, Cluster
@@ -101,7 +101,7 @@ def check_commands(outage, which, tmp_path, capsys):
 
 def check_console(outage, which):
     config = parse(outage.config(which), source="chronos.yaml", base=Path("/"), env={})
-    browser = Visitor(build(Page(), ConsoleSpec(config, outage.cluster.url, b"", b"")))
+    browser = Visitor(build(SharedStatus(), ConsoleSpec(config, outage.cluster.url, b"", b"")))
     task = f"in-{outage.healthy}"
     pages = {"/": outage.healthy, f"/queues/{outage.healthy}": task, f"/tasks/{outage.healthy}/{task}": task}
     pages |= dict.fromkeys(("/dead", "/active", "/schedules"), "") | {"/find?q=count": task}

@@ -12,7 +12,7 @@ from chronosd import Client
 from chronosd.broker.commands import script
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.keys import GROUP
-from chronosd.ipc.board import Cell, SlotState, WorkerStatus
+from chronosd.ipc.board import Cell, RowState, WorkerStatus
 from chronosd.task import State
 from chronosd.worker.blocking import MANY
 from chronosd.worker.state.connections import CYCLE_TIMEOUT_S
@@ -343,15 +343,15 @@ def test_a_queue_at_fault_does_not_slow_the_others_down(worker: MakeWorker) -> N
 def test_ends_that_their_queue_refuses_are_told_once_it_takes_them(worker: MakeWorker) -> None:
     one = worker(HANDLERS, queues={"a": 3, "b": 2}).start()
     task_id = one.enqueue("awaits", queue="b")
-    wait_until(lambda: one.slots(SlotState.RUNNING))
+    wait_until(lambda: one.slots(RowState.RUNNING))
     stream = one.queues["b"].stream
     one.redis.rename(stream, stream + "x")
     one.redis.set(stream, "not a stream")
     (one.directory / "over").touch()
-    wait_until(lambda: one.slots(SlotState.SUCCEEDED))
+    wait_until(lambda: one.slots(RowState.SUCCEEDED))
     other = one.enqueue("tick", queue="a")
     wait_until(lambda: one.ledger.starts()[other])
-    assert one.slots(SlotState.SUCCEEDED)
+    assert one.slots(RowState.SUCCEEDED)
     one.redis.rename(stream + "x", stream)
     one.wait_settled()
     assert one.slots() == []
@@ -438,7 +438,7 @@ def test_an_idle_worker_waits_at_the_server_that_was_promoted(
         wait_until(lambda: any("b" in c["flags"] for c in demoted.client_list()), what=one.log_tail())
         with Client(fresh_server.url, namespace=one.config.namespace, timeout=LONG_S) as client:
             client.enqueue("awaits", {}, queue=one.queue.name)
-        wait_until(lambda: one.slots(SlotState.RUNNING))
+        wait_until(lambda: one.slots(RowState.RUNNING))
         address.upstream = redis_url
         demoted.replicaof("127.0.0.1", 1)
         (one.directory / "over").touch()
@@ -457,19 +457,19 @@ def test_a_drain_while_redis_is_away_ends_soon_and_leaves_the_rest_on_the_board(
     assert one.drain(timeout=60) == 0
     assert time.monotonic() - began < PROMPT_S
     assert len(one.ledger.ends()) == 5
-    assert [slot.state for slot in one.slots()] == [SlotState.SUCCEEDED] * 5
+    assert [slot.state for slot in one.slots()] == [RowState.SUCCEEDED] * 5
 
 
 def test_a_drain_does_not_wait_for_ever_for_a_queue_that_takes_nothing(worker: MakeWorker) -> None:
     one = worker(HANDLERS, queues={"a": 3, "b": 2}).start()
     one.enqueue("awaits", queue="b")
-    wait_until(lambda: one.slots(SlotState.RUNNING))
+    wait_until(lambda: one.slots(RowState.RUNNING))
     one.redis.rename(one.queues["b"].stream, "elsewhere:" + one.queues["b"].stream)
     one.redis.set(one.queues["b"].stream, "not a stream")
     (one.directory / "over").touch()
-    wait_until(lambda: one.slots(SlotState.SUCCEEDED))
+    wait_until(lambda: one.slots(RowState.SUCCEEDED))
     assert one.drain(wait_s=10) == 0
-    assert [slot.state for slot in one.slots()] == [SlotState.SUCCEEDED]
+    assert [slot.state for slot in one.slots()] == [RowState.SUCCEEDED]
 
 
 @pytest.mark.parametrize("limit", ["stall_timeout", "a stop"])
@@ -482,8 +482,8 @@ def test_a_replaced_worker_does_not_wait_for_ever_to_store_a_result(
     proxy.mode = "refuse"
     (one.directory / "over").touch()
     assert one.link.send({"t": "drain", "timeout": None})
-    wait_until(lambda: one.slots(SlotState.FINISHING) and one.count(Cell.STATE) >= WorkerStatus.DRAINING)
+    wait_until(lambda: one.slots(RowState.FINISHING) and one.count(Cell.STATE) >= WorkerStatus.DRAINING)
     if limit == "a stop":
         assert one.link.send({"t": "drain", "timeout": 3600})
     assert one.wait() == 0
-    assert [slot.state for slot in one.slots()] == [SlotState.FINISHING]
+    assert [slot.state for slot in one.slots()] == [RowState.FINISHING]

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from chronosd.ipc.board import Cell, SlotState, WorkerStatus
+from chronosd.ipc.board import Cell, RowState, WorkerStatus
 from chronosd.task import State
 from tests.support.daemons.worker import MakeWorker, WorkerProcess
 from tests.support.processes import paused
@@ -190,7 +190,7 @@ def test_async_handlers_are_cancelled_when_the_time_is_over_and_left_to_the_supe
     ready(one, 2)
     assert one.drain(timeout=0.2) == 0
     assert one.pending() == 2
-    assert [slot.state for slot in one.slots()] == [SlotState.FINISHING] * 2
+    assert [slot.state for slot in one.slots()] == [RowState.FINISHING] * 2
     for task_id in ids:
         assert one.message(task_id)["retried"] == 0
     assert one.redis.xlen(one.queue.stream) == 2
@@ -206,7 +206,7 @@ def test_what_cannot_be_stopped_stays_on_the_board_and_the_process_ends(
     began = time.monotonic()
     assert one.drain(timeout=0.2) == 0
     assert time.monotonic() - began < PROMPT_S
-    assert [slot.state for slot in one.slots()] == [SlotState.RUNNING]
+    assert [slot.state for slot in one.slots()] == [RowState.RUNNING]
     assert one.pending() == 1
 
 

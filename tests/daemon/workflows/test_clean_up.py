@@ -669,7 +669,7 @@ async def trip_with_two_failures(task):
 def test_a_failed_child_of_a_cancelled_wait_is_left_out_of_bulk_reruns(
     worker, client, inspector, monkeypatch
 ):
-    monkeypatch.setattr(parking, "LOOK_S", LONG_S)  # so that the parent does not learn of the failure
+    monkeypatch.setattr(parking, "EVENT_POLL_S", LONG_S)  # so that the parent does not learn of the failure
     task = client.enqueue(call("trip_with_two_failures"))
     wait_until(lambda: inspector.list_tasks("default", "archived").tasks)
     gate.set()

@@ -32,7 +32,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import GROUP, Namespace, QueueKeys
 from chronosd.broker.tasks import consume, maintenance
 from chronosd.config.load import load
-from chronosd.ipc.board import Board, Cell, Slot, SlotState
+from chronosd.ipc.board import Board, BoardRow, Cell, RowState
 from chronosd.ipc.link import Link, WorkerSpec, board_capacity
 from chronosd.ipc.metrics import CountedOutcome
 from chronosd.ipc.tally import cells_needed, ends
@@ -49,7 +49,7 @@ from __future__ import annotations
 import asyncio, contextlib, functools, gc, logging, os, sys, threading, time
 from typing import Any
 from chronosd import RetryIn, SkipRetry, Task
-from chronosd.ipc.board import Board, SlotState
+from chronosd.ipc.board import Board, RowState
 from tests.support.apps.ledger import Ledger
 ledger = Ledger.of_environment()
 
@@ -58,7 +58,7 @@ def _board():
     return Board.open(ledger.path.parent / "board")
 
 def has_read_ahead() -> bool:
-    return any(slot.state is SlotState.CLAIMED for slot in _board().read())
+    return any(slot.state is RowState.CLAIMED for slot in _board().read())
 """
 _DEFINED = re.compile(r"^(?:async )?def (\w+)", re.MULTILINE)
 
@@ -297,7 +297,7 @@ class WorkerProcess:
                 self.redis.zadd(queue.retry, {task_id: 1})
             self.runner.run(maintenance.forward(queue, State.RETRY))
 
-    def slots(self, state: SlotState | None = None) -> list[Slot]:
+    def slots(self, state: RowState | None = None) -> list[BoardRow]:
         """The board's slots that are not free."""
         return [slot for slot in self.board.read() if state is None or slot.state is state]
 

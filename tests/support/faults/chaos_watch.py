@@ -12,7 +12,7 @@ from typing import Any
 import redis as redis_py
 
 from chronosd.broker.keys import Namespace
-from chronosd.ipc.board import SLOT_CELLS, Board
+from chronosd.ipc.board import ROW_CELLS, Board
 from tests.support.faults.chaos import QUEUES
 from tests.support.waiting import LONG_S
 
@@ -63,7 +63,7 @@ class Boards:
             except (OSError, ValueError):
                 continue  # not made yet, or gone by now
             cells = board.cells
-            board.cells = _Slow(cells, board._slots_at)
+            board.cells = _Slow(cells, board._rows_at)
             for slot in board.read():
                 self.reads += 1
                 self.seen.add((slot.entry, slot.queue, slot.claimed_ns))
@@ -74,12 +74,12 @@ class Boards:
 class _Slow:
     """Cells read so slowly, between the two halves of an entry, that a slot is often used again meanwhile."""
 
-    def __init__(self, cells: memoryview, slots_at: int) -> None:
+    def __init__(self, cells: memoryview, rows_at: int) -> None:
         self._cells = cells
-        self._second_half = (slots_at + 3) % SLOT_CELLS
+        self._second_half = (rows_at + 3) % ROW_CELLS
 
     def __getitem__(self, index: int | slice) -> Any:
-        if isinstance(index, int) and index % SLOT_CELLS == self._second_half and random.random() < 0.3:
+        if isinstance(index, int) and index % ROW_CELLS == self._second_half and random.random() < 0.3:
             time.sleep(0.003)
         return self._cells[index]
 

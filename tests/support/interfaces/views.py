@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from chronosd.cli.task.command import show
 from chronosd.config.load import parse
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Answer, Visitor
 
@@ -21,7 +21,7 @@ def console_spec(url: str, namespace: str) -> ConsoleSpec:
 
 
 def visitor(url: str, namespace: str) -> Visitor:
-    return Visitor(build(Page(), console_spec(url, namespace)))
+    return Visitor(build(SharedStatus(), console_spec(url, namespace)))
 
 
 async def get(browser: Visitor, path: str, **headers: str) -> Answer:

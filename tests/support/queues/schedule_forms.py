@@ -85,13 +85,15 @@ class Deployment:
         self.scheduler.hold(import_s)
         self.scheduler.tune(self._schedules)
         self.scheduler.release()
-        self.chore = StoredSchedules(import_s)
+        self.stored_schedules = StoredSchedules(import_s)
 
     def step(self) -> bool:
         """One pass of each scheduler. Returns whether they have done anything."""
         done = self.runner.drive(self.scheduler.run_once())
         assert not done.errors
-        waits = [self.runner.drive(self.chore.fire(self.namespace.queue(queue))) for queue in QUEUES]
+        waits = [
+            self.runner.drive(self.stored_schedules.fire(self.namespace.queue(queue))) for queue in QUEUES
+        ]
         return done.has_progress or 0 in waits
 
     def run(self) -> None:

@@ -17,11 +17,11 @@ import pytest
 from chronosd.ipc.board import (
     HEADER_CELLS,
     MAX_THREADS,
-    SLOT_CELLS,
+    ROW_CELLS,
     Board,
+    BoardRow,
     Cell,
-    Slot,
-    SlotState,
+    RowState,
     WorkerStatus,
 )
 from tests.support.faults.dying import DyingCells, dies_in
@@ -59,18 +59,18 @@ def test_a_new_board_has_only_free_slots(board: Board) -> None:
 
 def test_a_slot_tells_the_whole_life_of_a_task(board: Board) -> None:
     board.claim(3, b"1700000000000-42", 2, 1000)
-    claimed = Slot(3, SlotState.CLAIMED, "1700000000000-42", "löw", 1000, 0, 0)
+    claimed = BoardRow(3, RowState.CLAIMED, "1700000000000-42", "löw", 1000, 0, 0)
     assert board.read() == [claimed]
     board.start(3, 2000, 5000)
-    assert board.read() == [Slot(3, SlotState.RUNNING, claimed.entry, "löw", 1000, 2000, 5000)]
+    assert board.read() == [BoardRow(3, RowState.RUNNING, claimed.entry, "löw", 1000, 2000, 5000)]
     board.succeed(3)
-    assert board.read_slot(3) == Slot(3, SlotState.SUCCEEDED, claimed.entry, "löw", 1000, 2000, 5000)
+    assert board.read_row(3) == BoardRow(3, RowState.SUCCEEDED, claimed.entry, "löw", 1000, 2000, 5000)
     board.free(3)
     assert board.read() == []
     board.claim(3, b"1-0", 0, 7000)
-    assert board.read() == [Slot(3, SlotState.CLAIMED, "1-0", "critical", 7000, 0, 0)]
+    assert board.read() == [BoardRow(3, RowState.CLAIMED, "1-0", "critical", 7000, 0, 0)]
     board.finish(3)
-    assert board.read()[0].state is SlotState.FINISHING
+    assert board.read()[0].state is RowState.FINISHING
 
 
 def test_a_slot_tells_where_its_end_is_counted_and_whether_it_has_been(tmp_path: Path) -> None:
@@ -85,9 +85,9 @@ def test_a_slot_tells_where_its_end_is_counted_and_whether_it_has_been(tmp_path:
         seen = []
         for stores in range(3):
             assert dies_in(board, stores, lambda: board.free(1))
-            slot = board.read_slot(1)
+            slot = board.read_row(1)
             assert slot is not None
-            assert (slot.state, slot.counter) == (SlotState.SUCCEEDED, counter)
+            assert (slot.state, slot.counter) == (RowState.SUCCEEDED, counter)
             seen.append((slot.is_counted, board.cells[counter] - before))
             board.succeed(1, counter)
             board.cells[counter] = before
@@ -106,7 +106,7 @@ def test_the_largest_entry_id_of_a_stream_fits(board: Board) -> None:
 def test_the_current_slot_is_the_one_whose_coroutine_is_stepped(board: Board) -> None:
     board.claim(5, b"1-1", 0, 1)
     board.cells[Cell.CURRENT] = 6
-    assert board.current == board.read_slot(5)
+    assert board.current == board.read_row(5)
     board.cells[Cell.CURRENT] = 1
     assert board.current is None
     for nonsense in (9, -1, 2**62):
@@ -117,7 +117,7 @@ def test_the_current_slot_is_the_one_whose_coroutine_is_stepped(board: Board) ->
 def test_what_a_thread_executes_is_known_by_its_number(board: Board) -> None:
     board.claim(5, b"1-1", 0, 1)
     board.cells[Cell.THREADS_AT + 3] = 6
-    assert board.executed_in(3) == board.read_slot(5)
+    assert board.executed_in(3) == board.read_row(5)
     assert board.executed_in(4) is None
     assert board.executed_in(MAX_THREADS) is None
     assert board.executed_in(MAX_THREADS + 1) is None
@@ -137,8 +137,8 @@ def test_another_process_reads_what_a_killed_one_wrote(board: Board) -> None:
     other = Board.open(board.path)
     assert other.state is WorkerStatus.FETCHING
     assert [(s.entry, s.state) for s in other.read()] == [
-        ("1-1", SlotState.CLAIMED),
-        ("1-2", SlotState.RUNNING),
+        ("1-1", RowState.CLAIMED),
+        ("1-2", RowState.RUNNING),
     ]
     assert (other.consumer, other.queues, other.capacity) == (board.consumer, board.queues, 8)
     other.close()
@@ -150,8 +150,8 @@ def test_the_file_is_the_owners_alone_and_exactly_as_large_as_its_slots(tmp_path
         one = Board.create(path, capacity, consumer="c", queues=["q"])
         status = path.stat()
         assert stat.S_IMODE(status.st_mode) == 0o600
-        meta_cells = one.cells[Cell.SLOTS_AT] - HEADER_CELLS
-        assert status.st_size == (HEADER_CELLS + meta_cells + capacity * SLOT_CELLS) * 8
+        meta_cells = one.cells[Cell.ROWS_AT] - HEADER_CELLS
+        assert status.st_size == (HEADER_CELLS + meta_cells + capacity * ROW_CELLS) * 8
         assert status.st_blocks * 512 >= status.st_size, "a hole: a store into it can be SIGBUS"
         if capacity:
             one.claim(capacity - 1, b"1-1", 0, 1)
@@ -203,7 +203,7 @@ def test_what_is_no_board_is_refused(tmp_path: Path, board: Board) -> None:
         "random": random.Random(1).randbytes(len(whole)),
         "no magic": bytes(cell) + whole[cell:],
     }
-    for number, name in ((Cell.CAPACITY, "capacity"), (Cell.SLOTS_AT, "slots"), (Cell.META_BYTES, "meta")):
+    for number, name in ((Cell.CAPACITY, "capacity"), (Cell.ROWS_AT, "slots"), (Cell.META_BYTES, "meta")):
         for value in (2**40, -1, -(2**40)):
             at = number * cell
             changed = value.to_bytes(8, "little", signed=True)
@@ -226,7 +226,7 @@ def test_what_is_no_board_is_refused(tmp_path: Path, board: Board) -> None:
 
 
 def test_a_slot_with_what_no_worker_writes_counts_as_free(board: Board) -> None:
-    first = board.cells[Cell.SLOTS_AT]
+    first = board.cells[Cell.ROWS_AT]
     board.claim(0, b"1-1", 0, 1)
     for offset, value in ((1, 5), (1, -1), (1, 2**40), (4, 3), (4, -1)):
         kept = board.cells[first + offset]
@@ -283,7 +283,7 @@ def test_whatever_store_a_writer_dies_at_the_slot_is_whole_or_free(tmp_path: Pat
         status = in_child(live)
         for slot in board.read():
             assert (slot.claimed_ns, slot.started_ns, slot.deadline_ns) in wholes[slot.entry, slot.queue]
-            if slot.state is not SlotState.CLAIMED:
+            if slot.state is not RowState.CLAIMED:
                 assert slot.deadline_ns
             seen.add((slot.entry, slot.state))
         board.close()
@@ -292,12 +292,12 @@ def test_whatever_store_a_writer_dies_at_the_slot_is_whole_or_free(tmp_path: Pat
         stores += 1
     assert stores > 20
     assert seen == {
-        ("100-1", SlotState.CLAIMED),
-        ("100-1", SlotState.RUNNING),
-        ("100-1", SlotState.SUCCEEDED),
-        ("200-2", SlotState.CLAIMED),
-        ("200-2", SlotState.RUNNING),
-        ("200-2", SlotState.FINISHING),
+        ("100-1", RowState.CLAIMED),
+        ("100-1", RowState.RUNNING),
+        ("100-1", RowState.SUCCEEDED),
+        ("200-2", RowState.CLAIMED),
+        ("200-2", RowState.RUNNING),
+        ("200-2", RowState.FINISHING),
     }
 
 

@@ -28,9 +28,9 @@ def board(tmp_path: Path) -> Iterator[Board]:
     one.close()
 
 
-def end(one: Tally, queue: int, kind: str, how: CountedOutcome, *, slot: int = 0, took_s: float = 0.0) -> int:
+def end(one: Tally, queue: int, kind: str, how: CountedOutcome, *, row: int = 0, took_s: float = 0.0) -> int:
     now = time.monotonic_ns()
-    return one.ended(queue, kind, how, slot, now - int(took_s * 1e9), now)
+    return one.ended(queue, kind, how, row, now - int(took_s * 1e9), now)
 
 
 def test_what_ended_is_counted_by_queue_kind_and_outcome(board: Board) -> None:
@@ -62,19 +62,19 @@ def test_an_end_that_redis_has_not_is_observed_and_not_counted(board: Board) -> 
     assert sum(reading.durations["default", "job"].buckets) == 1
 
 
-def test_the_slot_of_an_ended_task_says_where_its_end_will_be_counted(board: Board) -> None:
+def test_the_row_of_an_ended_task_says_where_its_end_will_be_counted(board: Board) -> None:
     one = Tally(board, KINDS)
     board.claim(2, b"5-1", 1, 1)
-    board.finish(2, end(one, 1, "email:send", CountedOutcome.RETRIED, slot=2))
-    slot = board.read_slot(2)
-    assert slot is not None
-    assert tally.end_of(board, slot.counter) == ("email:send", CountedOutcome.RETRIED)
-    assert tally.end_of(board, one.instead(slot.counter, CountedOutcome.LOST)) == (
+    board.finish(2, end(one, 1, "email:send", CountedOutcome.RETRIED, row=2))
+    row = board.read_row(2)
+    assert row is not None
+    assert tally.end_of(board, row.counter) == ("email:send", CountedOutcome.RETRIED)
+    assert tally.end_of(board, one.instead(row.counter, CountedOutcome.LOST)) == (
         "email:send",
         CountedOutcome.LOST,
     )
     board.claim(2, b"6-1", 1, 1)
-    claimed = board.read_slot(2)
+    claimed = board.read_row(2)
     assert claimed is not None
     assert tally.end_of(board, claimed.counter) is None
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from chronosd.broker.tasks.decide import Action
-from chronosd.ipc.board import Slot, SlotState
+from chronosd.ipc.board import BoardRow, RowState
 from chronosd.supervisor.backoff import Backoff
 from chronosd.supervisor.maintenance.grace import GracePeriod
 from chronosd.supervisor.processes.blame import Reason, decide_settlement, load_settlement
@@ -19,18 +19,18 @@ KILLED = Exit(None, signal.SIGKILL)
 SEGFAULT = Exit(None, signal.SIGSEGV)
 
 
-def slot(index: int, state: SlotState, deadline_ns: int = 0) -> Slot:
-    return Slot(index, state, f"{index}-0", "q", 1, 1, deadline_ns)
+def slot(index: int, state: RowState, deadline_ns: int = 0) -> BoardRow:
+    return BoardRow(index, state, f"{index}-0", "q", 1, 1, deadline_ns)
 
 
 RAN_PAST = "ran past its timeout, so its worker was killed"
 BLOCKED = "blocked its event loop, so its worker was killed"
 BOARD = [
-    slot(0, SlotState.CLAIMED),
-    slot(1, SlotState.RUNNING),
-    slot(2, SlotState.RUNNING, deadline_ns=50),
-    slot(3, SlotState.SUCCEEDED),
-    slot(4, SlotState.FINISHING),
+    slot(0, RowState.CLAIMED),
+    slot(1, RowState.RUNNING),
+    slot(2, RowState.RUNNING, deadline_ns=50),
+    slot(3, RowState.SUCCEEDED),
+    slot(4, RowState.FINISHING),
 ]
 
 

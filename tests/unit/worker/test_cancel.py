@@ -17,7 +17,7 @@ from chronosd.broker.message import Message
 from chronosd.broker.tasks.finish import Archived, Completed, Discarded
 from chronosd.errors import RetryIn
 from chronosd.handlers.loading.load import make_handler
-from chronosd.ipc.board import Board, Cell, SlotState
+from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.ipc.tally import cells_needed
 from chronosd.task import Task
 from chronosd.worker.blocking import wait_for_work
@@ -100,9 +100,9 @@ def test_what_is_buffered_ends_without_being_begun_and_the_next_one_starts(board
         assert not second.started_ns
         states = {slot.entry: slot.state for slot in board.read()}
         assert states == {
-            "1-0": SlotState.FINISHING,
-            "1-1": SlotState.FINISHING,
-            "1-2": SlotState.RUNNING,
+            "1-0": RowState.FINISHING,
+            "1-1": RowState.FINISHING,
+            "1-2": RowState.RUNNING,
         }
 
     on_a_loop(board, test)

@@ -20,7 +20,7 @@ from chronosd.broker.tasks.settle import Settled
 from chronosd.errors import BrokerRefused
 from chronosd.handlers.loading.load import make_handler
 from chronosd.handlers.outcome import SUCCEEDED, Sent
-from chronosd.ipc.board import Board, SlotState
+from chronosd.ipc.board import Board, RowState
 from chronosd.ipc.metrics import OTHER, PROCESSED, CountedOutcome
 from chronosd.ipc.tally import cells_needed
 from chronosd.supervisor.maintenance.counters import Totals, senders_on, unconfirmed_on
@@ -63,9 +63,9 @@ class Rig:
         run = self.run()
         counter = self.state.tally.counter(0, KIND, how)
         if how is CountedOutcome.SUCCEEDED:
-            self.board.succeed(run.slot, counter)
+            self.board.succeed(run.board_row, counter)
         else:
-            self.board.finish(run.slot, counter)
+            self.board.finish(run.board_row, counter)
         return run.entry
 
     def unrun(self, how: CountedOutcome = CountedOutcome.ARCHIVED) -> bytes:
@@ -152,7 +152,7 @@ def test_of_many_ends_each_counts_once_wherever_the_worker_dies(make: Make) -> N
         assert rig.counted() == {"succeeded": 3, "retried": 1, "archived": 2, "postponed": 1}
         deaths += 1
     assert deaths == 3 * 7
-    assert [slot.state for slot in rig.board.read()] == [SlotState.RUNNING]
+    assert [slot.state for slot in rig.board.read()] == [RowState.RUNNING]
 
 
 @pytest.mark.parametrize("how", [CountedOutcome.ARCHIVED, CountedOutcome.POSTPONED, CountedOutcome.DISCARDED])
@@ -163,7 +163,7 @@ def test_what_ends_without_a_run_is_on_the_board_until_its_end_is_told(
     rig = make()
     entry = rig.unrun(how)
     (slot,) = rig.board.read()
-    assert (slot.entry, slot.state, slot.started_ns) == (entry.decode(), SlotState.FINISHING, 0)
+    assert (slot.entry, slot.state, slot.started_ns) == (entry.decode(), RowState.FINISHING, 0)
     assert rig.counted() == {how.label: 1}
     rig.told(entry)
     assert rig.board.read() == []

@@ -56,7 +56,7 @@ class Stage:
         self.inspector = inspector
         self.runner, self.namespace = client.core.sender.runner, client.core.namespace
         self.queue = self.namespace.queue("default")
-        self.chore = StoredSchedules()
+        self.job = StoredSchedules()
 
     def run(self, command: Command[Any]) -> Any:
         return self.runner.run(command)
@@ -69,7 +69,7 @@ class Stage:
         return at
 
     def fire(self) -> float | None:
-        while (wait_s := self.runner.drive(self.chore.fire(self.queue))) == 0:
+        while (wait_s := self.runner.drive(self.job.fire(self.queue))) == 0:
             pass
         return wait_s
 
@@ -201,10 +201,10 @@ def test_the_tail_of_a_backlog_is_not_missed(client: Client, stage: Stage) -> No
     for name in names:
         client.schedule(name, "k", every="1h")
     stage.make_due(*names)
-    stage.runner.drive(stage.chore.fire(stage.queue))
+    stage.runner.drive(stage.job.fire(stage.queue))
     stage.make_due(*names[PAGE:], ago=60)  # as if the first page had taken a minute
     stage.run(redis_command("DECRBY", stage.queue.behind, 60))
-    stage.chore = StoredSchedules()  # another daemon
+    stage.job = StoredSchedules()  # another daemon
     stage.fire()
     assert not stage.run(redis_command("EXISTS", stage.queue.behind))
     assert [task_id.partition("#")[0] for task_id in stage.pending()] == names
@@ -243,10 +243,10 @@ def test_a_pause_outlasts_replacing_and_resuming_enqueues_nothing(client: Client
     for every in ("2h", "3h"):
         client.schedule("s", "k", every=every, misfire="fire_once")
         assert (stage.info("s").is_paused, stage.info("s").next_times, stage.fire()) == (True, (), None)
-    assert stage.run(forward(stage.queue, State.RETRY)).chores == ()
+    assert stage.run(forward(stage.queue, State.RETRY)).due_jobs == ()
     client.resume_schedule("s")
     found = stage.run(forward(stage.queue, State.RETRY))
-    assert (found.chores, found.is_indexed) == (("due",), False)
+    assert (found.due_jobs, found.is_indexed) == (("due",), False)
     assert (stage.fire(), stage.pending(), stage.info("s").is_paused) == (0.5, [], False)
 
 
@@ -283,7 +283,7 @@ def test_a_move_keeps_what_happens_between_any_of_its_requests(
             assert client.pause_schedule(name)
         for rest in (move, ()):
             for queue in (stage.queue, other):
-                stage.runner.drive(stage.chore.fire(queue))
+                stage.runner.drive(stage.job.fire(queue))
             list(rest)
         ids = [id_ for id_ in stage.pending() + stage.pending("other") if id_.startswith(f"{name}#")]
         assert ids == ([] if event == "pause" else [f"{name}#stored:{at}"])

@@ -76,11 +76,11 @@ def test_a_user_without_a_password_does_not_become_the_default_user(kind, proxy,
 
 def test_a_password_function_does_not_block_the_event_loop(guarded):
     async def main():
-        loop, has_turned = asyncio.get_running_loop(), threading.Event()
+        loop, has_iterated = asyncio.get_running_loop(), threading.Event()
 
         def password():
-            loop.call_soon_threadsafe(has_turned.set)
-            return "secret" if has_turned.wait(LONG_S) else "blocked"
+            loop.call_soon_threadsafe(has_iterated.set)
+            return "secret" if has_iterated.wait(LONG_S) else "blocked"
 
         return await AsyncClient(guarded, password=password, timeout=LONG_S).enqueue("k")
 

@@ -35,7 +35,7 @@ def test_threads_share_the_limit_and_surplus_connections_are_closed(fresh_server
     with connect(fresh_server.url) as redis, ThreadPoolExecutor(30) as threads:
         before = opened(redis)
         calls = [threads.submit(runner.run, redis_command("BLPOP", "list", 0)) for _ in range(30)]
-        wait_until(lambda: len(runner._turns._waiters) == 30 - limit)
+        wait_until(lambda: len(runner._semaphore._waiters) == 30 - limit)
         wait_until(lambda: redis.info("clients")["blocked_clients"] == limit)
         assert opened(redis) - before == limit
         redis.rpush("list", *range(30))
@@ -45,7 +45,7 @@ def test_threads_share_the_limit_and_surplus_connections_are_closed(fresh_server
 
 
 def test_waiting_behind_calls_that_are_answered_is_no_timeout():
-    turns, timeout_s = pool.Turns(1), 0.05
+    turns, timeout_s = pool.FairSemaphore(1), 0.05
     turns.acquire(timeout_s)
     turns.answered_at = time.monotonic() + 3600  # as if replies kept arriving
     with ThreadPoolExecutor(1) as threads:
@@ -82,7 +82,7 @@ def test_a_signal_handler_can_make_a_call_while_its_thread_waits_for_a_turn(fres
             runner.run(redis_command("RPUSH", "list", "x"))
 
     def interrupt_the_wait():
-        wait_until(lambda: runner._turns._waiters)
+        wait_until(lambda: runner._semaphore._waiters)
         # repeated: a signal that arrives just before the thread blocks does not wake it
         wait_until(lambda: handled or signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1))
 

@@ -288,7 +288,7 @@ def test_where_a_stream_has_no_ids_left_no_task_loses_its_place(bench: Bench, ho
 
 @pytest.mark.parametrize("has_due_task", [False, True])
 @pytest.mark.parametrize(
-    ("keys", "is_indexed", "chores"),
+    ("keys", "is_indexed", "due_jobs"),
     [
         ((), False, ()),
         (("flow",), True, ()),
@@ -304,17 +304,19 @@ def test_where_a_stream_has_no_ids_left_no_task_loses_its_place(bench: Bench, ho
         ),
     ],
 )
-def test_forwarding_reports_the_index_and_the_chores_whatever_the_type_of_their_keys(
-    bench: Bench, keys: tuple[str, ...], is_indexed: bool, chores: tuple[str, ...], has_due_task: bool
+def test_forwarding_reports_the_index_and_the_due_jobs_whatever_the_type_of_their_keys(
+    bench: Bench, keys: tuple[str, ...], is_indexed: bool, due_jobs: tuple[str, ...], has_due_task: bool
 ) -> None:
     if has_due_task:
         due(bench, State.RETRY, a=1.0)
     for name in keys:
         bench.redis.set(getattr(bench.queue, name), "x")
-    assert bench.forward(State.RETRY) == maintenance.Forwarded(int(has_due_task), 0, None, is_indexed, chores)
+    assert bench.forward(State.RETRY) == maintenance.Forwarded(
+        int(has_due_task), 0, None, is_indexed, due_jobs
+    )
 
 
 @pytest.mark.parametrize(("score", "is_due"), [(1.0, True), (-1.0, True), (1e11, False), (-1e11, False)])
-def test_workflows_are_a_chore_only_while_a_check_is_due(bench: Bench, score: float, is_due: bool) -> None:
+def test_workflows_are_a_due_job_only_while_a_check_is_due(bench: Bench, score: float, is_due: bool) -> None:
     bench.redis.zadd(bench.queue.workflows, {"w": score})
-    assert bench.forward().chores == (("workflows",) if is_due else ())
+    assert bench.forward().due_jobs == (("workflows",) if is_due else ())

@@ -12,7 +12,7 @@ from chronosd.broker.tasks.finish import Archived, Requeued, Retried
 from chronosd.broker.tasks.next_work import next_work
 from chronosd.broker.tasks.notices import NOTICE_KIND, enqueue_notices
 from chronosd.config.schema import JanitorConfig
-from chronosd.supervisor.maintenance.jobs import Chores
+from chronosd.supervisor.maintenance.jobs import MaintenanceJobs
 from chronosd.values.opaque import OPAQUE
 
 
@@ -90,18 +90,18 @@ def test_a_daemon_wakes_for_notices_and_holds_them_back_while_the_queue_is_pause
         bench.add(str(number), payload=payload(str(number)))
     inspector.purge("q", revoke=True)
     assert bench.run(next_work([bench.queue], JanitorConfig()))[0].in_s == 0
-    assert bench.forward().chores == ("unreported",)
+    assert bench.forward().due_jobs == ("unreported",)
 
     def pending_after_passes(paused):
-        chores = Chores(lambda: None, stored=None, paused=lambda: paused)
-        chores.note(bench.queue, "unreported")
+        jobs = MaintenanceJobs(lambda: None, stored=None, paused=lambda: paused)
+        jobs.note(bench.queue, "unreported")
         for _ in range(2):
-            bench.runner.drive(chores.run_once())
+            bench.runner.drive(jobs.run_once())
         return bench.redis.xlen(bench.queue.stream)
 
     assert pending_after_passes(frozenset({"q"})) == 0
     assert pending_after_passes(frozenset()) == BATCH + 1
-    assert bench.forward().chores == ()
+    assert bench.forward().due_jobs == ()
 
 
 def test_a_full_server_takes_the_notice(fresh_bench):

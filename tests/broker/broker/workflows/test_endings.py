@@ -15,7 +15,7 @@ from chronosd.broker.tasks.attempts import attempt_fields
 from chronosd.broker.tasks.steps import ASLEEP_NOTE, CANCELLED_NOTE, FORGOTTEN, note_field
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.tasks import check_tasks
-from chronosd.ipc.shared_status import Page
+from chronosd.ipc.shared_status import SharedStatus
 from chronosd.web.console.attention import _of_letters
 from chronosd.web.console.dead_letters import read_dead_letters
 from chronosd.web.console.forms import Form
@@ -100,7 +100,7 @@ def test_a_compensated_child_counts_as_handled_once_its_parent_has_gone_on(flow,
 def test_the_console_asks_before_it_runs_a_compensated_task(flow, bench_url, namespace):
     def asked(*ids):
         form = Form((("do", "run"), ("queue", "default"), *(("task", task_id) for task_id in ids)))
-        return asyncio.run(question(Sources(Page(), console_spec(bench_url, namespace)), form))
+        return asyncio.run(question(Sources(SharedStatus(), console_spec(bench_url, namespace)), form))
 
     saga, other = compensated(flow), failed_clean_up(flow)
     assert (asked(other), asked("absent"), asked(other, "absent").warning) == (None, None, "")

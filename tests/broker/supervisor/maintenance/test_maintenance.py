@@ -24,7 +24,7 @@ from chronosd.broker.tasks.decide import Action
 from chronosd.broker.tasks.recover import Takeover
 from chronosd.config.load import parse
 from chronosd.config.schema import JanitorConfig
-from chronosd.ipc.board import Board, Cell, SlotState
+from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.ipc.link import Link, WorkerSpec
 from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
@@ -613,7 +613,7 @@ def test_slots_of_every_state_are_renewed(
         worker.board.claim(index, entry, 0, 1)
         changes[index](index)
         redis.xclaim(queue.stream, GROUP, "w", 0, [entry], idle=600_000, justid=True)
-    assert {slot.state for slot in worker.board.read()} == set(SlotState) - {SlotState.FREE}
+    assert {slot.state for slot in worker.board.read()} == set(RowState) - {RowState.FREE}
     once(runner, Heartbeat(ns, [worker], 10.0, GracePeriod(30.0)))
     assert [idle < 600_000 for idle in idle_ms(redis, queue)] == [True] * 4
 

@@ -52,7 +52,11 @@ def tasks_of_two_daemons(app):
     app.define(**HOURLY)
     app.make_due()
     app.runner.drive(app.scheduler.run_once())
-    slow = app.chore.fire(app.namespace.queue("default")) if app.form == "redis" else app.scheduler.run_once()
+    slow = (
+        app.stored_schedules.fire(app.namespace.queue("default"))
+        if app.form == "redis"
+        else app.scheduler.run_once()
+    )
     commands = slow.send(app.runner.run_many(next(slow))) if app.form == "redis" else next(slow)
     app.restart()
     app.run()

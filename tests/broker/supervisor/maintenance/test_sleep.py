@@ -19,7 +19,7 @@ from chronosd.broker.tasks.next_work import next_work
 from chronosd.config.load import parse
 from chronosd.config.schema import JanitorConfig
 from chronosd.errors import BrokerError
-from chronosd.supervisor.maintenance.jobs import Chores
+from chronosd.supervisor.maintenance.jobs import MaintenanceJobs
 from chronosd.supervisor.maintenance.queue_metrics import QueueMetrics, Unserved
 from chronosd.supervisor.maintenance.sleep import SWEEP_S, Sleep
 from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
@@ -444,16 +444,18 @@ def test_the_sweep_finds_work_whose_notification_was_lost(start, redis_url, redi
         assert not supervisor.asleep
 
 
-def test_a_chore_that_has_failed_is_retried_while_its_queue_sleeps(runner, redis, ns):
+def test_a_maintenance_job_that_has_failed_is_retried_while_its_queue_sleeps(runner, redis, ns):
     """Otherwise its error would stay in the status until the queue wakes."""
     queue, asleep = ns.queue("a"), set()
-    chores = Chores(lambda: None, stored=StoredSchedules(), sleeps=lambda name, since=0: name in asleep)
+    jobs = MaintenanceJobs(
+        lambda: None, stored=StoredSchedules(), sleeps=lambda name, since=0: name in asleep
+    )
     redis.set(queue.due, "of the wrong type")
-    chores.note(queue, "due")
-    assert runner.drive(chores.run_once()).errors
+    jobs.note(queue, "due")
+    assert runner.drive(jobs.run_once()).errors
     redis.delete(queue.due)
     asleep.add("a")
-    wait_until(lambda: not runner.drive(chores.run_once()).errors)
+    wait_until(lambda: not runner.drive(jobs.run_once()).errors)
 
 
 # ---- a cluster ----------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from chronosd.broker.commands import Operation
 from chronosd.config.durations import span
 from chronosd.config.load import parse
 from chronosd.ipc.metrics import PROCESSED, RELOADS, CountedOutcome
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.supervisor.maintenance.announcer import ConsoleData
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.web.console import history
@@ -109,7 +109,7 @@ def test_the_console_reads_what_was_reported_just_now(bench: Bench, bench_url: s
     Reporter(bench, "a-1", now - 0.01).announce(now, 7)
 
     async def read() -> LiveHistory:
-        recent = Sources(Page(), ConsoleSpec(config, bench_url, b"", b"")).history["1"]
+        recent = Sources(SharedStatus(), ConsoleSpec(config, bench_url, b"", b"")).history["1"]
         until = time.monotonic() + LONG_S
         while (live := await recent.get()) is None:  # each call waits only briefly
             assert time.monotonic() < until, recent.error

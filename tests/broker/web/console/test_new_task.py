@@ -19,7 +19,7 @@ from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
 from chronosd.errors import BrokerError
 from chronosd.inspector.enqueue import enqueue_listed
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.views import form_with
@@ -71,7 +71,7 @@ def log_in(bench, bench_url, tmp_path):
         }
         config = parse(json.dumps(keys), source="chronos.yaml", base=tmp_path, env={})
         spec = ConsoleSpec(config, url, b"s" * 32, b"")
-        browser = Visitor(Guard(build(Page(), spec), spec))
+        browser = Visitor(Guard(build(SharedStatus(), spec), spec))
         assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
         bench.run(
             Publication(bench.namespace, ["default"], KINDS).store()

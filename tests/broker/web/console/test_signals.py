@@ -24,7 +24,7 @@ from chronosd.errors import InvalidTask
 from chronosd.handlers.outcome import Sleeping
 from chronosd.inspector import signals
 from chronosd.inspector.signals import send_to_wait
-from chronosd.ipc.shared_status import ConsoleSpec, Page
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from chronosd.web.console.guard import Guard
 from tests.support.interfaces.views import form_with
@@ -60,7 +60,7 @@ def operator(bench_url, namespace, tmp_path, monkeypatch):
         http: {{listen: "127.0.0.1:9980", console: true, users_file: users}}
     """
     spec = ConsoleSpec(parse(text, source="chronos.yaml", base=tmp_path, env={}), bench_url, b"s" * 32, b"")
-    browser = Visitor(Guard(build(Page(), spec), spec))
+    browser = Visitor(Guard(build(SharedStatus(), spec), spec))
     assert browser.post("/login", [("name", "anna"), ("password", "correct horse")]).status == 303
     return browser
 

@@ -24,7 +24,7 @@ from chronosd.cli.main import main
 from chronosd.errors import InvalidTask
 from chronosd.inspector import signals as watching
 from chronosd.inspector.operations import timeline_of
-from chronosd.ipc.shared_status import Page
+from chronosd.ipc.shared_status import SharedStatus
 from chronosd.web.console import actions, signals
 from chronosd.web.console.forms import Form
 from chronosd.web.console.sources import Sources
@@ -280,7 +280,7 @@ def test_a_terminal_is_warned_that_the_task_has_rejected_the_value(rejecting, sa
 
 def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, bench_url, namespace):
     form = Form((("queue", "default"), ("task", rejecting), ("name", "count"), ("value", '"seven"')))
-    order = actions.Order(Sources(Page(), console_spec(bench_url, namespace)), "anna", form, {})
+    order = actions.Order(Sources(SharedStatus(), console_spec(bench_url, namespace)), "anna", form, {})
     with pytest.raises(InvalidTask, match=r"has rejected the value, and goes on waiting: .* not a valid int"):
         asyncio.run(actions._ACTIONS["signal"](order))
 

@@ -17,7 +17,7 @@ from chronosd.broker.message import Message
 from chronosd.errors import RetryIn, SkipRetry
 from chronosd.handlers.loading.load import make_handler
 from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected, Succeeded
-from chronosd.ipc.board import Board, Cell, SlotState
+from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.task import Task
 from chronosd.worker.execution.run import Cancelled, Run
 from tests.support.rigs.executor import SLOTS, Rig
@@ -97,14 +97,14 @@ def test_the_board_follows_a_run(board: Board) -> None:
             await gate.wait()
 
         one = rig.run(wait, timeout=10.0)
-        assert [s.state for s in board.read()] == [SlotState.CLAIMED]
+        assert [s.state for s in board.read()] == [RowState.CLAIMED]
         await asyncio.sleep(0)
         (slot,) = board.read()
-        assert slot.state is SlotState.RUNNING
+        assert slot.state is RowState.RUNNING
         assert slot.deadline_ns - slot.started_ns == 10 * 10**9
         gate.set()
         await rig.outcome(one)
-        assert board.read()[0].state is SlotState.RUNNING  # what it ended in is for the fetcher to say
+        assert board.read()[0].state is RowState.RUNNING  # what it ended in is for the fetcher to say
 
     on_a_loop(board, test)
 
@@ -249,7 +249,7 @@ def test_a_run_that_is_cancelled_before_its_handler_is_entered_does_not_vanish(
         assert one not in [run for run, _ in rig.ended]
         assert entered == []
         assert one not in rig.executor.running
-        assert board.read_slot(one.slot).state is SlotState.CLAIMED  # type: ignore[union-attr]
+        assert board.read_row(one.board_row).state is RowState.CLAIMED  # type: ignore[union-attr]
 
     on_a_loop(board, test)
 
@@ -356,7 +356,7 @@ def test_a_payload_that_does_not_validate_rejects_the_task(board: Board) -> None
 
 def test_while_arguments_are_validated_the_board_says_whose_they_are(board: Board) -> None:
     """What blocked the loop there, or crashed, was taken for a task that had not begun."""
-    seen: list[tuple[bool, SlotState]] = []
+    seen: list[tuple[bool, RowState]] = []
 
     def look(value: Any) -> Any:
         assert board.current is not None
@@ -373,7 +373,7 @@ def test_while_arguments_are_validated_the_board_says_whose_they_are(board: Boar
         for func in (handler, thread):
             made = make_handler("k", func, declared_type=Annotated[dict[str, int], AfterValidator(look)])
             assert await rig.of(made) == Succeeded(b'{"a":1}')
-        assert seen == [(True, SlotState.RUNNING)] * 2
+        assert seen == [(True, RowState.RUNNING)] * 2
 
     on_a_loop(board, test)
 
