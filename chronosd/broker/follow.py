@@ -40,14 +40,14 @@ class TaskAddress:
 class NextTask:
     """A task that is enqueued unless its id is in use."""
 
-    place: TaskAddress
+    address: TaskAddress
     msg: bytes
     """The encoded message."""
 
     @property
     def words(self) -> tuple[Any, ...]:
         """As follow.lua takes it."""
-        return ("task", *self.place.words, self.msg)
+        return ("task", *self.address.words, self.msg)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,15 +120,15 @@ class GroupBegins:
     def tasks(self) -> list[NextTask]:
         """The members with their whole messages."""
         return [
-            NextTask(place, b"%b%b%d%b" % (own, self.before_index, index, self.after_index))
-            for index, (place, own) in enumerate(self.members)
+            NextTask(address, b"%b%b%d%b" % (own, self.before_index, index, self.after_index))
+            for index, (address, own) in enumerate(self.members)
         ]
 
     @property
     def words(self) -> tuple[Any, ...]:
         """As follow.lua takes it."""
         stage = ("stage", *self.group.keys, len(self.members), *self.group.message)
-        each = [word for place, own in self.members for word in (*place.words, own)]
+        each = [word for address, own in self.members for word in (*address.words, own)]
         return (*stage, self.before_index, self.after_index, *each)
 
 

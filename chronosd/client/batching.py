@@ -63,7 +63,7 @@ class Batcher:
             given.password,
             timeout_s=given.timeout_s,
             client_name="chronosd-client",
-            is_patient=True,
+            waits_for_stalled_node=True,
         )
         self._runner = self._new_runner()
         self._writers: list[AsyncRunner] = []

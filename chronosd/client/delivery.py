@@ -10,7 +10,7 @@ from typing import Any, Final
 from chronosd.broker.commands import BATCH, BATCH_BYTES, Attempts, Command, Confirm
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.enqueue import EnqueueReply, Holder, Merged, enqueue, register_queues
-from chronosd.broker.tasks.once import RESEND_S, insist
+from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.broker.tasks.outbox import enqueue_from_outbox
 from chronosd.client.draft import Draft, Drafter, TaskInfo, conflict, duplicate
 from chronosd.client.workflows import GroupInfo
@@ -223,7 +223,7 @@ def delivery(
 
     Args:
         maybe_enqueued: the batches, or some of their call, may have been stored already.
-        options: ``confirm`` and ``on_failure`` of :func:`~chronosd.broker.tasks.once.insist`.
+        options: ``confirm`` and ``on_failure`` of :func:`~chronosd.broker.tasks.once.resend_until_answered`.
     """
     send = _send if len(batches) == 1 else _send_in_rounds
     return send(batches, until, maybe_enqueued, options)
@@ -277,7 +277,7 @@ def _send(
         for draft in batch.drafts:
             some.update(draft.next_queues)
     commands = [batch.command for batch in batches]
-    results = yield from insist(
+    results = yield from resend_until_answered(
         commands,
         min(until, monotonic() + RESEND_S),
         sent_before=maybe_enqueued,
@@ -297,7 +297,7 @@ def group_delivery(plan: GroupPlan, timeout_s: float, confirm: Confirm | None = 
     commands, result = plan.commands, None
     for command in commands:
         until = monotonic() + min(timeout_s, RESEND_S)
-        (result,) = yield from insist([command], until, beside=plan.beside, confirm=confirm)
+        (result,) = yield from resend_until_answered([command], until, beside=plan.beside, confirm=confirm)
         if isinstance(result, BrokerUnavailable) and command is not commands[-1]:
             # no member starts before the last request; the server forgets the messages of the others
             raise BrokerUnavailable(str(result), trouble=result.trouble) from result.__cause__

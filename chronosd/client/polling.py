@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from chronosd.broker.commands import Attempt, Attempts, Command, Operation, checked
-from chronosd.broker.tasks.once import insist
+from chronosd.broker.tasks.once import resend_until_answered
 from chronosd.errors import BrokerError, BrokerUnavailable
 
 T = TypeVar("T")
@@ -29,7 +29,7 @@ ONE_POLL_S = 2.0
 """Time for one poll if ``timeout`` leaves none."""
 
 
-class Budget:
+class PollBudget:
     """The polls' rate of commands. Threads share it without a lock: a lost update only shortens a pause."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Budget:
         return debt_s
 
 
-_PROCESS_BUDGET = Budget()
+_PROCESS_BUDGET = PollBudget()
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Pace:
     began_at: float
     shortest_s: float = 0.005
     longest_s: float = 0.25
-    budget: Budget = _PROCESS_BUDGET
+    budget: PollBudget = _PROCESS_BUDGET
 
     def pause_s(self, commands: int, now: float) -> float:
         """The pause after a poll of this many commands."""
@@ -89,7 +89,7 @@ class Poller:
             first = yield Attempt(commands, max(until - now, self.reply_s))
         except BrokerError as error:
             first = error
-        results = yield from insist(commands, until, sent_before=True, first=first)
+        results = yield from resend_until_answered(commands, until, sent_before=True, first=first)
         for result in results:
             if isinstance(result, BrokerUnavailable):
                 result.maybe_enqueued = False  # they enqueue nothing

@@ -1,7 +1,7 @@
 """Puts a temporary server in the place of the application's own, for the pytest fixtures.
 
 An application creates its clients at import, before any fixture. So a client is redirected when it is used:
-`StandIn` takes over the attribute ``core`` of all clients, which costs nothing outside of tests.
+`TemporaryServer` takes over the attribute ``core`` of all clients, which costs nothing outside of tests.
 
 A client that was given its URL may be talking to a daemon, which cannot be redirected. So it keeps that URL,
 unless the test already uses the temporary server.
@@ -23,7 +23,7 @@ from chronosd.client.settings import ClientSettings
 from chronosd.errors import ChronosError, ConfigError
 
 
-class StandIn:
+class TemporaryServer:
     """The temporary server of a test session. It starts at first use.
 
     Args:
@@ -31,7 +31,7 @@ class StandIn:
         redirects_urls: also redirects every client that was given one of these URLs.
     """
 
-    current: ClassVar[StandIn | None] = None
+    current: ClassVar[TemporaryServer | None] = None
 
     def __init__(self, application_urls: Callable[[], Iterable[str]], *, redirects_urls: bool) -> None:
         self._application_urls = application_urls
@@ -57,13 +57,13 @@ class StandIn:
         """Redirects clients, and each `Worker` that starts, during one test."""
         self._workers = [(server, is_running) for server, is_running in self._workers if is_running()]
         self.replaced, self.reached = {server for server, _ in self._workers}, set()
-        StandIn.current = self
+        TemporaryServer.current = self
         BaseClient.core = property(self._core_of, _set_core)  # type: ignore[assignment]
         try:
             yield
         finally:
             del BaseClient.core  # type: ignore[misc]
-            StandIn.current = None
+            TemporaryServer.current = None
             cores, self._cores = self._cores, {}
             for core in cores.values():
                 if isinstance(core, _Redirected):

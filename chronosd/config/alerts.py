@@ -30,7 +30,7 @@ def check_urls(config: Config) -> None:
     problem = "is not a URL that Apprise can send to; for examples, see `chronosd help alerts`"
     rejected = [index for index, url in enumerate(config.alert_urls) if not _is_valid(url.get_secret_value())]
     if rejected:
-        raise ConfigError([f"{place_of(config, index)}: {key_of(index)}: {problem}" for index in rejected])
+        raise ConfigError([f"{location_of(config, index)}: {key_of(index)}: {problem}" for index in rejected])
 
 
 def key_of(index: int) -> str:
@@ -38,7 +38,7 @@ def key_of(index: int) -> str:
     return f"alerts.to[{index}]"
 
 
-def place_of(config: Config, index: int) -> str:
+def location_of(config: Config, index: int) -> str:
     """The file, line and column of the entry that contains a URL."""
     return config.where(f"alerts.to.{index}")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from chronosd.broker import server
 from chronosd.broker.admin.kinds import LEASE_S, PublishedKind, leased_versions
-from chronosd.broker.tasks.once import insist
+from chronosd.broker.tasks.once import resend_until_answered
 from chronosd.client.catalog import BRIEF_S
 from chronosd.client.core import Core
 from chronosd.errors import BrokerError
@@ -46,7 +46,7 @@ class ArgumentCheck:
     @cached_property
     def _running(self) -> list[PublishedKind]:
         reads = (server.time(), leased_versions(self._core.drafter.namespace, self._kind))
-        now, versions = self._core.drive(insist(reads, monotonic() + BRIEF_S))
+        now, versions = self._core.drive(resend_until_answered(reads, monotonic() + BRIEF_S))
         if isinstance(now, BrokerError) or isinstance(versions, BrokerError):
             return []  # enqueueing reports an outage
         return [version for renewed_at, version in versions if now - renewed_at < LEASE_S]

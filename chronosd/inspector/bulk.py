@@ -24,7 +24,7 @@ from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.workflow import Afterwards
 from chronosd.broker.workflows.decisions import with_decisions
 from chronosd.client.options import TaskId
-from chronosd.client.results import place_of
+from chronosd.client.results import id_and_queue_of
 from chronosd.errors import DuplicateTask, TaskActive, TaskNotFound
 from chronosd.inspector.search import Matching, Snapshot, digest, end_of_stream, entry_numbers, read_digests
 from chronosd.task import WAITING_SETS, State, state_named
@@ -132,7 +132,7 @@ def checked_ids(ids: Collection[TaskId]) -> list[str]:
 
 def checked_id(given: TaskId) -> str:
     """The id as text. Raises InvalidTask for another type, TaskNotFound for a text that cannot be an id."""
-    task_id, _ = place_of(given, None)
+    task_id, _ = id_and_queue_of(given, None)
     inspect.check_id(task_id)
     return task_id
 

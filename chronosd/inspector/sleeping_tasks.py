@@ -25,7 +25,7 @@ _MAX_NAMED: Final = 3
 _READ_AT_ONCE: Final = 50
 
 
-class Sleeper(NamedTuple):
+class SleepingTask(NamedTuple):
     """A sleeping task in a listing. Times are unix seconds."""
 
     waits_for: str
@@ -41,25 +41,25 @@ def read_waits(queue: QueueKeys, task: ListedTask) -> Command[dict[str, bytes]]:
     return call("read_waits", (queue.task(task.id),), [JOURNAL_NOTE, (task.at or 0.0) - CLOCKS_S], by_name)
 
 
-def read_sleepers(
+def read_sleeping_tasks(
     namespace: Namespace, tasks: Iterable[ListedTask]
-) -> Operation[dict[tuple[str, str], Sleeper]]:
+) -> Operation[dict[tuple[str, str], SleepingTask]]:
     """Describes those of the tasks that sleep, by queue and id. Raises BrokerError."""
     found = {}
     for part in in_parts([task for task in tasks if task.is_sleeping], _READ_AT_ONCE):
         replies = yield from send_all([read_waits(namespace.queue(task.queue), task) for task in part])
         for task, fields in zip(part, replies, strict=True):
-            found[task.queue, task.id] = _sleeper(task, fields)
+            found[task.queue, task.id] = _sleeping_task(task, fields)
     return found
 
 
-def _sleeper(listed: ListedTask, fields: Mapping[str, bytes]) -> Sleeper:
+def _sleeping_task(listed: ListedTask, fields: Mapping[str, bytes]) -> SleepingTask:
     # The real message may be long, and all that matters of it here is that it has no error.
     msg = encode(Message(listed.id, listed.kind, listed.queue, b"{}"), State.RETRY)
     scores = {State.RETRY: listed.at or 0.0}
     task = TaskDetails.of(listed.queue, listed.id, {**fields, Field.MSG: msg}, scores, None)
     waits_for = "its next poll" if listed.is_adapted else _in_words(task)
-    return Sleeper(waits_for, waiting_since(task, fields), ends_at(task))
+    return SleepingTask(waits_for, waiting_since(task, fields), ends_at(task))
 
 
 def waiting_since(task: TaskDetails, fields: Mapping[str, bytes]) -> float | None:

@@ -67,7 +67,7 @@ class AwaitedTasks:
         for place in (place for place in fleet.places if place.pool.slots > 1):
             if place.worker is None:
                 found += fleet.predecessors(place)
-            elif place.worker.last_tasks:
+            elif place.worker.remaining_tasks:
                 found.append(place.worker)
         return found
 

@@ -89,10 +89,10 @@ async def _confirm(
     for storing, reply in zip(batch, replies, strict=True):
         if isinstance(reply, BrokerError):
             confirmations.retry([storing])
-            worker.holdups.step_failed(storing.steps.run, reply)
+            worker.write_failures.step_failed(storing.steps.run, reply)
             failure = reply
             continue
-        worker.holdups.worked(storing.steps.run)
+        worker.write_failures.worked(storing.steps.run)
         if reply.lost or reply.missing or storing.steps.run.dropped:
             stop_lost(worker, storing)
         else:

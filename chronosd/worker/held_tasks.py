@@ -22,7 +22,7 @@ from chronosd.worker.auto.governor import Governor
 from chronosd.worker.start import can_start, has_unverified, postpone_isolated, requeue_buffered
 from chronosd.worker.state.worker import WorkerState
 
-HOARD_S = 0.020
+HELD_AFTER_S = 0.020
 """A buffered task that has waited for longer is held."""
 
 _MAX_CHECK_S = 0.25
@@ -35,7 +35,7 @@ async def review_buffer(worker: WorkerState) -> None:
     """Requeues the buffered tasks that would start sooner in another worker."""
     now = time.monotonic()
     waited_s = now - worker.buffer.runs[0].claimed_ns / 1e9
-    if waited_s <= HOARD_S:
+    if waited_s <= HELD_AFTER_S:
         return
     postpone_isolated(worker)
     if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
@@ -84,7 +84,7 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
             worker.picker.report(queue, 1, 0)
         if count := _up_to_last_startable(worker, governor, queue, [task.kind for task in page.tasks]):
             governor.begin_look_ahead(queue, count)
-            governor.defer_poll(now + HOARD_S)
+            governor.defer_poll(now + HELD_AFTER_S)
 
 
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:

@@ -211,7 +211,7 @@ class Picker:
                 Counter(self._lots.choices(non_empty, [weights[q] for q in non_empty], k=free)).items()
             )
         if len(non_empty) > MAX_ASKED:
-            return self._richest(non_empty, free)
+            return self._by_credit(non_empty, free)
         credit, weights = self._credit, self._weights_of(non_empty)
         total = sum([weights[q] for q in non_empty])
         counts = {}
@@ -235,7 +235,7 @@ class Picker:
                 left += 1
         return [(queue, count) for queue, count in counts.items() if count]
 
-    def _richest(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
+    def _by_credit(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
         """Serves the `MAX_ASKED` queues with the most credit, in proportion to it. The others gain credit."""
         credit, weights = self._credit, self._weights_of(non_empty)
         total = sum([weights[q] for q in non_empty])

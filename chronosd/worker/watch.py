@@ -66,14 +66,14 @@ class Watcher:
         self._newest: dict[int, bytes] = {}
         self._reads: dict[int, asyncio.Task[None]] = {}
         """By the index of their connection."""
-        self._unrewarded: set[int] = set()
+        self._woke_in_vain: set[int] = set()
         """Queues that have woken the worker and have delivered nothing since."""
 
     def report(self, queue: int, delivery: Delivery) -> None:
         """Notes the result of a fetch."""
         self._newest[queue] = delivery.newest
         if delivery.tasks:
-            self._unrewarded.discard(queue)
+            self._woke_in_vain.discard(queue)
             self._pause_s = EMPTY_FETCH_S
 
     def watch(self, queues: Sequence[int]) -> None:
@@ -88,14 +88,14 @@ class Watcher:
         runner = self._runners[number]
         self._picker.note_read(queues, math.inf)
         try:
-            if self._unrewarded.intersection(queues):
+            if self._woke_in_vain.intersection(queues):
                 await self._pause(queues)
             after = {self._queues[queue]: self._newest.get(queue, b"$") for queue in queues}
             found = await runner.run(consume.watch(after, int(WATCH_S * 1000)), timeout_s=WATCH_S + GAP_S)
             self._picker.note_read(queues, time.monotonic())
             for place, entry in found:
                 self._newest[queues[place]] = entry
-                self._unrewarded.add(queues[place])
+                self._woke_in_vain.add(queues[place])
                 self._picker.arrived(queues[place])
                 self._on_arrival(queues[place])
         except BrokerError:  # the cycles report errors
@@ -107,7 +107,7 @@ class Watcher:
             self._on_end()
 
     async def _pause(self, queues: Sequence[int]) -> None:
-        self._unrewarded.difference_update(queues)
+        self._woke_in_vain.difference_update(queues)
         pause_s = self._pause_s if self._board.cells[Cell.STANDBY] else EMPTY_FETCH_S
         self._pause_s = min(4 * pause_s, _MAX_PAUSE_S)
         await asyncio.sleep(pause_s)

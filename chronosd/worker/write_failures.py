@@ -17,7 +17,7 @@ from chronosd.worker.execution.run import Run
 from chronosd.worker.failures import with_failure
 
 
-class Holdups:
+class WriteFailures:
     """The failed writes of runs since the last successful one. Any thread may call it.
 
     The series outlasts its runs, which a short time limit may end before the supervisor would react.

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import yaml
 
-from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Lab, payload
+from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Harness, payload
 from tests.support.paths import CHECKOUT
 
 HANDLERS = Path(__file__).with_name("bytecode_code")
@@ -36,7 +36,7 @@ UNCOUNTED = 1000
 
 
 @contextmanager
-def daemon_of(checkout: Path, lab: Lab, concurrency: int | str) -> Iterator[subprocess.Popen[bytes]]:
+def daemon_of(checkout: Path, lab: Harness, concurrency: int | str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs the daemon of a checkout for the time of the block."""
     config = {
         "redis": lab.server.url,
@@ -63,7 +63,7 @@ def daemon_of(checkout: Path, lab: Lab, concurrency: int | str) -> Iterator[subp
 
 def count(checkout: Path, tasks: int, concurrency: int | str) -> Counter[str]:
     """The bytecodes of all counted tasks together, by function."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-bytecodes-") as name, Lab(Path(name)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-bytecodes-") as name, Harness(Path(name)) as lab:
         report = lab.folder / "counts.json"
         lab.fill(UNCOUNTED, "empty")
         lab.client.enqueue("begin", payload(0))

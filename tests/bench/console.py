@@ -29,7 +29,7 @@ import psutil
 from chronosd import Inspector
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
-from chronosd.cli.bench.harness import NAMESPACE, PAD, QUEUE, Lab, cpu_s, payload, worker_pids
+from chronosd.cli.bench.harness import NAMESPACE, PAD, QUEUE, Harness, cpu_s, payload, worker_pids
 from chronosd.ipc.control_client import ControlClient
 from chronosd.task import State
 from tests.support.servers.monitor import Monitor, unbounded
@@ -86,7 +86,7 @@ class Browser:
         return content
 
 
-def pages(lab: Lab, args: argparse.Namespace) -> bool:
+def pages(lab: Harness, args: argparse.Namespace) -> bool:
     """Fetches every page some times, and looks at what the server is asked meanwhile."""
     _fill(lab, args.tasks, args.letters)
     queues = dict.fromkeys((QUEUE, LETTERS, LATER), 1)
@@ -118,7 +118,7 @@ def pages(lab: Lab, args: argparse.Namespace) -> bool:
     return not slow and not greedy and all(median(some[1:]) < MAX_MS for some in took.values())
 
 
-def _fill(lab: Lab, tasks: int, letters: int) -> None:
+def _fill(lab: Harness, tasks: int, letters: int) -> None:
     """Delayed tasks, dead letters of a few reasons, and tasks that wait because their queue is paused."""
     options = {"queue": LATER, "delay": "1d"}
     lab.client.enqueue_many(("bench:async", payload(i), options) for i in range(tasks))
@@ -146,7 +146,7 @@ def _web_pid(daemon: int) -> int:
     return next(one.pid for one in children if " ".join(one.cmdline()).startswith("chronosd: web"))
 
 
-def cost(lab: Lab, args: argparse.Namespace) -> bool:
+def cost(lab: Harness, args: argparse.Namespace) -> bool:
     """Measures by turns, so that whatever else the machine does concerns both alike."""
     found: dict[bool, list[float]] = {False: [], True: []}
     for number in range(2 * args.pairs):
@@ -161,7 +161,7 @@ def cost(lab: Lab, args: argparse.Namespace) -> bool:
     return median(ratios) < MAX_GROWTH
 
 
-def _ms_for_1000(lab: Lab, tasks: int, is_open: bool) -> float:
+def _ms_for_1000(lab: Harness, tasks: int, is_open: bool) -> float:
     """CPU milliseconds of server and workers for 1,000 tasks."""
     lab.clear(tasks)
     lab.fill(tasks, "bench:async")
@@ -196,7 +196,7 @@ def main() -> int:
     args.tasks = args.tasks or (1_000_000 if args.what == "pages" else 100_000)
     folder = Path(tempfile.mkdtemp(prefix="chronosd-console-"))
     try:
-        with Lab(folder) as lab:
+        with Harness(folder) as lab:
             return 0 if (pages if args.what == "pages" else cost)(lab, args) else 1
     finally:
         shutil.rmtree(folder, ignore_errors=True)

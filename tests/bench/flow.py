@@ -36,7 +36,7 @@ from chronosd.broker.commands import redis_command
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import maintain_index, store_key_limits
 from chronosd.cli.bench.handlers import noop_sync
-from chronosd.cli.bench.harness import LIMIT_S, QUEUE, Lab, cpu_s, payload
+from chronosd.cli.bench.harness import LIMIT_S, QUEUE, Harness, cpu_s, payload
 from tests.support.paths import CHECKOUT
 
 CONCURRENCY = 64
@@ -80,19 +80,19 @@ def spread(ratios: Sequence[float]) -> str:
     return f"turns {min(ratios):.2f} to {max(ratios):.2f}"
 
 
-def fill(lab: Lab, count: int, keys: int) -> None:
+def fill(lab: Harness, count: int, keys: int) -> None:
     """Enqueues a backlog; without keys if ``keys`` is 0."""
     lab.client.enqueue_many(
         ("bench:async", payload(i), {"key": f"customer-{i % keys}"} if keys else {}) for i in range(count)
     )
 
 
-def server_cpu_s(lab: Lab) -> float:
+def server_cpu_s(lab: Harness) -> float:
     assert lab.server.pid is not None
     return cpu_s([lab.server.pid])
 
 
-def drain(lab: Lab, count: int, keys: int = 0, is_limited: bool = False) -> tuple[float, float]:
+def drain(lab: Harness, count: int, keys: int = 0, is_limited: bool = False) -> tuple[float, float]:
     """Tasks a second from the first start to the last, and the server's microseconds for each.
 
     Both include the indexing of the backlog, which a daemon does before its worker begins.
@@ -109,7 +109,7 @@ def drain(lab: Lab, count: int, keys: int = 0, is_limited: bool = False) -> tupl
         ) / count * 1e6
 
 
-def rate(lab: Lab, scale: float) -> Iterator[Ratio]:
+def rate(lab: Harness, scale: float) -> Iterator[Ratio]:
     """In each turn the plain queue runs between the two that are compared with it."""
     count = int(100_000 * scale)
     for keys in (1, 100, count // 2):
@@ -127,7 +127,7 @@ def rate(lab: Lab, scale: float) -> Iterator[Ratio]:
             yield Ratio(name, f"{figures}, {spread(ratios)}", statistics.median(ratios), least=0.5)
 
 
-def wait_indexed(lab: Lab) -> float:
+def wait_indexed(lab: Harness) -> float:
     """Waits until the index covers the whole stream. Returns the seconds since it had its first entries."""
     ((newest, _),) = lab.runner.run(redis_command("XREVRANGE", lab.queue.stream, "+", "-", "COUNT", 1))
     until = time.monotonic() + LIMIT_S
@@ -141,11 +141,11 @@ def wait_indexed(lab: Lab) -> float:
     return time.monotonic() - began
 
 
-def length(lab: Lab) -> int:
+def length(lab: Harness) -> int:
     return int(lab.runner.run(redis_command("XLEN", lab.queue.stream)))
 
 
-def wait_length(lab: Lab, most: int) -> int:
+def wait_length(lab: Harness, most: int) -> int:
     """Waits until the stream has no more entries than this, and returns their number."""
     until = time.monotonic() + LIMIT_S
     while (found := length(lab)) > most:
@@ -155,7 +155,7 @@ def wait_length(lab: Lab, most: int) -> int:
     return found
 
 
-def cost_us(lab: Lab, waiting: int, sample: int) -> float:
+def cost_us(lab: Harness, waiting: int, sample: int) -> float:
     """One turn: fills the backlog up. The server's microseconds for a task, once all are indexed."""
     fill(lab, waiting - length(lab), BACKLOG_KEYS)
     while (state := lab.runner.run(maintain_index(lab.queue))) and state.is_behind:
@@ -166,12 +166,12 @@ def cost_us(lab: Lab, waiting: int, sample: int) -> float:
         return (server_cpu_s(lab) - before_s) / (first - last) * 1e6
 
 
-def backlog(lab: Lab, scale: float) -> Iterator[Ratio]:
+def backlog(lab: Harness, scale: float) -> Iterator[Ratio]:
     """Each backlog has a server of its own."""
     few, many, sample = (int(count * scale) for count in (100_000, 1_000_000, 20_000))
     limits = KeyLimits(KeyLimit(**settings(BACKLOG_KEYS, True)["per_key"]))
     lab.clear(0)
-    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Lab(Path(folder)) as other:
+    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Harness(Path(folder)) as other:
         for one in (lab, other):
             one.make_group()
             one.runner.run(store_key_limits(one.queue, limits, may_replace=True))
@@ -182,7 +182,7 @@ def backlog(lab: Lab, scale: float) -> Iterator[Ratio]:
     yield Ratio(f"cost, {many:,} / {few:,} waiting", figures, statistics.median(ratios), most=1.5)
 
 
-def wait_ms(lab: Lab, daemon: subprocess.Popen[bytes], i: int, **options: Any) -> float:
+def wait_ms(lab: Harness, daemon: subprocess.Popen[bytes], i: int, **options: Any) -> float:
     """From the enqueue call to the start of the handler."""
     time.sleep(random.uniform(0.004, 0.03))  # until the worker waits again, at no regular interval
     began_ns = time.monotonic_ns()
@@ -191,13 +191,13 @@ def wait_ms(lab: Lab, daemon: subprocess.Popen[bytes], i: int, **options: Any) -
     return (lab.tally.instants[i] - began_ns) / 1e6
 
 
-def waits_ms(lab: Lab, count: int, queue: dict[str, Any], **options: Any) -> list[float]:
+def waits_ms(lab: Harness, count: int, queue: dict[str, Any], **options: Any) -> list[float]:
     lab.clear(count + WARM_UP)
     with lab.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: queue}) as daemon:
         return [wait_ms(lab, daemon, i, **options) for i in range(count + WARM_UP)][WARM_UP:]
 
 
-def latency(lab: Lab, scale: float) -> Iterator[Ratio]:
+def latency(lab: Harness, scale: float) -> Iterator[Ratio]:
     count = max(int(100 * scale), 20)
     plain_ms = statistics.median(waits_ms(lab, count, {}))
     queues = {
@@ -219,7 +219,7 @@ def compute(task: Task[Any]) -> None:
         sum(range(1000))
 
 
-def rate_after_kill(lab: Lab, count: int, queue: dict[str, Any], concurrency: Any) -> float:
+def rate_after_kill(lab: Harness, count: int, queue: dict[str, Any], concurrency: Any) -> float:
     """Tasks a second. Two keys share the backlog, which outlasts the measurement."""
     before, total = 2 * WARM_UP, 2 * count
     has_keys = "per_key" in queue
@@ -236,7 +236,7 @@ def rate_after_kill(lab: Lab, count: int, queue: dict[str, Any], concurrency: An
         return count / (lab.wait_done(daemon, before + count, total, POLL_S) - began)
 
 
-def kill(lab: Lab, scale: float) -> Iterator[Ratio]:
+def kill(lab: Harness, scale: float) -> Iterator[Ratio]:
     queues = {
         "per_kind": {"per_kind": {"compute": {"max_in_flight": 2}}},
         "per_key": {"per_key": {"max_in_flight": 1}},
@@ -259,7 +259,7 @@ def main() -> int:
     if unknown := set(given.what) - set(MEASUREMENTS):
         parser.error(f"no such measurement: {', '.join(sorted(unknown))}")
     is_met = True
-    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Lab(Path(folder)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Harness(Path(folder)) as lab:
         for name in given.what or MEASUREMENTS:
             for ratio in MEASUREMENTS[name](lab, 0.1 if given.quick else 1.0):
                 print(ratio, flush=True)

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 
 from chronosd import Inspector
-from chronosd.cli.bench.harness import QUEUE, Lab, cpu_s, worker_pids
+from chronosd.cli.bench.harness import QUEUE, Harness, cpu_s, worker_pids
 
 HANDLERS = """
 import os
@@ -54,7 +54,7 @@ def sync_function(i: int, language: str, urgent: bool) -> None:
 MIN_RATIO = 0.9
 
 
-def measure(lab: Lab, daemon: subprocess.Popen[bytes], kind: str, tasks: int) -> tuple[float, float]:
+def measure(lab: Harness, daemon: subprocess.Popen[bytes], kind: str, tasks: int) -> tuple[float, float]:
     """Tasks per second, and the worker's CPU microseconds per task."""
     inspector = Inspector.sharing(lab.client)
     inspector.pause(QUEUE)
@@ -68,7 +68,7 @@ def measure(lab: Lab, daemon: subprocess.Popen[bytes], kind: str, tasks: int) ->
     return left / (ended - began), (cpu_s(pids) - used_s) / left * 1e6
 
 
-def compare(lab: Lab, daemon: subprocess.Popen[bytes], sort: str, tasks: int, rounds: int) -> float:
+def compare(lab: Harness, daemon: subprocess.Popen[bytes], sort: str, tasks: int, rounds: int) -> float:
     """Prints both handlers' figures and returns the ratio of their rates."""
     runs: dict[str, list[tuple[float, float]]] = {"task": [], "function": []}
     for turn in range(rounds):
@@ -87,7 +87,7 @@ def main() -> int:
     parser.add_argument("--tasks", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=11)
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="chronosd-functions-") as name, Lab(Path(name)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-functions-") as name, Harness(Path(name)) as lab:
         (lab.folder / "compared.py").write_text(HANDLERS)
         with lab.daemon(workers=1, concurrency=64, handlers=["compared"], pythonpath=[name]) as daemon:
             lab.client.enqueue("sync task", {"i": 0, "language": "en", "urgent": True})

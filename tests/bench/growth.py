@@ -36,7 +36,7 @@ import psutil
 
 from chronosd.broker.commands import redis_command
 from chronosd.cli.bench.handlers import CAPACITY
-from chronosd.cli.bench.harness import PAD, QUEUE, Lab, payload, worker_pids
+from chronosd.cli.bench.harness import PAD, QUEUE, Harness, payload, worker_pids
 from chronosd.cli.bench.report import percentile
 
 Found = dict[str, float]
@@ -54,20 +54,20 @@ _MAX_COST = 3.0
 _IDLE_S = 5.0
 
 
-def backlog(lab: Lab, args: argparse.Namespace) -> Found:
+def backlog(lab: Harness, args: argparse.Namespace) -> Found:
     few = _rate(lab, {QUEUE: _FEW}, _FEW)
     many = _rate(lab, {QUEUE: args.backlog}, 5 * _FEW)
     return {f"tasks/s of {_FEW}": few, f"tasks/s of {args.backlog}": many, "ratio": many / few}
 
 
-def queues(lab: Lab, args: argparse.Namespace) -> Found:
+def queues(lab: Harness, args: argparse.Namespace) -> Found:
     each = 4 * _FEW // args.queues
     one = _rate(lab, {QUEUE: each * args.queues}, each * args.queues)
     many = _rate(lab, {f"q{i:02}": each for i in range(args.queues)}, each * args.queues)
     return {"tasks/s in 1": one, f"tasks/s in {args.queues}": many, "ratio": many / one}
 
 
-def _rate(lab: Lab, counts: dict[str, int], upto: int) -> float:
+def _rate(lab: Harness, counts: dict[str, int], upto: int) -> float:
     """Tasks a second of one worker, of the first ``upto`` of so many tasks in each queue."""
     total = sum(counts.values())
     lab.clear(min(total, CAPACITY))
@@ -84,7 +84,7 @@ def _rate(lab: Lab, counts: dict[str, int], upto: int) -> float:
         return (lab.tally.done(total) - before) / (ended - began)
 
 
-def payloads(lab: Lab, _args: argparse.Namespace) -> Found:
+def payloads(lab: Harness, _args: argparse.Namespace) -> Found:
     lab.clear(_LARGE)
     pad = PAD * (_MEGABYTE // len(PAD))
     began = time.monotonic()
@@ -97,7 +97,7 @@ def payloads(lab: Lab, _args: argparse.Namespace) -> Found:
     return {"enqueued MB/s": _LARGE / enqueued_s, "run MB/s": (_LARGE - before) / (ended - began)}
 
 
-def delayed(lab: Lab, args: argparse.Namespace) -> Found:
+def delayed(lab: Harness, args: argparse.Namespace) -> Found:
     count = args.delayed
     lab.clear(count)
     with lab.daemon(workers=1, concurrency=64) as daemon:
@@ -123,7 +123,7 @@ def delayed(lab: Lab, args: argparse.Namespace) -> Found:
     }
 
 
-def delayed_queues(lab: Lab, _args: argparse.Namespace) -> Found:
+def delayed_queues(lab: Harness, _args: argparse.Namespace) -> Found:
     found: Found = {}
     costs = []
     for served in (1, 100, 1000):
@@ -133,7 +133,7 @@ def delayed_queues(lab: Lab, _args: argparse.Namespace) -> Found:
     return found | {"cost ratio": max(costs[1:]) / costs[0]}
 
 
-def _delayed_cost(lab: Lab, served: int, count: int) -> tuple[float, float]:
+def _delayed_cost(lab: Harness, served: int, count: int) -> tuple[float, float]:
     """The server's CPU seconds for a delayed task, from due to done, and its share of a core while idle."""
 
     def reading() -> tuple[float, float]:
@@ -157,7 +157,7 @@ def _delayed_cost(lab: Lab, served: int, count: int) -> tuple[float, float]:
     return (ended_cpu - began_cpu - idle * (ended - began)) / count, idle
 
 
-def memory(lab: Lab, args: argparse.Namespace) -> Found:
+def memory(lab: Harness, args: argparse.Namespace) -> Found:
     lab.clear(_ROUND)
     rows: list[dict[str, float]] = []
     with lab.daemon(workers=1, concurrency=64) as daemon:
@@ -185,7 +185,7 @@ def _private_mib(pid: int) -> float:
     return psutil.Process(pid).memory_full_info().uss / 2**20
 
 
-MEASURES: dict[str, Callable[[Lab, argparse.Namespace], Found]] = {
+MEASURES: dict[str, Callable[[Harness, argparse.Namespace], Found]] = {
     "backlog": backlog,
     "queues": queues,
     "payloads": payloads,
@@ -225,7 +225,7 @@ def main() -> int:
     found: dict[str, Any] = {}
     folder = Path(tempfile.mkdtemp(prefix="chronosd-growth-"))
     try:
-        with Lab(folder) as lab:
+        with Harness(folder) as lab:
             for name in args.measures or MEASURES:
                 found[name] = MEASURES[name](lab, args)
                 if not args.json:

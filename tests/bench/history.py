@@ -27,7 +27,7 @@ from typing import Any
 from chronosd import Inspector
 from chronosd.broker.commands import redis_command
 from chronosd.broker.tasks.ended import add_ended, read_entries
-from chronosd.cli.bench.harness import Lab
+from chronosd.cli.bench.harness import Harness
 from chronosd.config.schema import HistoryConfig
 from tests.bench.task_logs import Side, compare
 
@@ -62,7 +62,7 @@ TO_FILL = 400_000
 @contextmanager
 def side(concurrency: int, **keys: Any) -> Iterator[Side]:
     """A server, and a daemon with these keys."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-history-") as name, Lab(Path(name)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-history-") as name, Harness(Path(name)) as lab:
         (lab.folder / "measured.py").write_text(HANDLERS)
         keys |= {"handlers": ["measured"], "pythonpath": [name]}
         with lab.daemon(workers=1, concurrency=concurrency, **keys) as daemon:
@@ -71,12 +71,12 @@ def side(concurrency: int, **keys: Any) -> Iterator[Side]:
             yield lab, daemon
 
 
-def send_invoices(lab: Lab, count: int) -> None:
+def send_invoices(lab: Harness, count: int) -> None:
     arguments = ({"customer": f"customer-{n}", "number": n} for n in range(count))
     lab.client.enqueue_many(("billing.send_invoice", args) for args in arguments)
 
 
-def is_small_and_quick(lab: Lab, label: str) -> bool:
+def is_small_and_quick(lab: Harness, label: str) -> bool:
     """Prints the size of a full history, and the time of a search that reads all of it."""
     used: Any = lab.runner.run(redis_command("MEMORY", "USAGE", lab.queue.ended, "SAMPLES", 0))
     inspector, times = Inspector.sharing(lab.client), []
@@ -91,14 +91,14 @@ def is_small_and_quick(lab: Lab, label: str) -> bool:
     return used / records < MAX_BYTES and used <= MAX_OVERSHOOT * MAX_SIZE and median(times) < MAX_SEARCH_S
 
 
-def fill(lab: Lab, daemon: subprocess.Popen[bytes]) -> None:
+def fill(lab: Harness, daemon: subprocess.Popen[bytes]) -> None:
     """Runs ten times as many tasks as the history holds."""
     for _ in range(TO_FILL // 10_000):
         send_invoices(lab, 10_000)
         lab.wait_empty(daemon)
 
 
-def store_singly(lab: Lab) -> None:
+def store_singly(lab: Harness) -> None:
     """Adds the records again with an entry for each, as a worker without a backlog does."""
     for entry in lab.runner.run(read_entries(lab.queue, "+", TO_FILL)):
         lines = entry.records.encode().split(b"\n")

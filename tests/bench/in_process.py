@@ -34,7 +34,7 @@ from statistics import median
 
 from chronosd import Inspector, Worker, handler
 from chronosd.cli.bench.handlers import VARIABLE
-from chronosd.cli.bench.harness import Lab, cpu_s, worker_pids
+from chronosd.cli.bench.harness import Harness, cpu_s, worker_pids
 
 PROGRAM = """
 import asyncio, sys
@@ -77,7 +77,7 @@ def start_and_stop(url: str, label: str, rounds: int) -> float:
 
 
 @contextmanager
-def program(lab: Lab, queue: str) -> Iterator[Process]:
+def program(lab: Harness, queue: str) -> Iterator[Process]:
     """Runs a worker for the daemon's file until its input ends."""
     command = [sys.executable, "-c", PROGRAM, str(lab.folder / "daemon" / "chronos.yaml"), queue]
     env = {**os.environ, VARIABLE: str(lab.folder / "tally")}
@@ -85,7 +85,7 @@ def program(lab: Lab, queue: str) -> Iterator[Process]:
         yield process
 
 
-def measure(lab: Lab, process: Process, queue: str, kind: str, tasks: int) -> tuple[float, float]:
+def measure(lab: Harness, process: Process, queue: str, kind: str, tasks: int) -> tuple[float, float]:
     """Tasks per second, and CPU microseconds per task."""
     inspector = Inspector.sharing(lab.client)
     inspector.pause(queue)
@@ -101,7 +101,7 @@ def measure(lab: Lab, process: Process, queue: str, kind: str, tasks: int) -> tu
     return left / (ended - began), (cpu_s(pids) - used_s) / left * 1e6
 
 
-def compare(lab: Lab, processes: dict[str, Process], kind: str, tasks: int, rounds: int) -> float:
+def compare(lab: Harness, processes: dict[str, Process], kind: str, tasks: int, rounds: int) -> float:
     """Prints the figures of all, and returns the highest ratio to the daemon's CPU time."""
     runs: dict[str, list[tuple[float, float]]] = {queue: [] for queue in processes}
     for turn in range(rounds):
@@ -123,7 +123,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=9)
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="chronosd-in-process-") as name, ExitStack() as stack:
-        lab = stack.enter_context(Lab(Path(name)))
+        lab = stack.enter_context(Harness(Path(name)))
         servers = {"a running server": lab.server.url, "embedded://": "embedded://"}
         times_s = [start_and_stop(url, label, given.rounds) for label, url in servers.items()]
         processes = {

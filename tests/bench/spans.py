@@ -17,7 +17,7 @@ from statistics import median
 from uuid import uuid4
 
 from chronosd import trace
-from chronosd.cli.bench.harness import QUEUE, Lab, cpu_s, payload
+from chronosd.cli.bench.harness import QUEUE, Harness, cpu_s, payload
 from chronosd.ipc.control_client import ControlClient
 
 MAX_GROWTH = 1.05
@@ -64,7 +64,7 @@ def in_worker_1():
 """
 
 
-def cpu_us(lab: Lab, tasks: int, with_sdk: int) -> tuple[float, float]:
+def cpu_us(lab: Harness, tasks: int, with_sdk: int) -> tuple[float, float]:
     """The CPU time for a task in the worker without an SDK, and in the one that has it."""
     lab.clear(tasks)
     for request in range(tasks // REQUEST):
@@ -94,7 +94,7 @@ def main() -> int:
     parser.add_argument("--work-us", type=int, default=100, help="CPU time of the handler")
     args = parser.parse_args()
     growth = []
-    with tempfile.TemporaryDirectory() as folder, Lab(Path(folder)) as lab:
+    with tempfile.TemporaryDirectory() as folder, Harness(Path(folder)) as lab:
         (lab.folder / "sdk.py").write_text(f"{SETUP}\nWORK_NS = {args.work_us * 1000}\n")
         for turn in range(args.rounds):
             without, spans = cpu_us(lab, args.tasks, turn % 2)

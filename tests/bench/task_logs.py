@@ -23,7 +23,7 @@ from statistics import median
 import yaml
 
 from chronosd.cli.bench.handlers import VARIABLE
-from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Lab
+from chronosd.cli.bench.harness import NAMESPACE, QUEUE, Harness
 from tests.bench.functions import measure
 
 HANDLERS = """
@@ -50,13 +50,13 @@ STATEMENTS = {
 }
 MIN_RATIO = 0.95
 
-Side = tuple[Lab, "subprocess.Popen[bytes]"]
+Side = tuple[Harness, "subprocess.Popen[bytes]"]
 
 
 @contextmanager
 def side(python: str, concurrency: int) -> Iterator[Side]:
     """A server, and a daemon that this interpreter runs."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Lab(Path(name)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Harness(Path(name)) as lab:
         handlers = (
             HANDLER.format(sort=sort, keyword=keyword, name=name, statement=statement)
             for sort, keyword in SORTS.items()

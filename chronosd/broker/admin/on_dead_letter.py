@@ -20,7 +20,7 @@ from chronosd.broker.tasks.cancel import CANCELLED
 from chronosd.broker.tasks.dead_letter import OPTIONAL_REASONS, DeadLetters
 from chronosd.broker.tasks.options import TaskOptions
 from chronosd.broker.tasks.read import Raw
-from chronosd.broker.tasks.workflow import Afterwards, nothing_more
+from chronosd.broker.tasks.workflow import Afterwards, no_successor
 from chronosd.errors import BrokerRefused, BrokerUnavailable, InvalidTask
 
 
@@ -72,7 +72,7 @@ def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLett
 
 
 def _in_effect(given: Afterwards, published: DeadLetters | None) -> Afterwards:
-    if published is not None and given is nothing_more:
+    if published is not None and given is no_successor:
         return published
     if published is not None and isinstance(given, DeadLetters) and given.kind == published.kind:
         # no file has what the kind declares, and the daemon may have reloaded since the client read its file

@@ -78,9 +78,9 @@ class AsyncClusterRunner(AsyncRunner):
         if not commands:
             return []
         until = monotonic() + (self.timeout_s if timeout_s is None else timeout_s)
-        wait_until = until if self.is_patient else 0.0
+        wait_until = until if self.waits_for_stalled_node else 0.0
         steps = self._nodes.run(commands, confirm, timeout_s or self.timeout_s, wait_until, resend)
-        return await self._drive_nodes(steps, until, waits=self.is_patient and resend)
+        return await self._drive_nodes(steps, until, waits=self.waits_for_stalled_node and resend)
 
     async def aclose(self) -> None:
         """Closes the connections; the runner can be used again."""
@@ -102,7 +102,7 @@ class AsyncClusterRunner(AsyncRunner):
 
     def _runner(self, node: str) -> AsyncRunner:
         if node not in self._runners:
-            self._runners[node] = self._alike(self.target.node(node))
+            self._runners[node] = self._runner_for_node(self.target.node(node))
         return self._runners[node]
 
     async def _drive_nodes(self, steps: Routing[T], until: float, waits: bool = False) -> T:
@@ -191,7 +191,7 @@ class AsyncClusterRunner(AsyncRunner):
 
     async def _ping(self, node: str, until: float) -> None:
         """Raises BrokerError unless a node answers soon over a new connection."""
-        other, patience_s = self._alike(self._runner(node).target), self._nodes.patience_s
+        other, patience_s = self._runner_for_node(self._runner(node).target), self._nodes.patience_s
         await self._hold_login(until)
         loop = asyncio.get_running_loop()
         until = max(until, loop.time() + patience_s)

@@ -37,7 +37,7 @@ SILENT_S = 0.25
 FIRST_S = 1.0
 """The same as long as the time of a round trip is unknown."""
 
-REST_S = 0.5
+BACKOFF_S = 0.5
 """For so long a node that does not answer is not asked again: commands for other nodes would wait too."""
 
 _PAUSE_S = 0.05
@@ -92,7 +92,7 @@ class SlotMap:
         return sorted(set(self.owners))
 
 
-class _Silence(NamedTuple):
+class _SilentNode(NamedTuple):
     """A node that does not answer."""
 
     until: float
@@ -103,7 +103,7 @@ class _Silence(NamedTuple):
     """When it first timed out; None for other errors, such as a refused connection."""
 
 
-_ANSWERS = _Silence(0.0, "")
+_ANSWERS = _SilentNode(0.0, "")
 
 
 class _Part(NamedTuple):
@@ -136,10 +136,10 @@ class Nodes:
         self._url = url
         self._timeout_s = timeout_s
         self._known = dict.fromkeys(node_urls(url))
-        self._silent: dict[str, _Silence] = {}
+        self._silent: dict[str, _SilentNode] = {}
         self._source = ""
         """The node that has given the map."""
-        self._doubts: Counter[str] = Counter()
+        self._suspicion: Counter[str] = Counter()
         """Highest for the node that, or whose map, last led to CLUSTERDOWN: it may be cut off."""
         self._is_stale = True
         self.slots = SlotMap()
@@ -209,7 +209,7 @@ class Nodes:
     def _ask_for_slots(self, until: float) -> Routing[None]:
         """Asks one node after the other; after the monotonic time ``until``, no further one."""
         error: BrokerError = BrokerUnavailable("no node of the cluster has any slots yet")
-        known = sorted(self._known, key=lambda node: (self._doubts[node], node in self._silent))
+        known = sorted(self._known, key=lambda node: (self._suspicion[node], node in self._silent))
         for node in [node for node in known if not self._is_in_backoff(node)] or known:
             asked_at = monotonic()
             answer = (yield {node: [redis_command("CLUSTER", "SLOTS")]})[node]
@@ -239,7 +239,7 @@ class Nodes:
             with suppress(BrokerError):
                 yield from self._ask_for_slots(until=0.0)
 
-    def _is_awaited(self, silence: _Silence, commands: Sequence[Command[Any]]) -> bool:
+    def _is_awaited(self, silence: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
         """Whether a node has stalled, and a patient call needs replies that no other node can give."""
         if silence.stalled_at is None:
             return False
@@ -247,7 +247,7 @@ class Nodes:
         is_recent = monotonic() < silence.stalled_at + self._timeout_s
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
 
-    def _to_resend(self, node: str, part: _Part, silence: _Silence, *, was_sent: bool) -> list[int]:
+    def _to_resend(self, node: str, part: _Part, silence: _SilentNode, *, was_sent: bool) -> list[int]:
         """The places of the unanswered commands that a patient call sends again.
 
         The node may yet execute those that it was sent, so they go only to a node that has replaced it.
@@ -277,15 +277,15 @@ class Nodes:
         # those of the URL later: they may have left the cluster
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))
 
-    def _doubt(self, node: str) -> None:
+    def _suspect(self, node: str) -> None:
         """The cluster may be healthy without this node: others are asked for the map."""
         self._is_stale = True
-        self._doubts[node] = self._doubts[self._source] = max(self._doubts.values(), default=0) + 1
+        self._suspicion[node] = self._suspicion[self._source] = max(self._suspicion.values(), default=0) + 1
 
     def _is_in_backoff(self, node: str) -> bool:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
-    def _lost(self, node: str, error: BrokerError) -> _Silence:
+    def _lost(self, node: str, error: BrokerError) -> _SilentNode:
         """Puts a node that does not answer in backoff. Another node may have its slots soon.
 
         One that has only closed a connection is asked again at once, over a new one. Callers decide by the
@@ -299,7 +299,7 @@ class Nodes:
             stalled_at = earlier.stalled_at if is_same_stall else now
         elif isinstance(error, BrokerUnavailable) and error.maybe_enqueued:
             return _ANSWERS
-        silence = self._silent[node] = _Silence(now + REST_S, str(error), stalled_at)
+        silence = self._silent[node] = _SilentNode(now + BACKOFF_S, str(error), stalled_at)
         return silence
 
     def _ask(
@@ -351,7 +351,7 @@ class Nodes:
             for place, result in zip(part.places, answer, strict=True):
                 results[place] = result
                 if isinstance(result, BrokerUnavailable) and str(result).startswith("CLUSTERDOWN"):
-                    self._doubt(node)
+                    self._suspect(node)
         return results, sorted(left)
 
     def _review(self, results: list[Any]) -> list[int]:

@@ -14,7 +14,7 @@ from time import monotonic
 
 from chronosd.broker.connection.tls import is_untrusted
 
-CROWDED_S = 2.0
+FULL_SERVER_S = 2.0
 """For how long closed handshakes are retried while the server answers no call."""
 _FORGET_S = 10.0
 """After a longer pause, a closed handshake begins a new series."""
@@ -50,7 +50,7 @@ def tls_remedy(error: BaseException | None) -> str:
     return ""
 
 
-def most_telling(errors: Sequence[OSError]) -> OSError:
+def most_informative(errors: Sequence[OSError]) -> OSError:
     """Of the errors of a host's addresses, the last; but a dead address does not hide a full server."""
     return next((error for error in errors if isinstance(error, HandshakeClosed)), errors[-1])
 
@@ -69,4 +69,4 @@ class ClosedHandshakes:
         if answered_at > self._first_at or now - self._last_at > _FORGET_S:
             self._first_at = now
         self._last_at = now
-        return now - self._first_at < CROWDED_S
+        return now - self._first_at < FULL_SERVER_S

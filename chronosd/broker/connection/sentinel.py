@@ -33,7 +33,7 @@ _OTHERS_S = 0.1
 all the same, because TCP, TLS and the login take several round trips."""
 
 
-class _Opinion(NamedTuple):
+class _SentinelView(NamedTuple):
     """What one sentinel says. The greatest is the most recent."""
 
     epoch: int
@@ -61,13 +61,13 @@ class _Sentinel:
         def ask() -> None:
             other = _Sentinel(self._target)
             with contextlib.closing(other.connection), contextlib.suppress(OSError, BrokerError):
-                other.opinion(service, monotonic() + _ANSWER_S)
+                other.view(service, monotonic() + _ANSWER_S)
             self.is_silent = other.is_silent
 
         if self._probe is None or self._probe.done():
             self._probe = in_thread(ask)
 
-    def opinion(self, service: str, until: float) -> _Opinion:
+    def view(self, service: str, until: float) -> _SentinelView:
         """Raises OSError, BrokerError."""
         self.connection.deadline.at = until
         reply = self._ask("SENTINEL", "MASTER", service)
@@ -80,7 +80,7 @@ class _Sentinel:
             replicas = [] if isinstance(reply, Exception) else map(by_name, reply)
             server = next((one for one in replicas if b"promoted" in one["flags"]), primary)
         address, is_up = (text(server["ip"]), int(server["port"])), b"_down" not in server["flags"]
-        return _Opinion(int(primary["config-epoch"]), server is not primary, is_settled, is_up, address)
+        return _SentinelView(int(primary["config-epoch"]), server is not primary, is_settled, is_up, address)
 
     def _ask(self, *words: Any) -> Any:
         connection = self.connection
@@ -103,8 +103,8 @@ class PrimaryTracker:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._known: _Opinion | None = None
-        self._last: _Opinion | None = None
+        self._known: _SentinelView | None = None
+        self._last: _SentinelView | None = None
         """The same, but never forgotten: a lost connection must not let a stale sentinel win."""
         self._fresh_until = 0.0
         self._enter_process()
@@ -169,7 +169,7 @@ class PrimaryTracker:
         self._last = known
         return known.server
 
-    def _is_stale(self, best: _Opinion, answers: int) -> bool:
+    def _is_stale(self, best: _SentinelView, answers: int) -> bool:
         """Whether its epoch is lower than an earlier one, and the sentinels have not been set up anew.
 
         They have if all of them say so; a majority is enough once the primary has failed.
@@ -178,9 +178,9 @@ class PrimaryTracker:
         is_new_setup = answers == count or (self._known is None and 2 * answers > count)
         return last is not None and best.epoch < last.epoch and not is_new_setup
 
-    def _collect(self, sentinels: list[_Sentinel], until: float) -> tuple[list[_Opinion], str]:
+    def _collect(self, sentinels: list[_Sentinel], until: float) -> tuple[list[_SentinelView], str]:
         """The opinions, and why some are missing."""
-        opinions: list[_Opinion] = []
+        opinions: list[_SentinelView] = []
         silent = refused = ""
         for i, sentinel in enumerate(sentinels):
             now, has_majority = monotonic(), 2 * len(opinions) > len(self._sentinels)
@@ -188,7 +188,7 @@ class PrimaryTracker:
             # a silent one leaves the others, and the server itself, their share of the time
             share_s = min((until - now) / (len(sentinels) - i + 1), _OTHERS_S if is_brief else _ANSWER_S)
             try:
-                opinions.append(sentinel.opinion(self._service.name, now + share_s))
+                opinions.append(sentinel.view(self._service.name, now + share_s))
             except OSError as error:
                 silent = error.strerror or str(error)
             except BrokerError as error:

@@ -33,9 +33,9 @@ class SyncClusterRunner(SyncRunner):
         self, commands: Sequence[Command[Any]], until: float, resend: bool, confirm: Confirm | None
     ) -> list[Any]:
         """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
-        wait_until = until if self.is_patient else 0.0
+        wait_until = until if self.waits_for_stalled_node else 0.0
         steps = self._nodes.run(commands, confirm, until - time.monotonic(), wait_until, resend)
-        return self._drive_nodes(steps, until, waits=self.is_patient and resend)
+        return self._drive_nodes(steps, until, waits=self.waits_for_stalled_node and resend)
 
     def close(self) -> None:
         """Closes idle connections; the runner can be used again."""
@@ -45,7 +45,7 @@ class SyncClusterRunner(SyncRunner):
     def primaries(self) -> Sequence[SyncRunner]:
         """A runner for each node that has keys."""
         until = time.monotonic() + self.timeout_s
-        self._drive_nodes(self._nodes.read_slots(until if self.is_patient else 0.0), until)
+        self._drive_nodes(self._nodes.read_slots(until if self.waits_for_stalled_node else 0.0), until)
         return [self._runner(node) for node in self._nodes.slots.primaries]
 
     def node_of(self, key: str) -> SyncRunner | None:

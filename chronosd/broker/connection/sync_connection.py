@@ -16,7 +16,7 @@ import hiredis
 from chronosd.broker.commands import pack
 from chronosd.broker.connection.addresses import Address, look_up
 from chronosd.broker.connection.credentials import Login
-from chronosd.broker.connection.handshake import most_telling
+from chronosd.broker.connection.handshake import most_informative
 from chronosd.broker.connection.replies import ReplyError, check_greeting, raise_if_full
 from chronosd.broker.connection.target import Target, greeting
 from chronosd.broker.connection.tls import is_name_mismatch
@@ -222,4 +222,4 @@ class SyncConnection:
             except OSError as error:
                 (names if is_name_mismatch(error) and names[1:] else addresses).pop(0)
                 errors.append(error)
-        raise most_telling(errors)
+        raise most_informative(errors)

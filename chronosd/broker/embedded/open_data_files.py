@@ -31,7 +31,7 @@ class _Increment(NamedTuple):
     """The server's descriptor, which can be opened even if the file has been deleted."""
 
 
-class HeldData:
+class OpenDataFiles:
     """The last complete set of a server's files that was seen."""
 
     def __init__(self) -> None:

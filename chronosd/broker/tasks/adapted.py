@@ -28,7 +28,7 @@ from chronosd.broker.commands import (
     text,
 )
 from chronosd.broker.keys import GROUP, Field, Namespace, QueueKeys
-from chronosd.broker.tasks.once import insist
+from chronosd.broker.tasks.once import resend_until_answered
 from chronosd.errors import BrokerError
 from chronosd.task import WAITING_SETS, State
 
@@ -140,7 +140,9 @@ def start(
     ``on_failure`` is called with the reason before the mark is sent again.
     """
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
-    replies = yield from insist(commands, monotonic() + timeout_s, confirm=confirm, on_failure=on_failure)
+    replies = yield from resend_until_answered(
+        commands, monotonic() + timeout_s, confirm=confirm, on_failure=on_failure
+    )
     reply, is_revoked = checked(replies)
     return start_of(reply, is_revoked)
 
@@ -157,7 +159,9 @@ def start_on_cluster(
     read = Command(("EXISTS", revocation_key), bool, need=Need.OPTIONAL)
     reply, is_revoked = yield Attempt([mark, read], timeout_s, confirm=confirm)
     if isinstance(reply, BrokerError) or isinstance(is_revoked, BrokerError):
-        replies = yield from insist([mark], until, confirm=confirm, on_failure=on_failure, first=[reply])
+        replies = yield from resend_until_answered(
+            [mark], until, confirm=confirm, on_failure=on_failure, first=[reply]
+        )
         (reply,) = checked(replies)
         try:  # again, because the read must follow the mark, and a connection may only have been closed
             (is_revoked,) = yield Attempt([read], timeout_s)
@@ -180,13 +184,14 @@ def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operat
     yield from send_all([redis_command("SET", namespace.revoked(id_), value, "EX", REVOKED_S) for id_ in ids])
 
 
-def outlast(namespace: Namespace, id_: str, due_at: float) -> Command[Any]:
+def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[Any]:
     """Makes the revocation of an id, if there is one, last beyond the unix time at which its task is due."""
     return redis_command("EXPIRE", namespace.revoked(id_), int(min(due_at, _LAST_S) - time()) + REVOKED_S)
 
 
-def outlast_delays(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
-    """Applies `outlast` to the delayed tasks among ``task_ids``: see `find_running`. Raises BrokerError."""
+def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
+    """Applies `extend_revocation` to the delayed tasks among ``task_ids``: see `find_running`. Raises
+    BrokerError."""
     places = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
     ]
@@ -197,7 +202,9 @@ def outlast_delays(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[
     for (id_, _, _), scores in zip(places, replies, strict=True):
         for due_at in map(float, filter(None, scores)):
             latest[id_] = max(due_at, latest.get(id_, time()))
-    yield from send_all([outlast(queues[0].namespace, id_, due_at) for id_, due_at in latest.items()])
+    yield from send_all(
+        [extend_revocation(queues[0].namespace, id_, due_at) for id_, due_at in latest.items()]
+    )
 
 
 def read_revocation(namespace: Namespace, id_: str) -> Command[str]:

@@ -64,7 +64,7 @@ def release_callers(commands: Iterable[Command[Any]]) -> None:
             _callers.append(command.caller)
 
 
-def insist(
+def resend_until_answered(
     commands: Sequence[Command[Any]],
     until: float,
     *,

@@ -17,7 +17,7 @@ from chronosd.broker.keys import Field, QueueKeys
 from chronosd.broker.message import decode
 from chronosd.broker.tasks.dead_letter import TOO_LONG
 from chronosd.broker.tasks.read import read_tasks
-from chronosd.broker.tasks.workflow import nothing_more, report_of_failure
+from chronosd.broker.tasks.workflow import no_successor, report_of_failure
 from chronosd.errors import InvalidTask, MessageError
 
 _PAGE: Final = 20  # each report repeats the callback, which may be long
@@ -32,7 +32,7 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
     errors = yield from send_all(
         [redis_command("HGET", queue.task(id_), Field.ERROR, parse=text) for id_ in tasks]
     )
-    then = yield from or_published(queue, [task.raw for task in tasks.values()], nothing_more)
+    then = yield from or_published(queue, [task.raw for task in tasks.values()], no_successor)
     reports: dict[str, MemberDone] = {}
     for (task_id, task), error in zip(tasks.items(), errors, strict=True):
         with suppress(MessageError, InvalidTask):  # the message has the callback, so the group stays blocked

@@ -11,7 +11,7 @@ from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.cancel import CANCELLED, Cancellation
 from chronosd.broker.tasks.dead_letter import DeadLetters
 from chronosd.broker.tasks.read import read_tasks
-from chronosd.broker.tasks.workflow import GROUP_S, Afterwards, is_recorded, nothing_more
+from chronosd.broker.tasks.workflow import GROUP_S, Afterwards, is_recorded, no_successor
 from chronosd.broker.workflows.checks import schedule_check
 from chronosd.broker.workflows.reader import find_record, read_record
 from chronosd.broker.workflows.record import Record
@@ -42,7 +42,7 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
 
 
 def cancel_workflow(
-    namespace: Namespace, any_id: str, *, force: bool = False, then: Afterwards = nothing_more
+    namespace: Namespace, any_id: str, *, force: bool = False, then: Afterwards = no_successor
 ) -> Operation[int]:
     """Cancels the unfinished tasks of a workflow, and returns how many. Dead letters stay.
 
@@ -69,7 +69,7 @@ def cancel_workflow(
 
 
 def cancel_recorded(
-    namespace: Namespace, record: Record, *, force: bool = False, then: Afterwards = nothing_more
+    namespace: Namespace, record: Record, *, force: bool = False, then: Afterwards = no_successor
 ) -> Operation[int]:
     """`cancel_workflow` for a workflow whose record has been found."""
     if (yield from read_record(namespace, record, is_brief=True)).state in ("finished", "failed"):

@@ -36,7 +36,7 @@ def payload(i: int) -> dict[str, Any]:
     return {"i": i, "pad": PAD}
 
 
-class Lab:
+class Harness:
     """A context manager that runs a private server, and starts daemons that use it."""
 
     def __init__(self, folder: Path) -> None:

@@ -24,7 +24,7 @@ from typing import Any
 from chronosd.broker.commands import Command, pack, redis_command
 from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.finish import Completed
-from chronosd.cli.bench.harness import LIMIT_S, NAMESPACE, QUEUE, Lab, Load, cpu_s, payload, worker_pids
+from chronosd.cli.bench.harness import LIMIT_S, NAMESPACE, QUEUE, Harness, Load, cpu_s, payload, worker_pids
 from chronosd.cli.bench.report import CEILING, Figure
 from chronosd.client.async_client import AsyncClient
 from chronosd.config.paths import socket_address
@@ -34,43 +34,43 @@ CALLERS = 64
 _POLL_S = 0.002
 
 
-def enqueue(lab: Lab, load: Load) -> Iterator[Figure]:
+def enqueue(harness: Harness, load: Load) -> Iterator[Figure]:
     """Enqueues one by one, by concurrent callers that share round trips, and many in one call."""
-    lab.clear(0)
+    harness.clear(0)
     began = perf_counter()
     for i in range(load.singles):
-        lab.client.enqueue("bench:async", payload(i), queue=QUEUE)
+        harness.client.enqueue("bench:async", payload(i), queue=QUEUE)
     yield Figure("enqueue/single", "tasks/s", load.singles / (perf_counter() - began))
-    lab.clear(0)
-    took_s = asyncio.run(_shared(lab, load.shared))
+    harness.clear(0)
+    took_s = asyncio.run(_shared(harness, load.shared))
     yield Figure(f"enqueue/async-{CALLERS}-callers", "tasks/s", load.shared / took_s)
-    lab.clear(0)
+    harness.clear(0)
     began = perf_counter()
-    lab.fill(load.many, "bench:async")
+    harness.fill(load.many, "bench:async")
     yield Figure("enqueue/many", "tasks/s", load.many / (perf_counter() - began))
 
 
-async def _shared(lab: Lab, count: int) -> float:
+async def _shared(harness: Harness, count: int) -> float:
     todo = iter(range(count))
 
     async def call_repeatedly(client: AsyncClient) -> None:
         for i in todo:
             await client.enqueue("bench:async", payload(i), queue=QUEUE)
 
-    async with AsyncClient(lab.server.url, namespace=NAMESPACE, timeout=30) as client:
+    async with AsyncClient(harness.server.url, namespace=NAMESPACE, timeout=30) as client:
         began = perf_counter()
         await asyncio.gather(*(call_repeatedly(client) for _ in range(CALLERS)))
         return perf_counter() - began
 
 
-def throughput(lab: Lab, load: Load) -> Iterator[Figure]:
+def throughput(harness: Harness, load: Load) -> Iterator[Figure]:
     """Runs tasks that do nothing, enqueued before the daemon starts; its start is not measured."""
     ceilings = []
     for sort, concurrency, workers in load.combinations:
         count = load.run_slow if sort == "sync" or concurrency == 1 else load.run
         name = f"{sort}/c{concurrency}/w{workers}"
-        run = run_backlog(lab, count, f"bench:{sort}", concurrency, workers)
-        ceilings.append(ceiling(lab, count))
+        run = run_backlog(harness, count, f"bench:{sort}", concurrency, workers)
+        ceilings.append(ceiling(harness, count))
         yield Figure(f"throughput/{name}", "tasks/s", run.rate, ceilings[-1])
         if workers == 1:
             yield Figure(f"cost/{name}/worker", "us/task", run.worker_us)
@@ -89,18 +89,18 @@ class Run:
     server_us: float
 
 
-def run_backlog(lab: Lab, count: int, kind: str, concurrency: int, workers: int) -> Run:
+def run_backlog(harness: Harness, count: int, kind: str, concurrency: int, workers: int) -> Run:
     """Enqueues ``count`` tasks, starts a daemon, and measures from the first tenth of them to the last."""
-    lab.clear(count)
-    lab.fill(count, kind)
-    assert lab.server.pid is not None
-    server = [lab.server.pid]
-    with lab.daemon(workers=workers, concurrency=concurrency) as daemon:
-        lab.wait_done(daemon, count // 10, count, _POLL_S)
+    harness.clear(count)
+    harness.fill(count, kind)
+    assert harness.server.pid is not None
+    server = [harness.server.pid]
+    with harness.daemon(workers=workers, concurrency=concurrency) as daemon:
+        harness.wait_done(daemon, count // 10, count, _POLL_S)
         pids = worker_pids(daemon.pid)
-        began, first = time.monotonic(), lab.tally.done(count)
+        began, first = time.monotonic(), harness.tally.done(count)
         worker_s, server_s = cpu_s(pids), cpu_s(server)
-        ended = lab.wait_done(daemon, count, count, _POLL_S)
+        ended = harness.wait_done(daemon, count, count, _POLL_S)
         worker_s, server_s = cpu_s(pids) - worker_s, cpu_s(server) - server_s
     left = count - first
     if not left:
@@ -108,9 +108,9 @@ def run_backlog(lab: Lab, count: int, kind: str, concurrency: int, workers: int)
     return Run(left / (ended - began), worker_s / left * 1e6, server_s / left * 1e6)
 
 
-def only_ceiling(lab: Lab, load: Load) -> Iterator[Figure]:
+def only_ceiling(harness: Harness, load: Load) -> Iterator[Figure]:
     """Measures only the ceiling."""
-    yield Figure(CEILING, "tasks/s", ceiling(lab, load.ceiling))
+    yield Figure(CEILING, "tasks/s", ceiling(harness, load.ceiling))
 
 
 DEPTH = 4
@@ -123,49 +123,51 @@ _CONSUMER = "ceiling"
 _READ = 1 << 18
 
 
-def ceiling(lab: Lab, count: int) -> float:
+def ceiling(harness: Harness, count: int) -> float:
     """Tasks per second, measured with ``count`` tasks."""
-    lab.clear(0)
-    lab.make_group()
-    lab.fill(count, "bench:async")
+    harness.clear(0)
+    harness.make_group()
+    harness.fill(count, "bench:async")
     # loads both scripts into the server; nothing is changed
-    lab.runner.run_many([finish.complete(lab.queue, []), consume.fetch(lab.queue, _CONSUMER, 0)])
-    cycles = list(encode(lab, _entries(lab)))
+    harness.runner.run_many([finish.complete(harness.queue, []), consume.fetch(harness.queue, _CONSUMER, 0)])
+    cycles = list(encode(harness, _entries(harness)))
     with socket.socket(socket.AF_UNIX) as line:
         line.settimeout(LIMIT_S)
-        with socket_address(Path(lab.socket_path)) as address:
+        with socket_address(Path(harness.socket_path)) as address:
             line.connect(address)
         began = perf_counter()
         drive(line, cycles, DEPTH)
         took_s = perf_counter() - began
-    left: int = lab.runner.run(redis_command("XLEN", lab.queue.stream))
+    left: int = harness.runner.run(redis_command("XLEN", harness.queue.stream))
     if left:
         raise ChronosError(f"{left} of {count} tasks were not completed while measuring the ceiling")
     return count / took_s
 
 
-def _entries(lab: Lab) -> list[tuple[bytes, str]]:
+def _entries(harness: Harness) -> list[tuple[bytes, str]]:
     """(entry, task id) of all pending tasks, in the order in which they will be fetched."""
     found: list[tuple[bytes, str]] = []
     after = b"-"
     while True:
-        page: list[Any] = lab.runner.run(redis_command("XRANGE", lab.queue.stream, after, "+", "COUNT", 5000))
+        page: list[Any] = harness.runner.run(
+            redis_command("XRANGE", harness.queue.stream, after, "+", "COUNT", 5000)
+        )
         if not page:
             return found
         found += [(entry, fields[1].decode()) for entry, fields in page]
         after = b"(" + page[-1][0]
 
 
-def encode(lab: Lab, entries: Sequence[tuple[bytes, str]]) -> Iterator[bytes]:
+def encode(harness: Harness, entries: Sequence[tuple[bytes, str]]) -> Iterator[bytes]:
     """The bytes of each cycle: completions of the previous one, a fetch, and a mark that ends the replies."""
     before: Sequence[tuple[bytes, str]] = ()
     for start in range(0, len(entries) + CYCLE, CYCLE):
         commands: list[Command[Any]] = []
         if before:
-            commands.append(finish.complete(lab.queue, [Completed(entry, id_) for entry, id_ in before]))
+            commands.append(finish.complete(harness.queue, [Completed(entry, id_) for entry, id_ in before]))
         before = entries[start : start + CYCLE]
         if before:
-            commands.append(consume.fetch(lab.queue, _CONSUMER, CYCLE))
+            commands.append(consume.fetch(harness.queue, _CONSUMER, CYCLE))
         if commands:
             commands.append(redis_command("ECHO", _MARK))
             yield b"".join([pack(command.words) for command in commands])

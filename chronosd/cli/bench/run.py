@@ -18,7 +18,7 @@ from typing import Any
 import chronosd
 from chronosd.broker.embedded.binary import find_binary
 from chronosd.cli.bench import latency, rates
-from chronosd.cli.bench.harness import FULL, QUICK, Lab, Load
+from chronosd.cli.bench.harness import FULL, QUICK, Harness, Load
 from chronosd.cli.bench.report import Figure, Report, progress, show
 from chronosd.cli.toolkit.output import print_json
 from chronosd.config.durations import span
@@ -28,7 +28,7 @@ from chronosd.config.durations import span
 class Suite:
     """A group of measurements, as ``--only`` selects them."""
 
-    measure: Callable[[Lab, Load], Iterator[Figure]]
+    measure: Callable[[Harness, Load], Iterator[Figure]]
     figures: Callable[[Load], int]
     """The number of figures, for the progress bar."""
 
@@ -54,14 +54,14 @@ def run(*, repeat: int, quick: bool, only: Collection[str], as_json: bool) -> in
     total = repeat * sum(GROUPS[name].figures(load) for name in chosen)
     with (
         tempfile.TemporaryDirectory(prefix="chronosd-bench-", ignore_cleanup_errors=True) as folder,
-        Lab(Path(folder)) as lab,
+        Harness(Path(folder)) as harness,
         progress(total) as update,
     ):
-        server = lab.info()
+        server = harness.info()
         for _ in range(repeat):
             for name in chosen:
                 update(description=name)
-                for figure in GROUPS[name].measure(lab, load):
+                for figure in GROUPS[name].measure(harness, load):
                     report.add((figure,))
                     update(advance=1)
     about = facts(server) | {"repeat": repeat, "quick": quick, "seconds": round(time.monotonic() - began, 1)}

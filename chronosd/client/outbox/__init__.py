@@ -58,11 +58,11 @@ _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
 """Finds the marks of default arguments in the text of `_context_of`."""
 
-_REST: Final = 5
+_BACKOFF_FACTOR: Final = 5
 """After a call without an answer, the application sends nothing for five times as long as it waited.
 Otherwise each of its requests would wait while Redis does not answer. The relay sends those tasks."""
 
-_rests_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
+_backoff_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
 """The monotonic end of that backoff, by the drafter of each client."""
 
 
@@ -232,7 +232,7 @@ def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batc
     What fails in the block is logged and not raised: the relay sends it.
     """
     tasks, started_at = list(tasks), monotonic()
-    if started_at < _rests_until.get(drafter, 0.0):
+    if started_at < _backoff_until.get(drafter, 0.0):
         tasks = []
     batches = list(batched(task.draft for task in tasks))
     try:
@@ -245,7 +245,7 @@ def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batc
     unsent = [task.draft for task in tasks if isinstance(task.draft.reply, BrokerError)]
     if unsent:
         now = monotonic()
-        _rests_until[drafter] = now + _REST * (now - started_at)
+        _backoff_until[drafter] = now + _BACKOFF_FACTOR * (now - started_at)
         _log.warning(
             "could not send %s to Redis; a daemon will retry: %s",
             counted(len(unsent), "task"),

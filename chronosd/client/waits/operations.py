@@ -11,7 +11,7 @@ from chronosd.broker.admin.facts import OpenWait
 from chronosd.broker.admin.inspect import queue_having
 from chronosd.broker.commands import Attempts, Operation, Procedure, checked, redis_command, send
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.once import RESEND_S, insist
+from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.broker.tasks.signal_fields import SignalValue
 from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record, read_result
@@ -65,7 +65,7 @@ class Waits:
             raise
         except TaskNotFound:
             return "absent"
-        replies = yield from insist(
+        replies = yield from resend_until_answered(
             [send_signal(keys, task_id, name, value, append=append)], until, confirm=settings.confirm
         )
         return str(checked(replies)[0])
@@ -75,7 +75,9 @@ class Waits:
         keys, raw = self._namespace.queue(queue), _encoded(wait.signal, value)
         command = send_signal(keys, task_id, wait.signal, raw, append=wait.takes_appended, wait=wait.name)
         until = time.monotonic() + min(self._settings.timeout_s, RESEND_S)
-        reply = str(checked((yield from insist([command], until, confirm=self._settings.confirm)))[0])
+        reply = str(
+            checked((yield from resend_until_answered([command], until, confirm=self._settings.confirm)))[0]
+        )
         if reply not in ("stored", "duplicate", "timed out", "not waiting"):
             raise _rejection(reply, f"signal {wait.signal!r} was not sent", task_id)
         return reply == "stored"

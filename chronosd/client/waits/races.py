@@ -31,7 +31,7 @@ from chronosd.client.workflows import Chain, Group
 from chronosd.errors import InvalidTask, SkipRetry, Sleep
 from chronosd.handlers.durable.calls import Calls
 from chronosd.handlers.durable.ledger import check_step_name
-from chronosd.handlers.durable.step_types import refuse_change
+from chronosd.handlers.durable.step_types import reject_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.kind import Call
@@ -121,7 +121,7 @@ class Race:
     def read(self, raw: bytes) -> tuple[str | None, Any]:
         """The name and the value of the winner, from the JSON of the result."""
         if not (found := _RESULT.fullmatch(raw)):
-            refuse_change(self._name, "first", "another sort of step")
+            reject_change(self._name, "first", "another sort of step")
         name = orjson.loads(found[1])
         return (None, None) if name is None else (name, self._known(name).read(found[2]))
 
@@ -165,7 +165,7 @@ class Race:
         for option in options:
             wait = self._ledger.waits.get(_field(option), Wait())
             if wait.child and option.signal:
-                refuse_change(option.step, "first", "a child")
+                reject_change(option.step, "first", "a child")
             wait = wait._replace(
                 race=self._name, until=race.until, signal=option.signal, expects=option.expects
             )
@@ -197,7 +197,7 @@ class Race:
                 raise SkipRetry(f"step {self._name!r}: the value of the winning signal is no longer stored")
             return Receipt(decision.signal, decision.position, b"[%b,%b]" % (name, value.raw)).encode()
         if winner.child is None:
-            refuse_change(winner.step, "first", "a child")
+            reject_change(winner.step, "first", "a child")
         try:
             raw = yield from self._children.result(
                 winner.step, winner.child, self._ledger.waits[_field(winner)]

@@ -15,7 +15,7 @@ from chronosd.client.core import Core
 from chronosd.client.waits.requests import is_late, request
 from chronosd.errors import InvalidPayload, Sleep
 from chronosd.handlers.durable.calls import Calls
-from chronosd.handlers.durable.step_types import refuse_change
+from chronosd.handlers.durable.step_types import reject_change
 from chronosd.handlers.durable.steps import Steps
 from chronosd.handlers.outcome import MAX_DELAY_S, safe_str
 from chronosd.task import Task
@@ -87,7 +87,7 @@ class Signals:
         if stored.endswith(SIGNAL_MARK) or is_given:
             return
         if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
-            refuse_change(name, "wait_for", "another sort of step")
+            reject_change(name, "wait_for", "another sort of step")
 
     def watch(self, signal: str) -> None:
         """Warns if the handler returns while this signal has a value that no step has taken."""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
+class DerivedStatus:
     """The status of a workflow, or of one of its tasks."""
 
     id: str

@@ -25,7 +25,7 @@ Stop = Callable[[], Calls[list[Sleep]]]
 """Cancels the children of one wait. Returns the sleeps until the end of those that still run."""
 
 
-class Abandoned:
+class AbandonedChildren:
     """The cancelled waits of one attempt whose children may still run."""
 
     def __init__(self) -> None:

@@ -82,10 +82,10 @@ class CleanUp:
         """The steps whose functions contain the waits. A replay has to call them."""
         # Version 0.5 may have continued the task, and leaves the note as it is.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
-        self._stored_places = set(cancelled.get("at", ()))
-        self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_places
+        self._stored_cancelled_calls = set(cancelled.get("at", ()))
+        self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_cancelled_calls
         """The calls that count as unfinished even if they have a result, such as the timer of the sleep."""
-        self._places: set[str] = set()
+        self._cancelled_calls: set[str] = set()
         """The calls at which this attempt has got the cancellation."""
         self._interrupted: dict[str, Any] | None = None
         self._stopped_in: set[str] = set()
@@ -126,7 +126,7 @@ class CleanUp:
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a call is the wait of the last sleep, or lies beyond it."""
-        if name in self._open and name not in self._places:
+        if name in self._open and name not in self._cancelled_calls:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
@@ -147,12 +147,12 @@ class CleanUp:
         Args:
             branch: the branch that makes the call; None in a thread.
         """
-        is_place = name in self._open and name not in self._places
-        if self._expected.get(name) and not is_place:
+        gets_cancellation = name in self._open and name not in self._cancelled_calls
+        if self._expected.get(name) and not gets_cancellation:
             self._has_skipped_wait |= self.is_due
             return False
-        if self.is_due or is_place or self.has_swallowed(branch):
-            self._places.add(name)
+        if self.is_due or gets_cancellation or self.has_swallowed(branch):
+            self._cancelled_calls.add(name)
             return True
         return False
 
@@ -171,17 +171,17 @@ class CleanUp:
 
     def has_stopped(self, name: str) -> bool:
         """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""
-        return self.is_cancelled and (name in self._places or name in self._around)
+        return self.is_cancelled and (name in self._cancelled_calls or name in self._around)
 
     def begin_step(self) -> dict[str, bytes]:
         """The fields to store before a call of the clean-up. They also forbid resuming the task."""
         if not (self.is_cancelled or self.is_in_place):
             return {}
-        if self._has_begun and self._places <= self._stored_places:
+        if self._has_begun and self._cancelled_calls <= self._stored_cancelled_calls:
             return {}
         self._has_begun = True
-        self._stored_places |= self._places
-        return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_places)})}
+        self._stored_cancelled_calls |= self._cancelled_calls
+        return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_cancelled_calls)})}
 
     def begin_step_after_timeout(self) -> dict[str, bytes]:
         """The fields to store before a call that follows the last timeout, so that no bulk rerun follows."""
@@ -231,17 +231,17 @@ class CleanUp:
         if not self._stopped_in:
             return {}
         self.is_cancelled = True
-        self._places, self._around = self._stopped_in - self._stopped_around, self._stopped_around
-        return _note_of_clean_up(self._places, self._around) | {CANCELLED_NOTE: FORGOTTEN}
+        self._cancelled_calls, self._around = self._stopped_in - self._stopped_around, self._stopped_around
+        return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
         """Once the handler has ended: the calls that seem to belong to the clean-up, and were not made."""
-        made = self._called - self._places
+        made = self._called - self._cancelled_calls
         names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
-        stopped = self._places - self._open if self._has_skipped_wait else ()
+        stopped = self._cancelled_calls - self._open if self._has_skipped_wait else ()
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
-    def early_place(self, waits: Mapping[str, Wait]) -> str:
+    def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
         """Once the handler has ended: the call that has got the cancellation too early, if there is one.
 
         That is a call before all the ``waits`` in which the task was cancelled, and outside the clean-up's
@@ -254,21 +254,21 @@ class CleanUp:
             for field, wait in waits.items()
             if not (wait.failed_id or wait.is_abandoned or wait.has_stopped)
         )
-        return self._place_before(awaited)
+        return self._cancelled_call_before(awaited)
 
-    def place_before_failure(self) -> str:
-        """`early_place` for a task that was cancelled before a retry."""
-        return self._place_before(self._failed)
+    def call_cancelled_before_failure(self) -> str:
+        """`call_cancelled_early` for a task that was cancelled before a retry."""
+        return self._cancelled_call_before(self._failed)
 
-    def _place_before(self, calls: set[str]) -> str:
-        if not calls or calls & self._called or self._called_in_clean_up - self._places:
+    def _cancelled_call_before(self, calls: set[str]) -> str:
+        if not calls or calls & self._called or self._called_in_clean_up - self._cancelled_calls:
             return ""
-        return min(self._places, default="")
+        return min(self._cancelled_calls, default="")
 
     @property
     def was_skipped(self) -> bool:
         """Once the handler has ended: whether its replay has reached neither cancellation nor clean-up."""
-        return not (self.is_in_place or self._places or self._has_skipped_wait)
+        return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
         """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""

@@ -117,8 +117,8 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
     ledger.unawaited.close()
     failure = _failure_of_clean_up(ledger, error)
     if failure is None:
-        if place := ledger.clean_up.early_place(ledger.waits):
-            return Rejected(_TOO_EARLY % place)  # a retry would take the same path
+        if call_name := ledger.clean_up.call_cancelled_early(ledger.waits):
+            return Rejected(_TOO_EARLY % call_name)  # a retry would take the same path
         _report_clean_up(ledger, error)
         return CANCELLED
     ledger.store_soon(ledger.errors.forget(failure))
@@ -153,11 +153,11 @@ def _report_clean_up(ledger: Ledger, error: BaseException) -> None:
             " or the step is called in another thread than the wait",
             missed[0],
         )
-    elif place := ledger.clean_up.place_before_failure():
+    elif call_name := ledger.clean_up.call_cancelled_before_failure():
         _log.warning(
             "no step of the cancelled task's clean-up has run: step %r has no result, so it got the"
             " cancellation before the replay had reached the step that had failed",
-            place,
+            call_name,
         )
     elif ledger.clean_up.was_skipped:
         _log.warning(

@@ -1,7 +1,7 @@
 """Converts the exception of a step to JSON values, and rebuilds it for a replay.
 
 A class is looked up among those that are loaded, and its ``__init__`` is not called: nothing that Redis holds
-is imported or run. An attribute that has no JSON, such as ``error.response``, comes back as a `Remnant`.
+is imported or run. An attribute that has no JSON, such as ``error.response``, comes back as a `Placeholder`.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from uuid import UUID
 
 import orjson
 
-from chronosd.handlers.durable.placeholders import DYNAMIC, TEXT, LostText, Remnant
+from chronosd.handlers.durable.placeholders import DYNAMIC, TEXT, LostText, Placeholder
 from chronosd.handlers.durable.stored_http import encode_http, rebuild_http
 from chronosd.handlers.durable.stored_stack import encode_stack, rebuild_stack
 
 _MAX_VALUES = 1000
 _MAX_DEPTH = 10
 _MAX_TEXT = 8192
-_MAX_TEXT_OF_REMNANT = 200
+_MAX_PLACEHOLDER_TEXT = 200
 _MAX_SHORT_BODY = 4096
 _ROOM_FOR_TEXT = 56 * 1024
 """Bytes of all longer strings of one error, as JSON."""
@@ -66,7 +66,7 @@ class _Encoder:
         self._open: set[int] = set()
         self._with_details = with_details
         self._room = _ROOM_FOR_TEXT if with_details else 0
-        short_body = _MAX_SHORT_BODY if with_details else _MAX_TEXT_OF_REMNANT
+        short_body = _MAX_SHORT_BODY if with_details else _MAX_PLACEHOLDER_TEXT
         self._longest_body = _ROOM_FOR_TEXT if with_bodies else short_body
         self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
         """A decoded body may be an OrderedDict, as in Stripe's library. It comes back as a dict."""
@@ -83,7 +83,7 @@ class _Encoder:
         for name in _secrets_of_error(attributes):
             secret = attributes.pop(name)
             self._hidden.update(string for string in _strings(secret) if str(string) not in text)
-            withheld[name] = _remnant(secret, {})
+            withheld[name] = _placeholder(secret, {})
         form: dict[str, Any] = {
             "classes": [_name_of(base) for base in type(error).__mro__ if issubclass(base, BaseException)],
             "text": text.encode(errors="backslashreplace").decode(),
@@ -108,7 +108,7 @@ class _Encoder:
         kind = type(value)
         self._left -= 1
         if self._is_hidden(value):
-            return _remnant(value, {})
+            return _placeholder(value, {})
         if _is_plain(value, _MAX_TEXT):
             return value
         if kind in _SCALARS and not (kind is bytes and len(value) > _MAX_TEXT):
@@ -132,11 +132,11 @@ class _Encoder:
                 *getattr(value, "__dict__", {}).items(),
             )
             if not name.startswith("_")
-            and _is_plain(attribute, _MAX_TEXT_OF_REMNANT)
+            and _is_plain(attribute, _MAX_PLACEHOLDER_TEXT)
             and not self._is_hidden(attribute)
             and not (attribute and _is_secret_of_object(value, name))
         }
-        return _remnant(value, attributes)
+        return _placeholder(value, attributes)
 
     def _is_hidden(self, value: Any) -> bool:
         return type(value) in (str, bytes) and value in self._hidden
@@ -165,8 +165,8 @@ def _is_secret_of_object(value: Any, name: str) -> bool:
     return name == "api_key" or (name == "body" and "method" in dir(value))
 
 
-def _remnant(value: Any, attributes: dict[str, Any]) -> list[Any]:
-    """The form of a `Remnant` that has only these attributes of a value."""
+def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
+    """The form of a `Placeholder` that has only these attributes of a value."""
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
     others += [DYNAMIC] if _is_dynamic(value) else []
     others += [TEXT] if isinstance(value, str | bytes | bytearray) else []
@@ -213,13 +213,13 @@ def _is_dynamic(value: Any) -> bool:
 
 def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
     """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
-    if isinstance(value, Remnant) or not _is_dynamic(value):
+    if isinstance(value, Placeholder) or not _is_dynamic(value):
         return
     for holder in (value, *getattr(value, "__dict__", {}).values()):
         if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
             for name, item in list(dict.items(holder)):
                 with suppress(Exception):  # it is the library's code
-                    if _is_plain(item, _MAX_TEXT_OF_REMNANT) and getattr(value, name) is item:
+                    if _is_plain(item, _MAX_PLACEHOLDER_TEXT) and getattr(value, name) is item:
                         yield name, item
 
 
@@ -233,7 +233,7 @@ def rebuild_error(
     """The exception that `encode_error` was given. Raises any `Exception` if its class cannot be rebuilt.
 
     Args:
-        missing: see `Remnant`.
+        missing: see `Placeholder`.
         warn: is given the name of a class that is not loaded. Its base classes stand in for it.
     """
     is_built = False
@@ -305,7 +305,9 @@ class _Decoder:
                 return _loaded(name, Enum)[0](self.value(value))
             case ["remnant", kind, is_true, attributes, others]:
                 is_text = kind in ("str", "bytes") or TEXT in others.split()  # version 0.5 has no mark
-                return (LostText if is_text else Remnant)(kind, is_true, attributes, others, self._missing)
+                return (LostText if is_text else Placeholder)(
+                    kind, is_true, attributes, others, self._missing
+                )
             case [tag, values] if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](map(self.value, values))
             case [tag, value]:

@@ -28,9 +28,9 @@ from chronosd.handlers.durable.branches import Branch
 from chronosd.handlers.durable.clean_up import CleanUp, is_handling_cancellation
 from chronosd.handlers.durable.early_wakes import EarlyWakes
 from chronosd.handlers.durable.parking import GRACE_S, Work
-from chronosd.handlers.durable.replay_order import Order, StoredTurn, Turn
+from chronosd.handlers.durable.replay_order import ReplayOrder, StoredTurn, Turn
 from chronosd.handlers.durable.step_errors import Call, StepErrors
-from chronosd.handlers.durable.step_types import Sort, is_usable
+from chronosd.handlers.durable.step_types import StepType, is_usable
 from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.durable.taken_signals import TakenSignals
 from chronosd.handlers.durable.unawaited import Unawaited
@@ -126,7 +126,7 @@ class Ledger:
             return self._taken
 
     @cached_property
-    def order(self) -> Order:
+    def order(self) -> ReplayOrder:
         """Built at first use, since only awaited calls have turns."""
         stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
         of_results = [*filter(None, map(read_turn, self._notes))]
@@ -141,7 +141,9 @@ class Ledger:
             for field, wait in list(self.waits.items())
             if wait.child and not (wait.failed_id or wait.has_stopped)
         }
-        return Order(stored, last, children, self._notes, self.suspension, partial(_store_soon, self.store))
+        return ReplayOrder(
+            stored, last, children, self._notes, self.suspension, partial(_store_soon, self.store)
+        )
 
     def _has_ended(self, name: str) -> bool:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
@@ -234,11 +236,11 @@ class Ledger:
             self.store_soon(notes)
             store.continue_as_clean_up()
 
-    def begin(self, name: str, sort: Sort, place: Hashable = None) -> Call:
+    def begin(self, name: str, step_type: StepType, call_site: Hashable = None) -> Call:
         """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
 
         Args:
-            place: see `chronosd.handlers.durable.step_errors.place_of`; None for a wait.
+            place: see `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
         """
         self.suspension.refuse_if_stopped(name)
         self.suspension.detect_clean_up()
@@ -248,27 +250,27 @@ class Ledger:
         if not self.is_async():  # else when it is awaited
             self.check_running(name if is_text else "")
         check_step_name("step", name)
-        self.check_unused(name, sort)
+        self.check_unused(name, step_type)
         field = Field.STEP + name
         stored = self.waits.get(field) or self.fields.get(field)
-        if stored is not None and not is_usable(name, sort, stored):
+        if stored is not None and not is_usable(name, step_type, stored):
             del self.waits[field]
         self.used.add(name)
         if not self.suspension.is_frozen:
             self._calls.append(field.removeprefix(Field.STEP))  # a plain string, also for an enum
-        if sort in ("step", "run", "first"):
-            self.store_soon(self.errors.note_reaction(place))
+        if step_type in ("step", "run", "first"):
+            self.store_soon(self.errors.note_reaction(call_site))
         return self.errors.begin(name, self.suspension.enclosing_field())
 
     def has_result(self, name: str) -> bool:
         """Whether the step of this name has ended. ``name`` may be invalid."""
         return isinstance(name, str) and Field.STEP + name in self.fields
 
-    def check_unused(self, name: str, sort: Sort) -> None:
+    def check_unused(self, name: str, step_type: StepType) -> None:
         """Raises InvalidTask if this attempt already has a step of that name."""
         if name in self.used:
             advice = ""
-            if sort == "wait_for":
+            if step_type == "wait_for":
                 advice = f', as in wait_for(f"{name}:{{i}}", signal={name!r}), and send with append=True'
             raise InvalidTask(
                 f"step {name!r}: duplicate step name in this attempt; in a loop, include an id in the"
@@ -332,9 +334,9 @@ class Ledger:
         if self.errors.discard(call):
             self.store_soon({call.field: FORGOTTEN})
 
-    def replay_error(self, call: Call, place: Hashable) -> None:
+    def replay_error(self, call: Call, call_site: Hashable) -> None:
         """See `StepErrors.replay`."""
-        self.errors.replay(call, place, self._repeat_step)
+        self.errors.replay(call, call_site, self._repeat_step)
         if not self.has_result(call.name):
             self.store_soon(self.errors.warn_if_acted_on(call))
 

@@ -12,7 +12,7 @@ TEXT: Final = "__str__"
 attributes, and it is text."""
 
 
-class Remnant:
+class Placeholder:
     """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
 
     It does not answer for what it lacks.
@@ -61,7 +61,7 @@ class Remnant:
         return f"<{self._kind} of an earlier attempt>"
 
 
-class LostText(Remnant):
+class LostText(Placeholder):
     """Stands for a string that was too long to store. Even printing it counts as using it."""
 
     def __repr__(self) -> str:

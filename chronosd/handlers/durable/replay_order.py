@@ -63,7 +63,9 @@ class Turn:
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
 
-    def __init__(self, order: Order, call: Call, past: Past, branch: Branch | None, overlaps: int) -> None:
+    def __init__(
+        self, order: ReplayOrder, call: Call, past: Past, branch: Branch | None, overlaps: int
+    ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
         self.overlaps = overlaps
         """How many calls of other branches had ended when it began."""
@@ -81,7 +83,7 @@ class Turn:
         self._order.leave(self)
 
 
-class Order:
+class ReplayOrder:
     """The turns of one attempt. They apply in one event loop; the calls of threads have none.
 
     Args:
@@ -108,13 +110,13 @@ class Order:
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
         self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
         """By number, the outcomes that the handler has yet to get; None until the call has its outcome."""
-        self._places = {
+        self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
         """The waits for children that have yet to begin again. They precede all new outcomes, and also a
         stored one that may cancel them."""
-        self._pending |= dict.fromkeys(self._places.values())
+        self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
         """A heap of the numbers in `_pending`; it may contain numbers that have left it."""
         self._waiting: set[Turn] = set()
@@ -142,8 +144,8 @@ class Order:
             return Turn(self, call, past, None, 0)
         turn = self._unfinished[call.name] = Turn(self, call, past, asyncio.current_task(), self._ended)
         self._begun += turn.branch is not self._suspension.root
-        if call.name in self._places:
-            del self._pending[self._places.pop(call.name)]
+        if call.name in self._wait_turns:
+            del self._pending[self._wait_turns.pop(call.name)]
             self._advance()
         if self._stored:
             stored = self._stored.get(_key(call, True)) or self._stored.get(_key(call, False))
@@ -322,10 +324,10 @@ class Order:
 
     def _pass_over(self, *, is_overdue: bool) -> None:
         """Lets a new outcome go ahead, and does the same in later attempts. Otherwise drops missing turns."""
-        if self._first() in self._places.values():
+        if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())
-            for name in [name for name, place in self._places.items() if place < before]:
-                del self._pending[self._places.pop(name)]
+            for name in [name for name, place in self._wait_turns.items() if place < before]:
+                del self._pending[self._wait_turns.pop(name)]
             self._advance()
             return
         ahead = [

@@ -64,7 +64,7 @@ class Call(NamedTuple):
     """Where its error is stored."""
 
 
-_Sort = Literal["error", "cancellation", "child"]
+_Origin = Literal["error", "cancellation", "child"]
 
 
 @dataclass(slots=True, eq=False)
@@ -74,10 +74,10 @@ class _Raised:
     field: str
     source: object
     """The `Call`, or the failure of a child. Other errors are not kept, because their frames may be large."""
-    sort: _Sort
+    origin: _Origin
     branch: weakref.ref[object]
-    place: Hashable
-    """The `place_of` its step."""
+    call_site: Hashable
+    """The `call_site_of` its step."""
     number: int
     """How many exceptions this attempt had noted before it."""
     is_replayed: bool = False
@@ -104,7 +104,7 @@ class StepErrors:
         self._latest: tuple[BaseException, Call] | None = None
         """This error is recognised even if the handler drops its traceback."""
         self._begun: dict[Hashable, int] = {}
-        """By `place_of`, how many exceptions were noted when its latest step began. None is a child."""
+        """By `call_site_of`, how many exceptions were noted when its latest step began. None is a child."""
         self._is_full = False
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
@@ -138,11 +138,11 @@ class StepErrors:
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
-    def replay(self, call: Call, place: Hashable, repeat: Callable[[Call, bytes], NoReturn]) -> None:
+    def replay(self, call: Call, call_site: Hashable, repeat: Callable[[Call, bytes], NoReturn]) -> None:
         """Raises the error that an earlier attempt got from this call, if there is one.
 
         Args:
-            place: the `place_of` the step.
+            place: the `call_site_of` the step.
             repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
         """
         form = self._form(call.field)
@@ -167,7 +167,7 @@ class StepErrors:
         except Exception as problem:
             self._repeat(call, form["error"], f"its class cannot be rebuilt ({describe(problem)})")
             return
-        self._note(call.field, call, "error", place, is_replayed=True)
+        self._note(call.field, call, "error", call_site, is_replayed=True)
         self._latest = error, call
         raise error
 
@@ -213,15 +213,17 @@ class StepErrors:
         raw = self._stored.get(field)
         return {} if raw is None else dict(orjson.loads(raw))
 
-    def record(self, call: Call, error: Exception, place: Hashable, turn: int, called: int) -> bytes | None:
+    def record(
+        self, call: Call, error: Exception, call_site: Hashable, turn: int, called: int
+    ) -> bytes | None:
         """Notes what a step has raised, and returns the value to store for it, if any.
 
         Args:
-            place: the `place_of` the step.
+            place: the `call_site_of` the step.
             turn: its number among concurrent outcomes, or 0.
             called: the `fingerprint` of the call.
         """
-        self._note(call.field, call, "error", place)
+        self._note(call.field, call, "error", call_site)
         self._latest = error, call
         if call.field in self._repeated:
             return None
@@ -261,12 +263,18 @@ class StepErrors:
         _failed_child.set(self._raised.get(id(error)))
 
     def _note(
-        self, field: str, source: object, sort: _Sort, place: Hashable = None, *, is_replayed: bool = False
+        self,
+        field: str,
+        source: object,
+        origin: _Origin,
+        call_site: Hashable = None,
+        *,
+        is_replayed: bool = False,
     ) -> None:
         if len(self._raised) < 2 * MAX_ERRORS:
             self._raised.pop(id(source), None)  # an error that was cancelled before its turn
             branch = weakref.ref(_current_branch())
-            raised = _Raised(field, source, sort, branch, place, len(self._raised), is_replayed)
+            raised = _Raised(field, source, origin, branch, call_site, len(self._raised), is_replayed)
             self._raised[id(source)] = raised
             self._unhandled.append(raised)
 
@@ -290,16 +298,16 @@ class StepErrors:
         self._size -= len(raw)
         return bool(raw)
 
-    def note_reaction(self, place: Hashable) -> dict[str, bytes]:
+    def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
         """A step or child begins. Returns the fields that mark the errors in hand as acted on."""
         if not self._raised:
             return {}
-        self._begun[place] = len(self._raised)
+        self._begun[call_site] = len(self._raised)
         fields = {}
         for raised in self._in_hand():
-            if raised.sort == "child":  # the step may end in another branch, as with ``gather``
+            if raised.origin == "child":  # the step may end in another branch, as with ``gather``
                 self._note_handled(raised)
-            elif raised.sort == "error" and not raised.is_acted_on:
+            elif raised.origin == "error" and not raised.is_acted_on:
                 raised.is_acted_on = True
                 if (form := self._form(raised.field)) and "acted" not in form:
                     raw = _encoded(form | {"acted": True})
@@ -340,7 +348,7 @@ class StepErrors:
         return [self._raised[id(source)] for source in sources if id(source) in self._raised]
 
     def _failures(self, error: BaseException) -> list[_Raised]:
-        return [raised for raised in self._origins(error) if raised.sort != "cancellation"]
+        return [raised for raised in self._origins(error) if raised.origin != "cancellation"]
 
     def failures_behind(self, error: BaseException) -> list[BaseException]:
         """The errors of steps and children that have led to an exception, since the latest cancellation."""
@@ -373,11 +381,11 @@ class StepErrors:
         has_kept = has_forgotten = False
         for raised in all_raised:
             is_kept = raised.is_handled and keeps_handled and raised not in fatal
-            if raised.sort == "cancellation":  # it recurs only if its reason does
+            if raised.origin == "cancellation":  # it recurs only if its reason does
                 is_abandoned = keeps_handled and raised.field.partition(" ")[2] in self._abandoned
                 is_kept = not has_forgotten and (is_kept or has_kept or is_abandoned)
             else:
-                is_kept = raised.is_handled if raised.sort == "child" else is_kept
+                is_kept = raised.is_handled if raised.origin == "child" else is_kept
                 has_kept, has_forgotten = has_kept or is_kept, has_forgotten or not is_kept
             if not is_kept:
                 fields += [raised.field, *(self._within(raised.field) if raised.is_replayed else ())]
@@ -390,15 +398,15 @@ class StepErrors:
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
         """The collected errors that have the place of a collected one among ``fatal``."""
-        errors = (raised for raised in self._raised.values() if raised.sort == "error")
+        errors = (raised for raised in self._raised.values() if raised.origin == "error")
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
-        places = {raised.place for raised in fatal & collected}
-        return {raised for raised in collected if raised.place in places}
+        call_sites = {raised.call_site for raised in fatal & collected}
+        return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
         """Whether a child or a step of another place has begun since, which may have been a reaction."""
         begun = self._begun.items()
-        return any(noted > raised.number for place, noted in begun if place != raised.place)
+        return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
     def _within(self, outer_field: str) -> Iterator[str]:
         scope = scope_within(outer_field)
@@ -419,7 +427,7 @@ def scope_of(field: str) -> str:
     return scope + dot
 
 
-def place_of(frame: FrameType | None) -> Hashable:
+def call_site_of(frame: FrameType | None) -> Hashable:
     """The call site of a step: the lines of the application on its stack. Equal within one loop."""
     lines: list[tuple[int, int]] = []
     while frame is not None and len(lines) < _MAX_LINES:

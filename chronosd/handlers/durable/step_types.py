@@ -10,36 +10,37 @@ from chronosd.errors import SkipRetry
 
 _log = logging.getLogger("chronosd.worker")
 
-Sort = Literal["step", "sleep", "run", "wait_for", "first"]
+StepType = Literal["step", "sleep", "run", "wait_for", "first"]
 """The method of `chronosd.Task` that makes a step."""
 
 
-def is_usable(name: str, sort: Sort, stored: bytes | Wait) -> bool:
+def is_usable(name: str, step_type: StepType, stored: bytes | Wait) -> bool:
     """Whether a call can go on from what an earlier attempt has stored under its name.
 
     Raises:
         SkipRetry: the handler would get a wrong value, or would never wake.
     """
-    earlier = _sort_of(stored)
-    if earlier is None or earlier == sort:
+    earlier = _type_of(stored)
+    if earlier is None or earlier == step_type:
         return True
-    if earlier == "sleep" or "first" in (earlier, sort) or (earlier, sort) == ("run", "wait_for"):
-        refuse_change(name, sort, f"task.{earlier}")
-    _log.warning("%s", _message(name, sort, f"task.{earlier}"))
+    if earlier == "sleep" or "first" in (earlier, step_type) or (earlier, step_type) == ("run", "wait_for"):
+        reject_change(name, step_type, f"task.{earlier}")
+    _log.warning("%s", _message(name, step_type, f"task.{earlier}"))
     return isinstance(stored, bytes)
 
 
-def refuse_change(name: str, sort: Sort, earlier: str) -> NoReturn:
-    raise SkipRetry(f"{_message(name, sort, earlier)}, and run the task again")
+def reject_change(name: str, step_type: StepType, earlier: str) -> NoReturn:
+    raise SkipRetry(f"{_message(name, step_type, earlier)}, and run the task again")
 
 
-def _message(name: str, sort: Sort, earlier: str) -> str:
+def _message(name: str, step_type: StepType, earlier: str) -> str:
     return (
-        f"step {name!r} is now a task.{sort}, but an earlier attempt stored it as {earlier}; rename the step"
+        f"step {name!r} is now a task.{step_type}, but an earlier attempt stored it as {earlier};"
+        " rename the step"
     )
 
 
-def _sort_of(stored: bytes | Wait) -> Sort | None:
+def _type_of(stored: bytes | Wait) -> StepType | None:
     if isinstance(stored, Wait):
         if stored.is_race:
             return "first"

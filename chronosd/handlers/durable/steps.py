@@ -36,7 +36,7 @@ from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
 from chronosd.handlers.durable.parking import Work
 from chronosd.handlers.durable.progress import encode_progress
 from chronosd.handlers.durable.replay_order import Turn
-from chronosd.handlers.durable.step_errors import Call, fingerprint, place_of
+from chronosd.handlers.durable.step_errors import Call, call_site_of, fingerprint
 from chronosd.handlers.durable.waits import Waits
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.handlers.outcome import Outcome, from_exception
@@ -59,8 +59,8 @@ class _Step(NamedTuple):
     func: Callable[..., Any]
     args: Any
     kwargs: Any
-    place: Hashable
-    """See `place_of`."""
+    call_site: Hashable
+    """See `call_site_of`."""
     result_type: Any
     read: Callable[[bytes], Any]
 
@@ -98,10 +98,10 @@ class Steps:
 
     def step(self, name: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """See `chronosd.Task.step`."""
-        ledger, place = self.ledger, place_of(sys._getframe(1))
-        call = ledger.begin(name, "step", place)
+        ledger, call_site = self.ledger, call_site_of(sys._getframe(1))
+        call = ledger.begin(name, "step", call_site)
         try:
-            step = _Step(name, func, args, kwargs, place, *_reader(name, func, args))
+            step = _Step(name, func, args, kwargs, call_site, *_reader(name, func, args))
         except (HandlerError, InvalidPayload) as error:
             raise self._not_called(name, str(error)) from None
         if ledger.is_async():
@@ -111,7 +111,7 @@ class Steps:
             try:
                 if store is not None and self._must_verify(store, call):
                     store.store_from_thread(Field.STEPS, b"1")
-                ledger.replay_error(call, place)
+                ledger.replay_error(call, call_site)
                 self.waits.admit(call, work)
                 value = None if field in self._fields else self._call_sync(call, step)
             except BaseException:
@@ -175,7 +175,7 @@ class Steps:
             await ledger.begin_async(call)
             if store is not None and self._must_verify(store, call):
                 await store.store(Field.STEPS, b"1")
-            ledger.replay_error(call, step.place)
+            ledger.replay_error(call, step.call_site)
             await self.waits.admit_async(call, work)
             value = None if field in self._fields else await self._call_async(turn, step)
         except BaseException as error:
@@ -221,7 +221,7 @@ class Steps:
             return None
         number = 0 if turn is None else self.ledger.order.number(turn)
         called = fingerprint(step.func, step.args, step.kwargs)
-        return self.ledger.errors.record(call, error, step.place, number, called)
+        return self.ledger.errors.record(call, error, step.call_site, number, called)
 
     def _result(self, call: Call, step: _Step, raw: bytes, refusal: str = "") -> Any:
         ledger = self.ledger

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 
 import orjson
 
-from chronosd.handlers.durable.placeholders import DYNAMIC, Remnant
+from chronosd.handlers.durable.placeholders import DYNAMIC, Placeholder
 
 _KEPT_HEADER: Final = re.compile(r"retry-after|content-type|rate-?limit|request-id")
 """Other headers may hold credentials, so only their names are stored."""
@@ -53,8 +53,8 @@ def encode_http(
             is_property = isinstance(getattr(type(error), part, None), property)  # as in urllib
             value = getattr(error, part) if is_property else attributes.get(part)
             names = [name for name, attribute in attributes.items() if attribute is value]
-            # A plain dict is stored whole, as an attribute. A plain `Remnant` has nothing more to store.
-            if names and value is not None and type(value) not in (dict, Remnant):
+            # A plain dict is stored whole, as an attribute. A plain `Placeholder` has nothing more to store.
+            if names and value is not None and type(value) not in (dict, Placeholder):
                 form[part] = encode(value) | {"attributes": names}
     return form
 
@@ -148,25 +148,25 @@ def _serves_items(response: Any, data: Any) -> bool:
 
 def rebuild_http(
     form: _Form, attributes: Mapping[str, Any], rebuild_error: _RebuildError
-) -> dict[str, Remnant]:
+) -> dict[str, Placeholder]:
     """The replacements for those of an error's rebuilt attributes that `encode_http` has described."""
-    rebuilt: dict[str, Remnant] = {}
-    stand_ins: dict[str, Callable[[Remnant, _Form], Remnant]] = {
+    rebuilt: dict[str, Placeholder] = {}
+    stand_ins: dict[str, Callable[[Placeholder, _Form], Placeholder]] = {
         "headers": _Headers,
         "response": partial(_Response, rebuild_error=rebuild_error),
     }
     for part, stand_in in stand_ins.items():
         if part in form:
             for name in form[part].get("attributes", [part]):  # version 0.6 stores no names
-                if type(attributes.get(name)) is Remnant:
+                if type(attributes.get(name)) is Placeholder:
                     rebuilt[name] = stand_in(attributes[name], form[part])
     return rebuilt
 
 
-class _Headers(Remnant):
+class _Headers(Placeholder):
     """A remnant of headers that can look up their names, and the values that are stored."""
 
-    def __init__(self, remnant: Remnant, form: _Form) -> None:
+    def __init__(self, remnant: Placeholder, form: _Form) -> None:
         vars(self).update(vars(remnant))
         keys = ("headers", "exact_names", "absent_is_none")
         self._form: _Form = {key: form[key] for key in keys if key in form}
@@ -191,13 +191,15 @@ class _Headers(Remnant):
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
 
-class _Response(Remnant):
+class _Response(Placeholder):
     """A remnant of a response that has its headers, and its body if that is stored."""
 
-    def __init__(self, remnant: Remnant, form: _Form, rebuild_error: _RebuildError) -> None:
+    def __init__(self, remnant: Placeholder, form: _Form, rebuild_error: _RebuildError) -> None:
         vars(self).update(vars(remnant))
         self._body: _Form = {key: form[key] for key in _BODY_KEYS if key in form}
-        self.headers = _Headers(Remnant("Headers", bool(form["headers"]), {}, DYNAMIC, self._missing), form)
+        self.headers = _Headers(
+            Placeholder("Headers", bool(form["headers"]), {}, DYNAMIC, self._missing), form
+        )
         for name, (sort, text) in form.get("body", {}).items():
             vars(self)[name] = base64.b64decode(text) if sort == "bytes" else orjson.loads(text)
         if (text := form.get("text")) is not None:

@@ -31,13 +31,13 @@ from chronosd.errors import (
     SubtaskFailed,
     TaskLost,
 )
-from chronosd.handlers.durable.abandoned_children import Abandoned, Stop
+from chronosd.handlers.durable.abandoned_children import AbandonedChildren, Stop
 from chronosd.handlers.durable.calls import Blocking, Calls, drive, drive_async
 from chronosd.handlers.durable.ledger import MAX_NAMES, Ledger
 from chronosd.handlers.durable.parking import Work
 from chronosd.handlers.durable.replay_order import Turn
 from chronosd.handlers.durable.step_errors import Call
-from chronosd.handlers.durable.step_types import Sort
+from chronosd.handlers.durable.step_types import StepType
 from chronosd.handlers.durable.transactions import warn_if_in_transaction
 from chronosd.handlers.durable.unawaited import discards_result
 
@@ -74,7 +74,7 @@ class Waits:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         ledger.suspension.store = ledger.store
-        self._abandoned = Abandoned()
+        self._abandoned = AbandonedChildren()
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
         """By topic, what is to be done once the handler has returned."""
 
@@ -144,10 +144,10 @@ class Waits:
             return Sleep(name, delay_s, Wait(until=now + delay_s, is_timer=True))
         return Sleep(name, timer.until - now, timer) if now < timer.until else None
 
-    def wait(self, name: str, sort: Sort, waiting: Waiting) -> Any:
+    def wait(self, name: str, step_type: StepType, waiting: Waiting) -> Any:
         """Waits for an event, and returns the handler's value; an awaitable in async handlers."""
         ledger = self._ledger
-        call = ledger.begin(name, sort)
+        call = ledger.begin(name, step_type)
         poll = partial(self._poll, name, waiting)
 
         def read() -> Any:

@@ -38,7 +38,7 @@ _reasons: ContextVar[list[str]] = ContextVar("reasons")
 """The failures that were observed while the current thread's parcel was sent."""
 
 
-class Parcel(TypedDict):
+class Notification(TypedDict):
     """A message for one URL."""
 
     url: str
@@ -48,7 +48,9 @@ class Parcel(TypedDict):
     """The versions of its text, longest first."""
 
 
-def main(parcels: Sequence[Parcel], limit_s: float, certificate_hooks: Sequence[str] = ()) -> NoReturn:
+def main(
+    notifications: Sequence[Notification], limit_s: float, certificate_hooks: Sequence[str] = ()
+) -> NoReturn:
     """Sends all parcels at once, prints a JSON list with the result of `send` for each, and exits."""
     deadline = time.monotonic() + limit_s
     answer = os.dup(1)
@@ -57,12 +59,12 @@ def main(parcels: Sequence[Parcel], limit_s: float, certificate_hooks: Sequence[
         if hasattr(hook, "inject_into_ssl"):
             hook.inject_into_ssl()
     _observe_failures()
-    results: list[str | None] = ["timeout"] * len(parcels)
+    results: list[str | None] = ["timeout"] * len(notifications)
 
     def run(index: int) -> None:
-        results[index] = send(parcels[index])
+        results[index] = send(notifications[index])
 
-    threads = [threading.Thread(target=run, args=(index,)) for index in range(len(parcels))]
+    threads = [threading.Thread(target=run, args=(index,)) for index in range(len(notifications))]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -73,36 +75,36 @@ def main(parcels: Sequence[Parcel], limit_s: float, certificate_hooks: Sequence[
         os._exit(0)  # ends the threads too: a chat that answers byte by byte never times out
 
 
-def send(parcel: Parcel) -> str | None:
+def send(notification: Notification) -> str | None:
     """Returns None if the URL has accepted the message, and otherwise the reason, which may be empty."""
     reasons: list[str] = []
     _reasons.set(reasons)
     try:
-        if _notify(parcel):
+        if _notify(notification):
             return None
     except Exception as error:
         _note(_reason_of(error))
     return reasons[-1] if reasons else ""
 
 
-def _notify(parcel: Parcel) -> bool:
+def _notify(notification: Notification) -> bool:
     import apprise
 
     # without the empty URLs, a chat would load an icon from Apprise's site for each message
     asset = apprise.AppriseAsset(image_url_mask="", image_url_logo="", async_mode=False)
     service = apprise.Apprise(asset=asset)
-    if not service.add(parcel["url"]):
+    if not service.add(notification["url"]):
         _note("invalid URL")
         return False
     plugin = service[0]
     if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
         # a service may refuse a long message, however often it is sent
         plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
-    tone = _tone_for(plugin, parcel["tone"])
+    tone = _tone_for(plugin, notification["tone"])
     if tone is None:
         return True
-    text = _text_for(plugin, parcel)
-    return bool(service.notify(text, parcel["title"], notify_type=tone, body_format="text"))
+    text = _text_for(plugin, notification)
+    return bool(service.notify(text, notification["title"], notify_type=tone, body_format="text"))
 
 
 def _tone_for(plugin: Any, tone: str) -> str | None:
@@ -114,14 +116,14 @@ def _tone_for(plugin: Any, tone: str) -> str | None:
     return "warning" if tone == "info" else tone  # Opsgenie's plug-in drops an info without an open incident
 
 
-def _text_for(plugin: Any, parcel: Parcel) -> str:
+def _text_for(plugin: Any, notification: Notification) -> str:
     """The longest text that fits the service's limit in bytes, with its escapes; or else the shortest."""
     convert: Any = import_module("apprise.conversion").convert_between
 
     # in later versions of Apprise, a service may have several formats
     markup = plugin.resolve_format("text") if hasattr(plugin, "resolve_format") else plugin.notify_format
-    for text in parcel["texts"]:
-        escaped = convert("text", markup, f"{parcel['title']}\r\n{text}")
+    for text in notification["texts"]:
+        escaped = convert("text", markup, f"{notification['title']}\r\n{text}")
         if len(escaped.encode()) <= plugin.body_maxlen:
             break
     return text

@@ -20,7 +20,7 @@ from chronosd.ipc.alerts import PASS_S
 from chronosd.wording import counted
 
 if TYPE_CHECKING:
-    from chronosd.inspector.alerts.apprise_process import Parcel
+    from chronosd.inspector.alerts.apprise_process import Notification
 
 MAX_LINES = 20
 _SEND_S = PASS_S / 3
@@ -55,13 +55,15 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
     if not messages:
         return {}
     require_apprise(config)
-    results = _run_courier([parcel_for(config, position, message) for position, message in messages.items()])
+    results = _run_apprise_process(
+        [notification_for(config, position, message) for position, message in messages.items()]
+    )
     return {
         position: reason for position, reason in zip(messages, results, strict=True) if reason is not None
     }
 
 
-def parcel_for(config: Config, position: int, message: Message) -> Parcel:
+def notification_for(config: Config, position: int, message: Message) -> Notification:
     """A message for the URL at a position. Each text shows fewer lines, and counts the others."""
     footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
     texts = []
@@ -73,25 +75,25 @@ def parcel_for(config: Config, position: int, message: Message) -> Parcel:
     return {"url": url, "title": message.title, "tone": message.tone, "texts": texts}
 
 
-def _run_courier(parcels: Sequence[Parcel]) -> list[str | None]:
+def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | None]:
     """The result of `apprise_process.send` for each parcel."""
     folders = [folder for folder in sys.path if isinstance(folder, str)]
-    arguments = [parcels, _SEND_S, _certificate_hooks()]
+    arguments = [notifications, _SEND_S, _certificate_hooks()]
     try:
         ended = subprocess.run(
             [sys.executable, "-S", "-P", "-c", _BOOT],  # -S: without the start-up hooks of tracers
-            input=marshal.dumps((_courier_code(), json.dumps([folders, arguments]))),
+            input=marshal.dumps((_apprise_process_code(), json.dumps([folders, arguments]))),
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             timeout=_SEND_S + _GRACE_S,
         )
         results: list[str | None] = json.loads(ended.stdout)
     except subprocess.TimeoutExpired:
-        return ["timeout"] * len(parcels)
+        return ["timeout"] * len(notifications)
     except OSError as error:
-        return [f"cannot start the sending process: {error.strerror}"] * len(parcels)
+        return [f"cannot start the sending process: {error.strerror}"] * len(notifications)
     except ValueError:
-        return ["the sending process has failed"] * len(parcels)
+        return ["the sending process has failed"] * len(notifications)
     return results
 
 
@@ -103,7 +105,7 @@ def _certificate_hooks() -> list[str]:
     return [_SYSTEM_CERTS] if _SYSTEM_CERTS in sys.modules else []
 
 
-def _courier_code() -> CodeType:
+def _apprise_process_code() -> CodeType:
     """The courier's code, even if another version of chronosd is on disk by now: see `chronosd.snapshot`.
 
     The snapshot has the code only until the module is imported, so no module imports it.

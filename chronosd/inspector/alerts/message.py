@@ -46,18 +46,20 @@ def compose_test(config: Config) -> Message:
 
 def _title(config: Config, summary: str) -> str:
     """Names the sending host, because the stages of one application often share a namespace."""
-    sender = f"chronosd {inert(config.namespace)} on {inert(socket.gethostname())}"
+    sender = f"chronosd {without_markup(config.namespace)} on {without_markup(socket.gethostname())}"
     return f"{config.title}: {summary} ({sender})" if config.title else f"{sender}: {summary}"
 
 
 def _line(entry: Entry) -> str:
     alert = entry.alert
     names = {"pool": alert.pool, "queue": alert.queue, "kind": alert.kind, "host": alert.host}
-    facts = [f"{label} {inert(name)}" for label, name in names.items() if name]
+    facts = [f"{label} {without_markup(name)}" for label, name in names.items() if name]
     if entry.news != "Ended":
         recurring = "recurring" if entry.is_recurring else ""
-        facts += filter(None, (_count(entry), inert(alert.exception), inert(alert.detail), recurring))
-    return f"{entry.news}: {row_of(alert.code).sentence} ({', '.join([inert(alert.code), *facts])})"
+        facts += filter(
+            None, (_count(entry), without_markup(alert.exception), without_markup(alert.detail), recurring)
+        )
+    return f"{entry.news}: {row_of(alert.code).sentence} ({', '.join([without_markup(alert.code), *facts])})"
 
 
 def _count(entry: Entry) -> str:
@@ -67,7 +69,7 @@ def _count(entry: Entry) -> str:
     return f"{'at least ' if alert.is_estimate else ''}{counted(alert.count, 'task')}" if alert.count else ""
 
 
-def inert(name: str) -> str:
+def without_markup(name: str) -> str:
     """A name that no chat reads as a mention or as markup: producers choose the names of kinds and queues.
 
     Punctuation becomes its full-width form, which looks alike.

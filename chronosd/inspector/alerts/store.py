@@ -42,7 +42,7 @@ class Shared:
     """False if none is stored, as after a loss of the data."""
 
     @property
-    def deputy(self) -> str:
+    def backup_sender(self) -> str:
         """The daemon that repeats the report of an outage. The sender's host may fail together with Redis."""
         host = self.sender.rpartition("-")[0]
         others = self.daemons.keys() - {self.sender}

@@ -32,9 +32,9 @@ from chronosd.inspector.inspector import Inspector
 from chronosd.ipc.alerts import PASS_S, PassReport, PassSpec
 from chronosd.ipc.control_client import DaemonStatus
 
-DEPUTY_S = 900.0
+BACKUP_DELAY_S = 900.0
 """How long an outage of Redis lasts before the deputy reports it too."""
-_FAILURE_DELAYS_S = {"sender": 0.0, "deputy": DEPUTY_S, "other": 3600.0}
+_FAILURE_DELAYS_S = {"sender": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
 """When a daemon itself reports that its passes fail. The sender, on which it relies, may be gone."""
 
 _OUTAGE, _REFUSAL, _FAILED = "daemon-without-redis", "daemon-refused", "alerts-failed"
@@ -46,7 +46,7 @@ _ROUND_TRIP_S = 3.0
 class _Memory:
     """What a daemon remembers from one pass to the next."""
 
-    role: Literal["sender", "deputy", "other"] = "sender"
+    role: Literal["sender", "backup", "other"] = "sender"
     """As of the last pass with Redis. Before the first, a second message is better than none."""
     outage_since: float | None = None
     """Since when its passes have been failing, for any reason."""
@@ -61,7 +61,7 @@ class _Memory:
     has_valid_urls: bool = False
 
 
-class _Trouble(NamedTuple):
+class _PassFailure(NamedTuple):
     """Why a pass could not look for problems."""
 
     alert: Alert
@@ -92,13 +92,13 @@ class _Pass:
     def run(self) -> PassReport:
         memory = self._memory
         trouble = (
-            _Trouble(self._failed, self._spec.failure, is_certain=True)
+            _PassFailure(self._failed, self._spec.failure, is_certain=True)
             if self._spec.failure
             else self._check_in_redis()
         )
         now = time.time()
         memory.outage_since = (memory.outage_since or now) if trouble else None
-        self._report_trouble(trouble, now)
+        self._report_pass_failure(trouble, now)
         failure = ""
         if trouble and trouble.error:
             is_told = any(entry.is_open and len(entry.untold) < self._urls for entry in memory.outage.entries)
@@ -106,22 +106,24 @@ class _Pass:
         error = (trouble and trouble.error) or self._url_problem() or self._delivery_problem()
         return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error, failure)
 
-    def _check_in_redis(self) -> _Trouble | None:
+    def _check_in_redis(self) -> _PassFailure | None:
         """Does the pass's work in Redis. Returns what has prevented that, if anything."""
         try:
             with self._connect() as inspector:
                 self._use_redis(inspector)
         except LoginRejected:
             error = "cannot look for problems: Redis has rejected the login"
-            return _Trouble(Alert(_REFUSAL, detail="wrong user or password"), error)
+            return _PassFailure(Alert(_REFUSAL, detail="wrong user or password"), error)
         except NoPassword as error:  # a provider may fail once
-            return _Trouble(self._failed, f"cannot look for problems: {error}")
+            return _PassFailure(self._failed, f"cannot look for problems: {error}")
         except BrokerRefused as error:
-            return _Trouble(Alert(_REFUSAL, detail="out of memory" if str(error).startswith("OOM") else ""))
+            return _PassFailure(
+                Alert(_REFUSAL, detail="out of memory" if str(error).startswith("OOM") else "")
+            )
         except BrokerError:
-            return _Trouble(Alert(_OUTAGE))
+            return _PassFailure(Alert(_OUTAGE))
         except Exception as error:  # such as a missing password file; silence would pass for health
-            return _Trouble(self._failed, f"cannot look for problems: {describe(error)}", is_certain=True)
+            return _PassFailure(self._failed, f"cannot look for problems: {describe(error)}", is_certain=True)
         return None
 
     def _connect(self) -> Inspector:
@@ -151,7 +153,7 @@ class _Pass:
                 runner.run(forget_daemons(namespace, gone))
             self._report(inspector, shared, daemons)
         else:
-            self._memory.role = "deputy" if name == shared.deputy else "other"
+            self._memory.role = "backup" if name == shared.backup_sender else "other"
         self._memory.untold = sorted(shared.ledger.untold)
         self._memory.general = shared.ledger.without_queues()
 
@@ -181,7 +183,7 @@ class _Pass:
         self._tell(shared.ledger, sightings, shared.now, is_partial=is_partial)
         runner.run(store_ledger(namespace, shared.ledger))
 
-    def _report_trouble(self, trouble: _Trouble | None, now: float) -> None:
+    def _report_pass_failure(self, trouble: _PassFailure | None, now: float) -> None:
         """Reports, without Redis, that passes fail or work again."""
         memory, sightings = self._memory, []
         has_lasted = now - (memory.outage_since or now) >= _FAILURE_DELAYS_S[memory.role]

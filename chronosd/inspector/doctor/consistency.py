@@ -283,7 +283,7 @@ def _set_state(key: str, state: State) -> str:
     return redis_cli("HSET", key, "state", int(state))
 
 
-class Census:
+class ConsistencyCheck:
     """Checks all tasks of a namespace: drive :meth:`walk`, then :meth:`verify`.
 
     Args:

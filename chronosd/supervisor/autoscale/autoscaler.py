@@ -165,7 +165,7 @@ def _is_loading(place: WorkerPlace) -> bool:
 def _utilization(place: WorkerPlace, now: float) -> float:
     """A place whose worker is blocked or being replaced is full, because it may take no task for long."""
     worker = place.worker
-    if worker is None or not responsive([worker], now) or worker.last_tasks is not None:
+    if worker is None or not responsive([worker], now) or worker.remaining_tasks is not None:
         return 1.0
     kept_by_predecessors = place.pool.slots - worker.slots
     of_slots = (len(worker.board.read()) + kept_by_predecessors) / place.pool.slots

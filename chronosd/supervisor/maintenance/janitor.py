@@ -10,7 +10,7 @@ from chronosd.broker.commands import BATCH, Operation
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks import maintenance
 from chronosd.broker.tasks.dead_letter import DeadLetters
-from chronosd.broker.tasks.workflow import nothing_more
+from chronosd.broker.tasks.workflow import no_successor
 from chronosd.config.schema import JanitorConfig
 from chronosd.errors import BrokerError
 from chronosd.ipc.metrics import TRIMMED
@@ -57,7 +57,7 @@ class Janitor:
         self._is_empty = is_empty
         self._sleeps = sleeps
         self._totals = totals
-        self._then = nothing_more if dead_letters is None else dead_letters.following
+        self._then = no_successor if dead_letters is None else dead_letters.following
         self.interval_s = min(limits.interval, _CHECK_S)
         self._trim_every_s = limits.interval
         self._clock = clock

@@ -81,7 +81,7 @@ def responsive(workers: Iterable[SupervisedWorker], now: float) -> list[Supervis
 
 def offer(workers: Iterable[SupervisedWorker], offers: Mapping[str, int], now: float) -> None:
     """Divides the tasks that may start, by queue, among the workers that fetch from each queue."""
-    fetching = [w for w in responsive(workers, now) if w.slots and w.last_tasks is None]
+    fetching = [w for w in responsive(workers, now) if w.slots and w.remaining_tasks is None]
     random.shuffle(fetching)  # so that no worker is always first
     serving = Counter(name for worker in fetching for name in worker.board.queues)
     for worker in fetching:

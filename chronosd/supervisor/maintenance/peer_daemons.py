@@ -23,7 +23,7 @@ log = get_logger("chronosd.supervisor")
 _SILENT_S = 3 * server.ANNOUNCED_EVERY_S
 
 
-class Neighbours:
+class PeerDaemons:
     """One pass reads the announcements.
 
     Args:

@@ -76,7 +76,7 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
     mask = signals.block()  # exec resets the handlers: a SIGHUP to all processes would be fatal
     steps: list[Callable[[], object]] = [
         signals.reset_in_child,
-        partial(fork.equip, mask, setproctitle.getproctitle(), stack_fd),
+        partial(fork.finish_child_setup, mask, setproctitle.getproctitle(), stack_fd),
         partial(framework.plug_in, framework.plugged_in()),
         partial(command_line.remember, **asdict(command_line.remembered())),
         *(partial(addresses.remember, *address, found) for address, found in addresses.remembered().items()),

@@ -56,7 +56,7 @@ class Process(Protocol):
     def kill(self) -> None:
         """Ends it as soon as possible."""
 
-    def kill_session(self) -> None:
+    def kill_group(self) -> None:
         """Kills the processes that it has started."""
 
     def reap(self) -> Exit | None:

@@ -167,7 +167,7 @@ def share_state(config: Config) -> None:
 def _uses_dot_dir(config: Config) -> bool:
     place, url = paths.dot_dir(config.base), config.redis.url
     has_data = is_embedded(url) and state_dir(url, config.base) == place
-    return has_data or paths.runtime_place(config).parent == place
+    return has_data or paths.runtime_path(config).parent == place
 
 
 class ReleaseWatcher:

@@ -15,7 +15,7 @@ from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused
 from chronosd.inspector.backlog import outlook
 from chronosd.inspector.inspector import Inspector, KeyList, QueueStats
-from chronosd.inspector.operations import sleepers_among
+from chronosd.inspector.operations import sleeping_tasks_among
 from chronosd.inspector.senders import sent_among
 from chronosd.inspector.waiting import limits_in_words
 from chronosd.task import State, state_named
@@ -70,7 +70,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
             keys = inspector.queue_keys(queue, _KEYS)
         return {
             "keys": keys,
-            "sleepers": sleepers_among(inspector, found.tasks),
+            "sleepers": sleeping_tasks_among(inspector, found.tasks),
             "sent": sent_among(inspector, found.tasks),
             "details": details,
             "counts": counts,

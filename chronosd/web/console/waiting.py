@@ -9,7 +9,7 @@ from typing import Any
 
 from starlette.requests import Request
 
-from chronosd.inspector.operations import sleepers_among
+from chronosd.inspector.operations import sleeping_tasks_among
 from chronosd.task import State
 from chronosd.web.console.find import search_queues
 from chronosd.web.console.sources import Sources
@@ -18,5 +18,5 @@ from chronosd.web.console.sources import Sources
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """A page of waiting tasks, by queue."""
     found = await search_queues(sources, request.query_params, [State.RETRY], sleeping=True)
-    sleepers = await sources.ask(lambda inspector: sleepers_among(inspector, found["tasks"]))
+    sleepers = await sources.ask(lambda inspector: sleeping_tasks_among(inspector, found["tasks"]))
     return {**found, "text": found["q"], "q": "", "sleepers": sleepers}  # ``q`` fills the field at the top

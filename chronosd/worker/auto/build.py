@@ -9,13 +9,13 @@ from chronosd.ipc.board import Board
 from chronosd.ipc.costs import Costs
 from chronosd.ipc.reservations import Reservations
 from chronosd.worker.auto import allocator
-from chronosd.worker.auto.cpu_budget import Budget
+from chronosd.worker.auto.cpu_budget import CpuBudget
 from chronosd.worker.auto.cpu_monitor import CpuMonitor
 from chronosd.worker.auto.governor import Governor
 from chronosd.worker.auto.memory_budget import MemoryBudget
-from chronosd.worker.auto.memory_gauge import Gauge
+from chronosd.worker.auto.memory_gauge import MemoryGauge
 from chronosd.worker.auto.memory_monitor import MemoryMonitor
-from chronosd.worker.auto.memory_needs import Needs, stored_needs
+from chronosd.worker.auto.memory_needs import MemoryNeeds, stored_needs
 from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.auto.stages import stages_of
 from chronosd.worker.execution.execute import Executor
@@ -35,7 +35,7 @@ def build_governor(
 
     Args:
         sampler: None if CPU time is no limit for this worker.
-        cores, is_timed: see `Budget`.
+        cores, is_timed: see `CpuBudget`.
     """
     limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]
     exempt = {stage for kind, limit in limits if limit.max_in_flight for stage in stages_of(kind)}
@@ -45,10 +45,10 @@ def build_governor(
     cpu = None
     if sampler is not None:
         costs = Costs(runtime and runtime / "costs")
-        budget = Budget(len(board.queues), cores, is_timed, lambda run: run.handler.timeout, costs, exempt)
+        budget = CpuBudget(len(board.queues), cores, is_timed, lambda run: run.handler.timeout, costs, exempt)
         cpu = CpuMonitor(budget, sampler, executor.running)
 
-    needs = Needs(stored_needs(runtime), is_trimmed=trim is not None)
+    needs = MemoryNeeds(stored_needs(runtime), is_trimmed=trim is not None)
     memory_budget = MemoryBudget(needs, config.concurrency, exempt)
-    memory = MemoryMonitor(memory_budget, needs, Gauge(), Reservations(runtime), executor.running, trim)
+    memory = MemoryMonitor(memory_budget, needs, MemoryGauge(), Reservations(runtime), executor.running, trim)
     return Governor(cpu, memory, board, wake)

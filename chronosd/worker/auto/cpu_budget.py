@@ -196,7 +196,7 @@ def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)
 
 
-class Budget:
+class CpuBudget:
     """The rule for one worker. Queues are known by their index, and tasks by any key.
 
     Args:
@@ -240,7 +240,7 @@ class Budget:
         at once with a task that computes."""
 
     @property
-    def is_spent(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether tasks that compute have to wait."""
         return self.load >= self.limit
 
@@ -267,7 +267,7 @@ class Budget:
         """How many tasks to fetch from a queue. One whose tasks wait stays open beside one that computes."""
         per_core = self.tasks_per_core[queue]
         reserved = int((_HEADROOM - self._queue_loads[queue]) * per_core)
-        unused = 0 if self.is_spent else max(int((self.limit - self.load) * per_core), 1)
+        unused = 0 if self.is_exhausted else max(int((self.limit - self.load) * per_core), 1)
         return max(reserved, unused)
 
     def start(self, key: Hashable, queue: int, kind: str) -> bool:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection
 
 from chronosd.worker.auto.alarm import Alarm
-from chronosd.worker.auto.cpu_budget import Budget
+from chronosd.worker.auto.cpu_budget import CpuBudget
 from chronosd.worker.auto.sampler import Sampler
 from chronosd.worker.auto.stages import stage_of
 from chronosd.worker.execution.run import Run
@@ -14,13 +14,13 @@ from chronosd.worker.execution.run import Run
 _MIN_INTERVAL_S = 0.03
 _MAX_INTERVAL_S = 0.5
 _SAMPLING_SHARE = 0.005  # of a core
-_SAMPLING_SHARE_WHILE_SPENT = 0.05
+_SAMPLING_SHARE_WHILE_EXHAUSTED = 0.05
 
 
 class CpuMonitor:
     """Samples for one worker. ``running`` is the live collection of its running tasks."""
 
-    def __init__(self, budget: Budget, sampler: Sampler, running: Collection[Run]) -> None:
+    def __init__(self, budget: CpuBudget, sampler: Sampler, running: Collection[Run]) -> None:
         self.budget = budget
         self._running = running
         self._sampler = sampler
@@ -42,7 +42,7 @@ class CpuMonitor:
         if not budget.start(run, run.queue, kind):
             return False
         run.is_measured = True
-        if not self._alarm.is_set or budget.is_spent:
+        if not self._alarm.is_set or budget.is_exhausted:
             self._sample_in(_MIN_INTERVAL_S)
         return True
 
@@ -57,12 +57,12 @@ class CpuMonitor:
 
     def _sample_in(self, delay_s: float) -> None:
         """Takes the next sample after a delay, or later if samples are costly."""
-        share = _SAMPLING_SHARE_WHILE_SPENT if self.budget.is_spent else _SAMPLING_SHARE
+        share = _SAMPLING_SHARE_WHILE_EXHAUSTED if self.budget.is_exhausted else _SAMPLING_SHARE
         affordable_in_s = self._sampled_at + self._cost_s / share - time.monotonic()
         self._alarm.set(max(delay_s, min(affordable_in_s, 2 * _MAX_INTERVAL_S)))
 
     def _sample(self) -> None:
-        was_spent = self.budget.is_spent
+        was_spent = self.budget.is_exhausted
         if running := [run for run in self._running if not run.handler.is_async]:
             self._observe([run for run in running if run.thread])
             self._sampled_at = now = time.monotonic()

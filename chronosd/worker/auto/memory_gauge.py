@@ -56,7 +56,7 @@ _V2 = _Files(
 )
 
 
-class Gauge:
+class MemoryGauge:
     """Without Linux's /proc it knows only the host's memory and this process.
 
     Args:

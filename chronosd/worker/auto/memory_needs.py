@@ -77,7 +77,7 @@ class _Spread:
 
 
 @dataclass(slots=True, eq=False)
-class Need:
+class MemoryNeed:
     """The memory of one kind in one worker. Sizes are bytes."""
 
     key: int
@@ -220,7 +220,7 @@ class Need:
             self.peak *= kept
 
 
-class Needs:
+class MemoryNeeds:
     """The needs of the kinds in one worker.
 
     Args:
@@ -231,20 +231,20 @@ class Needs:
     def __init__(self, table: Costs, *, is_trimmed: bool) -> None:
         self._table = table
         self._is_trimmed = is_trimmed
-        self._by_name: dict[str, Need] = {}
-        self._by_key: dict[int, Need] = {}
+        self._by_name: dict[str, MemoryNeed] = {}
+        self._by_key: dict[int, MemoryNeed] = {}
         self._used: int | None = None
         self._measured_at = 0.0
-        self.active: set[Need] = set()
+        self.active: set[MemoryNeed] = set()
         """The kinds with running tasks or a leftover."""
 
-    def of(self, kind: str) -> Need:
+    def of(self, kind: str) -> MemoryNeed:
         """The need of a kind."""
         if (need := self._by_name.get(kind)) is None:
             need = self._by_name[kind] = self._of_key(checksum(kind))
         return need
 
-    def add_task(self, need: Need, now: float) -> None:
+    def add_task(self, need: MemoryNeed, now: float) -> None:
         """Counts a task as running."""
         need.add_task(now)
         self.active.add(need)
@@ -307,7 +307,9 @@ class Needs:
             need.held += size * weight / total if total else 0.0
             need.note_held()
 
-    def _share_fall(self, size: float, ended: Mapping[Need, int]) -> tuple[dict[Need, float], float]:
+    def _share_fall(
+        self, size: float, ended: Mapping[MemoryNeed, int]
+    ) -> tuple[dict[MemoryNeed, float], float]:
         """Takes the fall from the likeliest owners first.
 
         Returns what it has taken from each kind with ended tasks, and from all other kinds together.
@@ -316,7 +318,9 @@ class Needs:
         others = self.active - ended.keys()
         others_before = sum(need.held + need.leftover for need in others)
 
-        def take(needs: Collection[Need], most: Callable[[Need], float]) -> Iterable[tuple[Need, float]]:
+        def take(
+            needs: Collection[MemoryNeed], most: Callable[[MemoryNeed], float]
+        ) -> Iterable[tuple[MemoryNeed, float]]:
             nonlocal size
             total = sum(map(most, needs))
             part = min(size / total, 1.0) if total > 0 else 0.0
@@ -333,15 +337,15 @@ class Needs:
         of_others = others_before - sum(need.held + need.leftover for need in others)
         return {need: held - need.held for need, held in before.items()}, of_others
 
-    def _of_key(self, key: int) -> Need:
+    def _of_key(self, key: int) -> MemoryNeed:
         if key not in self._by_key:
             guess = self._table.get(f"{key} guess", UNKNOWN / GIB) * GIB
             largest = self._table.get(f"{key} largest", 0.0) * GIB
             steady_s = self._table.get(f"{key} steady", _MIN_STEADY_S)
-            self._by_key[key] = Need(key, guess, share=largest, steady_s=steady_s)
+            self._by_key[key] = MemoryNeed(key, guess, share=largest, steady_s=steady_s)
         return self._by_key[key]
 
-    def _store(self, need: Need) -> None:
+    def _store(self, need: MemoryNeed) -> None:
         """Stores the estimates as they rise, so that they survive a kill."""
         self._table.set(f"{need.key} guess", need.guess / GIB)
         self._table.set(f"{need.key} largest", max(need.largest, need.share) / GIB)

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from chronosd import log
-from chronosd.config.paths import runtime_place
+from chronosd.config.paths import runtime_path
 from chronosd.config.schema import Config
 from chronosd.ipc.reservations import Reservation, Reservations
 from chronosd.worker.auto.memory_budget import MARGIN
-from chronosd.worker.auto.memory_gauge import Gauge
+from chronosd.worker.auto.memory_gauge import MemoryGauge
 from chronosd.worker.auto.memory_monitor import daemon_bytes
 from chronosd.worker.auto.memory_needs import GIB, MIB, stored_needs
 
@@ -32,8 +32,8 @@ def memory_to_start(config: Config, name: str) -> Iterator[None]:
     Args:
         name: of what the block does. Its size is stored under that name.
     """
-    runtime, limit_s = runtime_place(config), min(config.startup_timeout, config.reload_timeout) / 4
-    gauge, table = Gauge(), stored_needs(runtime)
+    runtime, limit_s = runtime_path(config), min(config.startup_timeout, config.reload_timeout) / 4
+    gauge, table = MemoryGauge(), stored_needs(runtime)
     size = int(table.get(name, 0.0) * GIB) + _WORKER
     with closing(Reservations(runtime)) as reservations:
         reservations.publish(Reservation(pending=size, measured_pending=size))
@@ -47,7 +47,7 @@ def memory_to_start(config: Config, name: str) -> Iterator[None]:
         table.set(name, (gauge.use().now - before) / GIB)
 
 
-def _is_crowded_out(size: int, gauge: Gauge, reservations: Reservations) -> bool:
+def _is_crowded_out(size: int, gauge: MemoryGauge, reservations: Reservations) -> bool:
     """Whether the start does not fit, and the end of running tasks would help."""
     others = reservations.others()
     held = sum(row.held for row in others)

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from chronosd.inspector.alerts.watch import DEPUTY_S
+from chronosd.inspector.alerts.watch import BACKUP_DELAY_S
 from tests.support.apps.troubles import SECRET, codes
 from tests.support.servers.chat import TOKEN, Chat, serving
 from tests.support.servers.plain_client import connect
@@ -130,7 +130,7 @@ def test_the_sender_reports_an_outage_and_one_deputy_repeats_it_much_later(watch
     daemons = [watched() for _ in range(3)]
     for one in daemons * 2:
         one.run()
-    assert sorted(one.memory["role"] for one in daemons) == ["deputy", "other", "sender"]
+    assert sorted(one.memory["role"] for one in daemons) == ["backup", "other", "sender"]
 
     def run_all(passes, url):
         for one in daemons:
@@ -140,7 +140,7 @@ def test_the_sender_reports_an_outage_and_one_deputy_repeats_it_much_later(watch
     run_all(3, f"unix://{tmp_path}/none")
     assert codes(chat) == [["New daemon-without-redis"]]
     for one in daemons:
-        one.memory["outage_since"] = time.time() - DEPUTY_S
+        one.memory["outage_since"] = time.time() - BACKUP_DELAY_S
     run_all(2, f"unix://{tmp_path}/none")
     run_all(4, None)
     assert codes(chat) == [["New daemon-without-redis"]] * 2 + [["Ended daemon-without-redis"]] * 2

@@ -17,7 +17,7 @@ import httpx
 import pytest
 
 from chronosd import Client, Inspector, State
-from chronosd.broker.connection.cluster import REST_S
+from chronosd.broker.connection.cluster import BACKOFF_S
 from chronosd.inspector import Cancellation
 from tests.support.apps.celery_project import CeleryProject
 from tests.support.apps.ledger import VARIABLE, Ledger
@@ -339,7 +339,7 @@ def end_fault(cell):
         cell.fault.end()
         cell.client.enqueue("tick", queue=cell.fault.away, delay="1d")  # it waits for the queue
         cell.wait_until(lambda: "unavailable" not in cell.second.ask("status")["status"], "the fault's end")
-        since = time.monotonic() + REST_S
+        since = time.monotonic() + BACKOFF_S
 
         def has_made_pass():
             return time.monotonic() - cell.second.ask("status")["loops"]["recoverer"] > since

@@ -281,7 +281,7 @@ def _watch_board() -> None:
 
 
 def _watch_runners() -> None:
-    ask, results, converse = AsyncConnection.ask, AsyncConnection.results, SyncRunner._converse
+    ask, results, converse = AsyncConnection.ask, AsyncConnection.results, SyncRunner._round_trip
 
     def sending(connection: Any, commands: Sequence[Command[Any]], until: float) -> Any:
         if point := _due("worker", _names(commands), PHASES[:-1]):
@@ -307,7 +307,7 @@ def _watch_runners() -> None:
 
     _replace(AsyncConnection, "ask", sending)
     _replace(AsyncConnection, "results", receiving)
-    _replace(SyncRunner, "_converse", sync)
+    _replace(SyncRunner, "_round_trip", sync)
 
 
 def _watch_processes() -> None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from chronosd.ipc.costs import Costs
 from chronosd.worker.auto.memory_budget import MemoryBudget
-from chronosd.worker.auto.memory_needs import MIB, Needs
+from chronosd.worker.auto.memory_needs import MIB, MemoryNeeds
 
 STEP_S = 0.05
 SLOTS = 64
@@ -45,7 +45,7 @@ def jobs(number, kind, size=0.05, duration_s=1.0, **options):
 
 @dataclass
 class Worker:
-    needs: Needs
+    needs: MemoryNeeds
     budget: MemoryBudget
     running: list = field(default_factory=list)
     caches: dict = field(default_factory=dict)
@@ -69,7 +69,7 @@ class Machine:
         self.most = Counter()
 
     def new_worker(self):
-        needs = Needs(self.table, is_trimmed=not self.keeps_blocks)
+        needs = MemoryNeeds(self.table, is_trimmed=not self.keeps_blocks)
         return Worker(needs, MemoryBudget(needs, SLOTS, self.exempt))
 
     @property

@@ -4,12 +4,12 @@ import heapq
 
 import pytest
 
-from chronosd.client.polling import Budget, Pace
+from chronosd.client.polling import Pace, PollBudget
 
 
 def polls(seconds, *, callers=1, commands=1, budget=None):
     """The instants of the polls, up to the first at or after ``seconds``, of callers that begin together."""
-    pace = Pace(0.0, budget=budget or Budget())
+    pace = Pace(0.0, budget=budget or PollBudget())
     due, instants = [0.0] * callers, []
     while (now := due[0]) < seconds:
         instants.append(heapq.heapreplace(due, now + pace.pause_s(commands, now)))
@@ -36,7 +36,7 @@ def test_a_poll_of_many_commands_is_repeated_less_often():
 
 
 def test_a_crowd_holds_up_neither_a_brief_wait_nor_later_ones():
-    budget = Budget()
+    budget = PollBudget()
     polls(10, callers=1_000, budget=budget)
     assert Pace(10, budget=budget).pause_s(1, now=10) == 0.005
     assert Pace(10, budget=budget).pause_s(1, now=11) == 0.05

@@ -24,7 +24,7 @@ from chronosd.worker.blocking import wait_for_work
 from chronosd.worker.execution.execute import Executor
 from chronosd.worker.execution.run import Run
 from chronosd.worker.finish import cancel, finish, take_back
-from chronosd.worker.held_tasks import HOARD_S
+from chronosd.worker.held_tasks import HELD_AFTER_S
 from chronosd.worker.start import start_buffered
 from tests.support.rigs.state import make_worker
 from tests.support.waiting import LONG_S
@@ -201,7 +201,7 @@ def test_what_comes_back_to_have_its_lease_verified_waits_for_that(board: Board)
         worker = rig.worker
         board.cells[Cell.LOOP_BEAT] = time.monotonic_ns() - 2 * 10**9
         run = rig.add(returns)
-        run.claimed_ns -= int(2 * HOARD_S * 1e9)
+        run.claimed_ns -= int(2 * HELD_AFTER_S * 1e9)
         while worker.capacity.active:
             await wait_for_work(worker)
         assert list(worker.buffer) == [run]

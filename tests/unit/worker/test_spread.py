@@ -29,7 +29,7 @@ class Rig:
         self.governor = SimpleNamespace(
             sharing=1,
             is_limited=False,
-            is_nearly_spent=True,
+            is_nearly_exhausted=True,
             cpu_utilization=0.0,
             fetchable=lambda *_: 8,
             end_look_ahead=bool,
@@ -183,14 +183,14 @@ def test_no_slot_is_left_beside_the_backlog_of_another_queue_unless_that_is_paus
     assert rig.ends() == 0
 
 
-@pytest.mark.parametrize(("is_strict", "is_nearly_spent"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize(("is_strict", "is_nearly_exhausted"), [(True, True), (True, False), (False, True)])
 def test_no_queue_of_lower_priority_takes_the_cpu_time_of_a_slot_that_is_left(
-    make_rig, is_strict, is_nearly_spent
+    make_rig, is_strict, is_nearly_exhausted
 ):
     rig = make_rig(strict_priority=is_strict)
-    rig.governor.is_nearly_spent = is_nearly_spent
+    rig.governor.is_nearly_exhausted = is_nearly_exhausted
     rig.ends()
-    assert (PLAIN in rig.worker.excluded_queues) is (is_strict and is_nearly_spent)
+    assert (PLAIN in rig.worker.excluded_queues) is (is_strict and is_nearly_exhausted)
 
 
 @pytest.mark.parametrize(

@@ -36,27 +36,27 @@ Run = Callable[[list[Command[Any]]], list[Any]]
 
 @pytest.fixture
 def runner(cluster: Cluster) -> Iterator[SyncRunner]:
-    one = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=True)
+    one = sync_runner(cluster.url, timeout_s=LONG_S, waits_for_stalled_node=True)
     yield one
     one.close()
 
 
 @pytest.fixture
-def is_patient() -> bool:
+def waits_for_stalled_node() -> bool:
     """The runner of a client; False for that of a daemon."""
     return True
 
 
 @pytest.fixture(params=["sync", "async"])
-def run(request: pytest.FixtureRequest, cluster: Cluster, is_patient: bool) -> Iterator[Run]:
+def run(request: pytest.FixtureRequest, cluster: Cluster, waits_for_stalled_node: bool) -> Iterator[Run]:
     """Either runner's `run_many`."""
     if request.param == "sync":
-        one = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=is_patient)
+        one = sync_runner(cluster.url, timeout_s=LONG_S, waits_for_stalled_node=waits_for_stalled_node)
         yield one.run_many
         one.close()
         return
     with asyncio.Runner() as loop:
-        other = async_runner(cluster.url, timeout_s=LONG_S, is_patient=is_patient)
+        other = async_runner(cluster.url, timeout_s=LONG_S, waits_for_stalled_node=waits_for_stalled_node)
         yield lambda commands: loop.run(other.run_many(commands))
         loop.run(other.aclose())
 
@@ -175,7 +175,7 @@ def test_scripts_are_refused_while_their_slot_moves(
         cluster.move_slot(queue.name, source)
 
 
-@pytest.mark.parametrize("is_patient", [False])
+@pytest.mark.parametrize("waits_for_stalled_node", [False])
 def test_a_silent_node_fails_its_own_commands_and_delays_no_others(
     run: Run, cluster: Cluster, namespace: str
 ) -> None:
@@ -197,7 +197,7 @@ def test_a_silent_node_fails_its_own_commands_and_delays_no_others(
     wait_until(lambda: run([redis_command("GET", silent)]) == [b"1"], what="an answer of the node")
 
 
-@pytest.mark.parametrize("is_patient", [False])
+@pytest.mark.parametrize("waits_for_stalled_node", [False])
 def test_a_node_that_takes_long_is_waited_for(run: Run, cluster: Cluster, namespace: str) -> None:
     """Only silence counts: a long reply may take longer than a node that is gone."""
     key = keys(cluster, namespace)[0]
@@ -208,7 +208,10 @@ def test_a_node_that_takes_long_is_waited_for(run: Run, cluster: Cluster, namesp
 
 def ask_beside_a_blocking_callback(url: str, warm_key: str, key: str) -> str:
     async def main() -> str:
-        loop, runner = asyncio.get_running_loop(), async_runner(url, timeout_s=LONG_S, is_patient=False)
+        loop, runner = (
+            asyncio.get_running_loop(),
+            async_runner(url, timeout_s=LONG_S, waits_for_stalled_node=False),
+        )
         while await runner.run_many([redis_command("GET", warm_key)]) != [None]:  # reads the slots
             continue  # a busy machine has made the node look silent
 
@@ -315,7 +318,9 @@ def test_what_consoles_show_is_on_several_nodes(runner: SyncRunner, cluster: Clu
         assert [point.at for point in inspector.history() if point.is_known] == [minute * 60]
 
 
-@pytest.mark.parametrize(("is_alone", "is_patient"), [(True, True), (True, False), (False, False)])
+@pytest.mark.parametrize(
+    ("is_alone", "waits_for_stalled_node"), [(True, True), (True, False), (False, False)]
+)
 def test_the_time_comes_from_another_node_if_that_of_slot_0_is_silent(
     run: Run, cluster: Cluster, namespace: str, is_alone: bool
 ) -> None:

@@ -54,7 +54,7 @@ def ping(url, run):
 
 @pytest.fixture
 def patient(monkeypatch):
-    monkeypatch.setattr(handshake, "CROWDED_S", LONG_S)
+    monkeypatch.setattr(handshake, "FULL_SERVER_S", LONG_S)
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ def test_a_stream_of_commands_may_be_retried_too():
 
 @every_client
 def test_a_proxy_without_a_server_does_not_cost_a_client_its_timeout(monkeypatch, run):
-    monkeypatch.setattr(handshake, "CROWDED_S", 0.1)
+    monkeypatch.setattr(handshake, "FULL_SERVER_S", 0.1)
     with (
         proxy_without_server() as port,
         promptly(),

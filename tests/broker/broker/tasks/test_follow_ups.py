@@ -35,7 +35,7 @@ def queues(cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def flow(cluster: Cluster, namespace: str) -> Iterator[Flow]:
-    runner = sync_runner(cluster.url, timeout_s=LONG_S, is_patient=True)
+    runner = sync_runner(cluster.url, timeout_s=LONG_S, waits_for_stalled_node=True)
     one = Flow(cluster.url, None, runner, namespace)  # type: ignore[arg-type] # no client sees all nodes
     yield one
     one.client.close()

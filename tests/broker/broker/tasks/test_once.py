@@ -14,7 +14,7 @@ from chronosd.broker.commands import Attempts, Command
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.cancel import Cancellation, mark_cancelled
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
-from chronosd.broker.tasks.once import RESEND_S, insist
+from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.cli.main import main
 from chronosd.errors import BrokerUnavailable
 from chronosd.inspector.inspector import Inspector
@@ -162,7 +162,7 @@ def test_a_copy_of_a_call_that_arrives_after_other_calls_is_not_carried_out(flow
     def store(task_id: str) -> tuple[Command[list[str]], Attempts[list[Any]]]:
         message = Message(task_id, "k", "default", b"{}")
         command = enqueue(queue, [NewTask(task_id, encode(message, State.PENDING))])
-        attempts = insist([command], monotonic() + 20)
+        attempts = resend_until_answered([command], monotonic() + 20)
         next(attempts)
         return command, attempts
 

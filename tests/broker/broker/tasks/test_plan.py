@@ -12,7 +12,7 @@ from chronosd.broker.admin.actions import delete_task, run_task, trim_members
 from chronosd.broker.message import decode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.maintenance import trim
-from chronosd.broker.tasks.workflow import nothing_more
+from chronosd.broker.tasks.workflow import no_successor
 from chronosd.broker.workflows.failed_members import report_failures
 from chronosd.handlers.earlier_results import Earlier
 from tests.support.queues.flow import Flow
@@ -159,7 +159,7 @@ def test_purged_and_trimmed_members_have_failed(flow: Flow, inspector: Inspector
     trimmed, purged, running = flow.fetch(count=3)
     flow.bury(trimmed)
     flow.runner.drive(
-        trim_members(queue, flow.run(trim(queue, State.ARCHIVED, -3600, 0)).aged_members, nothing_more)
+        trim_members(queue, flow.run(trim(queue, State.ARCHIVED, -3600, 0)).aged_members, no_successor)
     )
     flow.bury(purged)
     inspector.delete_task(running.task_id, force=True)

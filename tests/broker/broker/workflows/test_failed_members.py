@@ -14,7 +14,7 @@ from chronosd.broker.follow import NextTask, TaskAddress
 from chronosd.broker.keys import QueueKeys
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.maintenance import Trimmed, trim
-from chronosd.broker.tasks.workflow import nothing_more
+from chronosd.broker.tasks.workflow import no_successor
 from chronosd.task import State
 from tests.support.queues.flow import Flow, chain_of, group_of
 
@@ -56,7 +56,7 @@ def follower(flow: Flow) -> Callable[[QueueKeys, str, str, str], list[NextTask]]
     return then
 
 
-def trim_all(flow: Flow, name: str = "default", then: Any = nothing_more) -> int:
+def trim_all(flow: Flow, name: str = "default", then: Any = no_successor) -> int:
     queue = flow.queue(name)
     found = flow.run(trim(queue, State.ARCHIVED, -3600, 0))
     assert found.over_members == ()
@@ -128,7 +128,7 @@ def test_what_only_looks_like_a_member_is_trimmed_like_anything_else(flow: Flow)
     flow.redis.hset(queue.task("alive:m0"), mapping={"msg": "{}", "state": 1})
     flow.redis.zadd(queue.archived, {"alive:m0": 2, "gone:m0": 3})
     assert flow.run(trim(queue, State.ARCHIVED, 0, 0)) == Trimmed(2, 0, ("x:m1", "y:m2:3"))
-    assert flow.runner.drive(trim_members(queue, ("x:m1", "y:m2:3"), nothing_more)) == 2
+    assert flow.runner.drive(trim_members(queue, ("x:m1", "y:m2:3"), no_successor)) == 2
     assert flow.redis.zcard(queue.archived) == 0
     assert flow.names() == {"{default}:t:alive:m0"}
 
@@ -141,7 +141,7 @@ def test_a_member_that_came_to_life_while_the_janitor_looked_only_leaves_the_set
     found = flow.run(trim(queue, State.ARCHIVED, -3600, 0))
     flow.revive(run.task_id)
     flow.redis.zadd(queue.archived, {run.task_id: 1})
-    assert flow.runner.drive(trim_members(queue, found.aged_members, nothing_more)) == 0
+    assert flow.runner.drive(trim_members(queue, found.aged_members, no_successor)) == 0
     assert flow.redis.zcard(queue.archived) == 0
     flow.finish(run.task_id, b"1")
     assert flow.state(f"{group_id}:cb", "cbq") is State.PENDING

@@ -38,7 +38,7 @@ def test_200_members_lead_to_a_callback_of_70_kb(flow, client, is_first):
 def test_a_record_with_whole_messages_as_version_0_1_wrote_it_begins_its_group(flow, client):
     chain = client.enqueue_chain(Chain().then("first").then_group(group_of_200({})))
     (stage,) = flow.kept(flow.take(chain.first.id), b"1").follow
-    each = [word for task in stage.tasks for word in (*task.place.words, task.msg)]
+    each = [word for task in stage.tasks for word in (*task.address.words, task.msg)]
     words = ("group", *stage.group.keys, 200, *stage.group.message, *each)
     assert flow.run(deliver_follow_up(FollowUp(flow.queue("other"), "1-0", b"", words))) == "delivered"
     assert [run.msg for run in flow.fetch(count=200)] == [task.msg for task in stage.tasks]

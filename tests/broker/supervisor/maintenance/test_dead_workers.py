@@ -17,6 +17,6 @@ def test_they_do_not_pile_up_when_one_ends_with_every_round_trip(runner, redis, 
     settlement = Settlement("recycled", {}, Action.REQUEUE_UNCOUNTED, {})
     for name in map(str, range(100)):
         redis.xgroup_createconsumer(stream, GROUP, name)
-        dead_workers.add(consumer=name, queues=["default"], settlement=settlement, has_left_nothing=True)
+        dead_workers.add(consumer=name, queues=["default"], settlement=settlement, has_drained_cleanly=True)
         loop.advance(runner, 0.0)
     assert len(redis.xinfo_consumers(stream, GROUP)) == dead_workers.open < 10

@@ -626,7 +626,7 @@ def test_a_queue_of_a_cluster_has_its_own_outages(tmp_path: Path, worker: Superv
     """One test, because the start of a cluster takes seconds."""
     ns = Namespace("chronos", is_cluster=True)
     with NodeDown(tmp_path).cluster as cluster, closing(sync_runner(cluster.url, timeout_s=LONG_S)) as runner:
-        runner.is_patient = True  # a busy machine must not pass for an outage
+        runner.waits_for_stalled_node = True  # a busy machine must not pass for an outage
         node = cluster.primary_of("default")
         other = next(one for one in cluster.primaries if one != node)
         check_grace_periods(runner, node, [ns.queue("default"), ns.queue(cluster.queue_on(other))], clock)

@@ -9,7 +9,7 @@ from chronosd.broker.tasks.consume import create_group
 from chronosd.broker.tasks.decide import Policy
 from chronosd.broker.tasks.recover import Takeover
 from chronosd.config.schema import JanitorConfig
-from chronosd.inspector.doctor.consistency import Census
+from chronosd.inspector.doctor.consistency import ConsistencyCheck
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.doctor.queues import PauseLog, check_service
 from chronosd.supervisor.maintenance.availability import Availability
@@ -107,7 +107,7 @@ def test_the_janitor_deletes_in_batches_if_all_queues_have_expired_tasks(bench, 
 
 def test_a_deep_examination_reads_the_tasks_of_a_queue_together(bench, queues, fill):
     fill(queues, 15)
-    census, sent = Census(bench.namespace, [queue.name for queue in queues]), []
+    census, sent = ConsistencyCheck(bench.namespace, [queue.name for queue in queues]), []
     drive(bench, census.walk(), sent)
     assert census.tasks == 15 * QUEUES
     assert sum(1 for command in sent if command.script) == QUEUES

@@ -200,7 +200,7 @@ def test_every_worker_is_told_its_part_of_what_may_start(
 @pytest.mark.usefixtures("groups")
 def test_a_queue_is_divided_among_the_workers_that_fetch_from_it(runner, ns, client, worker):
     serving, spent, of_other_pool = worker(), worker(), worker(("default",))
-    spent.last_tasks = 1
+    spent.remaining_tasks = 1
     client.enqueue_many([("k", {}, {"queue": "ten"})] * 100)
     queues = {ns.queue("ten"): Limit(max_in_flight=10)}
     once(runner, Limits(queues, [serving, spent, of_other_pool], frozenset, clock=lambda: 0.0))

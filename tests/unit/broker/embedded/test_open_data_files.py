@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from chronosd.broker.embedded.linked_data import LINKS, NOTE
-from chronosd.broker.embedded.open_data_files import DATA, MANIFEST, HeldData
+from chronosd.broker.embedded.open_data_files import DATA, MANIFEST, OpenDataFiles
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.embedded.url import SOCKET, ping
 from chronosd.errors import ChronosError
@@ -87,14 +87,14 @@ def test_writes_before_and_after_a_deletion_are_kept_exactly_once(own, line, sta
 
 
 def test_a_write_between_the_copy_and_the_servers_stop_is_kept(own, line, state, monkeypatch):
-    copy_to = HeldData.copy_to
+    copy_to = OpenDataFiles.copy_to
 
     def copy_and_write(data, folder):
         copy_to(data, folder)
         if own.poll() is None:
             line.incr("count")
 
-    monkeypatch.setattr(HeldData, "copy_to", copy_and_write)
+    monkeypatch.setattr(OpenDataFiles, "copy_to", copy_and_write)
     shutil.rmtree(state)
     own.restore(LONG_S)
     assert count_of(own) == 2

@@ -470,7 +470,7 @@ def test_a_child_whose_failure_was_caught_is_not_the_wait_that_the_replay_must_r
     clean_up.note_call("screen", is_frozen=False)
     assert clean_up.stops("screen", None)
     waits = {"step:quote": Wait("child", failed_id="child:0"), "step:approval": Wait()}
-    assert clean_up.early_place(waits) == "screen"
+    assert clean_up.call_cancelled_early(waits) == "screen"
 
 
 def unreachable_child(stopped_by=""):

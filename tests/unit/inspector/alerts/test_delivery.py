@@ -10,7 +10,7 @@ import pytest
 
 from chronosd.config.load import parse
 from chronosd.inspector.alerts import apprise_process
-from chronosd.inspector.alerts.delivery import deliver, parcel_for
+from chronosd.inspector.alerts.delivery import deliver, notification_for
 from chronosd.inspector.alerts.message import Message
 from tests.support.servers.chat import TOKEN, Chat, MailServer, TlsChat, serving
 from tests.support.servers.ports import free_ports
@@ -58,7 +58,7 @@ def config_with(*urls, more=""):
 
 def send_here(url, message, more=""):
     """Sends from this process, in which ``any_service`` has redirected all requests."""
-    assert apprise_process.send(parcel_for(config_with(url, more=more), 0, message)) is None
+    assert apprise_process.send(notification_for(config_with(url, more=more), 0, message)) is None
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def any_service(monkeypatch):
 
 def test_a_long_message_counts_its_further_problems():
     message = FAILING._replace(lines=[f"line {number}" for number in range(25)])
-    longest, *_, shortest = parcel_for(config_with("json://chat"), 0, message)["texts"]
+    longest, *_, shortest = notification_for(config_with("json://chat"), 0, message)["texts"]
     assert longest.splitlines() == [*message.lines[:20], "And 5 more problems.", FOOTER]
     assert shortest.splitlines() == ["line 0", "And 24 more problems.", FOOTER]
 
@@ -179,7 +179,7 @@ def test_the_variables_for_a_proxy_and_for_certificates_apply(monkeypatch):
 def test_the_courier_exits_at_its_time_limit_even_if_no_process_kills_it():
     with serving(Chat()) as chat:
         chat.mode = "hang"
-        parcel = parcel_for(config_with(chat.url), 0, FAILING)
+        parcel = notification_for(config_with(chat.url), 0, FAILING)
         script = f"from {apprise_process.__name__} import main; main([{parcel}], 0.1)"
         assert subprocess.check_output([sys.executable, "-c", script], timeout=LONG_S) == b'["timeout"]'
 

@@ -15,7 +15,7 @@ from chronosd.config.load import parse
 from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts import selection
 from chronosd.inspector.alerts.ledger import Alert, Entry
-from chronosd.inspector.alerts.message import compose, inert
+from chronosd.inspector.alerts.message import compose, without_markup
 
 MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
 
@@ -30,7 +30,7 @@ def test_a_message_names_the_problem_its_place_and_its_size():
     entries = [Entry(Alert("behind", "bulk", count=9), 0, "Ended"), Entry(dead, 0, "Still")]
     entries.append(Entry(Alert("reload-failed", host="web_1"), 0, "New"))
     assert compose(config_with("json://chat"), entries) == (
-        f"chronosd chronos on {inert(socket.gethostname())}: 2 problems",
+        f"chronosd chronos on {without_markup(socket.gethostname())}: 2 problems",
         [
             "New: A reload has failed, so the previous code still runs (reload-failed, host web_1)",
             "Still: Tasks were archived after failures in the last 24 hours (new-dead-letters, queue mail,"
@@ -44,14 +44,16 @@ def test_a_message_names_the_problem_its_place_and_its_size():
 def test_a_message_with_only_ends_is_a_success():
     entries = [Entry(Alert("behind", f"q{number}"), 0, "Ended") for number in range(25)]
     message = compose(config_with("json://chat"), entries)
-    title = f"chronosd chronos on {inert(socket.gethostname())}: 25 problems ended"
+    title = f"chronosd chronos on {without_markup(socket.gethostname())}: 25 problems ended"
     assert (message.title, message.tone) == (title, "success")
 
 
 def test_the_title_tells_the_stages_of_an_application_apart():
     config = config_with("json://chat", more="title: Shop, production")
     title = compose(config, [Entry(Alert("memory"), 0, "New")]).title
-    assert title == f"Shop, production: 1 problem (chronosd chronos on {inert(socket.gethostname())})"
+    assert (
+        title == f"Shop, production: 1 problem (chronosd chronos on {without_markup(socket.gethostname())})"
+    )
 
 
 def test_a_line_has_the_pool_the_detail_and_the_estimate_of_its_problem():
@@ -70,11 +72,11 @@ def test_a_line_has_the_pool_the_detail_and_the_estimate_of_its_problem():
 
 @pytest.mark.parametrize("name", ["email:send", "shop.tasks.send_mail", "a/b-c", "größe 2"])
 def test_usual_names_are_shown_as_they_are(name):
-    assert inert(name) == name
+    assert without_markup(name) == name
 
 
 def test_no_name_keeps_a_character_of_markup():
-    assert set(inert(f"{MARKUP} {string.punctuation}"[-100:]) + inert(MARKUP)) & {
+    assert set(without_markup(f"{MARKUP} {string.punctuation}"[-100:]) + without_markup(MARKUP)) & {
         *string.punctuation,
         "\n",
     } <= {*"-./?"}

@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from chronosd.ipc.costs import Costs
-from chronosd.worker.auto.cpu_budget import Budget, Sample, Usage
+from chronosd.worker.auto.cpu_budget import CpuBudget, Sample, Usage
 from chronosd.worker.auto.overload import is_overloaded
 from tests.support.rigs.cpu_samples import recorded
 
@@ -20,7 +20,7 @@ QUEUE, OTHER, LIMITED = range(3)
 
 
 def new_budget(cores=1, *, timeout_s=1800, costs=None):
-    return Budget(3, cores, lambda queue: queue == LIMITED, lambda kind: timeout_s, costs or Costs())
+    return CpuBudget(3, cores, lambda queue: queue == LIMITED, lambda kind: timeout_s, costs or Costs())
 
 
 def replay(budget, name, host="idle", *, kind="", queue=QUEUE, ends=False):
@@ -30,7 +30,7 @@ def replay(budget, name, host="idle", *, kind="", queue=QUEUE, ends=False):
         for key in sample.tasks:
             budget.track(key, queue, kind or name)
         budget.observe(sample)
-        spent.append(budget.is_spent)
+        spent.append(budget.is_exhausted)
     for key, usage in sample.tasks.items() if ends else ():
         budget.end(key, usage.cpu_s, usage.age_s)
     return spent
@@ -188,31 +188,31 @@ def test_tasks_that_have_waited_for_half_their_timeout_let_more_start():
 def test_a_loop_that_releases_the_gil_all_the_time_is_not_polling():
     budget = new_budget()
     steady(budget, 2, share=0.5, slices_per_s=20_000)
-    assert budget.is_spent
+    assert budget.is_exhausted
 
 
-@pytest.mark.parametrize(("slices_per_s", "is_spent"), [(200, True), (800, False)])
-def test_many_threads_that_wait_for_the_gil_are_told_from_many_that_poll(slices_per_s, is_spent):
+@pytest.mark.parametrize(("slices_per_s", "is_exhausted"), [(200, True), (800, False)])
+def test_many_threads_that_wait_for_the_gil_are_told_from_many_that_poll(slices_per_s, is_exhausted):
     budget = new_budget()
     steady(budget, 40, share=1 / 40, slices_per_s=slices_per_s)
-    assert budget.is_spent == is_spent
+    assert budget.is_exhausted == is_exhausted
 
 
-@pytest.mark.parametrize(("share", "is_spent"), [(0.03, True), (0.005, False)])
-def test_on_a_crowded_host_a_few_threads_that_compute_are_told_from_threads_that_poll(share, is_spent):
+@pytest.mark.parametrize(("share", "is_exhausted"), [(0.03, True), (0.005, False)])
+def test_on_a_crowded_host_a_few_threads_that_compute_are_told_from_threads_that_poll(share, is_exhausted):
     budget = new_budget()
     steady(budget, 5, share=share, slices_per_s=200, queued=2.0)
-    assert budget.is_spent == is_spent
+    assert budget.is_exhausted == is_exhausted
 
 
 @pytest.mark.parametrize(
-    ("share", "slices_per_s", "is_spent"), [(0.07, 355, True), (0.05, 331, True), (0.07, 450, False)]
+    ("share", "slices_per_s", "is_exhausted"), [(0.07, 355, True), (0.05, 331, True), (0.07, 450, False)]
 )
-def test_computing_threads_that_preempt_each_other_do_not_pass_for_polling(share, slices_per_s, is_spent):
+def test_computing_threads_that_preempt_each_other_do_not_pass_for_polling(share, slices_per_s, is_exhausted):
     """The figures of the computing threads were measured on a crowded host."""
     budget = new_budget()
     steady(budget, 5, share=share, slices_per_s=slices_per_s, queued=1.5)
-    assert budget.is_spent == is_spent
+    assert budget.is_exhausted == is_exhausted
 
 
 def test_the_children_of_one_task_count_for_its_whole_kind():
@@ -296,7 +296,7 @@ def test_a_task_ends_although_a_frozen_clock_has_jumped_back():
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize(("name", "is_shared"), [("python", True), ("blocked", False), ("polling", False)])
 def test_limited_tasks_that_compute_share_the_core_without_adding_to_the_load(name, is_shared, host):
-    budget = Budget(3, 1, bool, lambda kind: 1800, Costs(), exempt={name})
+    budget = CpuBudget(3, 1, bool, lambda kind: 1800, Costs(), exempt={name})
     assert not any(replay(budget, name, host))
     assert (budget.load, budget.sharing > 1) == (0, is_shared)
     assert starts(budget, name) == 64
@@ -315,6 +315,6 @@ def test_two_tasks_share_a_core_only_if_they_use_about_one(cores, sharing):
 
 
 def test_the_tasks_of_a_limited_kind_are_fetched_as_if_they_cost_nothing():
-    budget = Budget(3, 1, bool, lambda kind: 1800, Costs(), exempt={"render"})
+    budget = CpuBudget(3, 1, bool, lambda kind: 1800, Costs(), exempt={"render"})
     complete(budget, "render", cpu_s=1.0, age_s=1.0)
     assert budget.fetchable(QUEUE) >= 64

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from chronosd.worker.auto.memory_gauge import Gauge
+from chronosd.worker.auto.memory_gauge import MemoryGauge
 from chronosd.worker.auto.memory_needs import MIB
 from tests.support.waiting import wait_until
 
@@ -45,7 +45,7 @@ def gauge_of(tmp_path, cgroup, files):
     for name, text in (system | {f"cgroup/{name}": text for name, text in files.items()}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    return Gauge(str(tmp_path / "proc"), str(mount))
+    return MemoryGauge(str(tmp_path / "proc"), str(mount))
 
 
 CASES = {
@@ -90,13 +90,15 @@ def test_a_changed_limit_and_the_kernels_kills_are_seen(tmp_path):
 
 
 def test_without_proc_the_host_and_the_process_are_measured(tmp_path):
-    gauge = Gauge(str(tmp_path))
+    gauge = MemoryGauge(str(tmp_path))
     assert gauge.free(0) > MIB
     assert gauge.use().now > MIB
 
 
 def printed_by(source, **variables):
-    prelude = "import os, subprocess, sys, threading\nfrom chronosd.worker.auto.memory_gauge import Gauge\n"
+    prelude = (
+        "import os, subprocess, sys, threading\nfrom chronosd.worker.auto.memory_gauge import MemoryGauge\n"
+    )
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MALLOC_")}
     command = [sys.executable, "-c", prelude + source]
     output = subprocess.check_output(command, env=environment | variables, timeout=300)
@@ -107,7 +109,7 @@ def printed_by(source, **variables):
 def test_descendants_count_but_not_the_pages_that_a_fork_shares():
     holder = "import sys; data = b'x' * (40 << 20); print(flush=True); sys.stdin.read()"
     grandchild, fork = printed_by(f"""
-application, gauge = b"x" * (100 << 20), Gauge()
+application, gauge = b"x" * (100 << 20), MemoryGauge()
 before = gauge.use().now
 words = ["sh", "-c", '"$@"; true', "sh", sys.executable, "-S", "-c", {holder!r}]
 with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
@@ -130,7 +132,7 @@ os.wait()
 @pytest.mark.integration
 def test_a_record_between_two_measurements_is_seen_once():
     first, second = printed_by("""
-gauge = Gauge()
+gauge = MemoryGauge()
 size = 1024 * __import__("resource").getrusage(0).ru_maxrss + (60 << 20)  # a record outlives exec
 len(b"x" * size)
 for use in (gauge.use(), gauge.use()):
@@ -145,7 +147,7 @@ def test_memory_that_threads_have_freed_returns_unless_the_operator_has_chosen_t
     source = """
 from chronosd.worker.auto import allocator
 allocator.use_one_arena()
-gauge, together = Gauge(), threading.Barrier(6)
+gauge, together = MemoryGauge(), threading.Barrier(6)
 before = gauge.use().now
 len(b"x" * (25 << 20))  # from now on, glibc takes such blocks from its arenas
 def hold():
@@ -164,7 +166,7 @@ print(gauge.use().now - before)
 
 SIBLINGS = """
 def measure():
-    gauge = Gauge(mount=os.environ["MOUNT"])
+    gauge = MemoryGauge(mount=os.environ["MOUNT"])
     os.write(1, b"%d " % (gauge.use().now - gauge.counted_by_siblings()))
 
 def preload(size, workers):
@@ -205,7 +207,7 @@ application, (go, say_go) = b"x" * (50 << 20), os.pipe()
 for _ in range(3):
     if not os.fork():
         os._exit(len(os.read(go, 1)))
-print(Gauge(mount=os.environ["MOUNT"]).counted_by_siblings())
+print(MemoryGauge(mount=os.environ["MOUNT"]).counted_by_siblings())
 os.write(say_go, b"...")
 for _ in range(3):
     os.wait()

@@ -10,7 +10,7 @@ from chronosd.ipc.reservations import Reservation, Reservations
 from chronosd.worker.auto.memory_budget import MemoryBudget
 from chronosd.worker.auto.memory_gauge import Use
 from chronosd.worker.auto.memory_monitor import MemoryMonitor
-from chronosd.worker.auto.memory_needs import MIB, Needs
+from chronosd.worker.auto.memory_needs import MIB, MemoryNeeds
 
 
 class Task:
@@ -25,7 +25,7 @@ class Bench:
     def __init__(self, free, *, oom_kills=0, killed=(), table=None):
         self.free_mib, self.used_mib, self.peak_mib, self.kills = free, 0, 0, oom_kills
         self.running, self.trims = set(), []
-        self.needs = Needs(table or Costs(), is_trimmed=True)
+        self.needs = MemoryNeeds(table or Costs(), is_trimmed=True)
         self.need = self.needs.of("job")
         reservations = Reservations()
         reservations.take_abandoned = lambda: killed
@@ -112,7 +112,7 @@ async def test_a_peak_between_measurements_counts_and_the_last_one_is_stored():
     bench.peak_mib = 300
     bench.end(task)
     bench.monitor.close()
-    assert Needs(table, is_trimmed=True).of("job").size == pytest.approx(300 * MIB, rel=0.01)
+    assert MemoryNeeds(table, is_trimmed=True).of("job").size == pytest.approx(300 * MIB, rel=0.01)
 
 
 @on_a_loop

@@ -196,7 +196,7 @@ def test_only_an_attempt_that_is_alone_in_its_process_inherits_and_owns_all_cach
     async def check(board):
         created = caches.all()
         executor = Executor(board, limit, print, print, is_in_process=is_in_process)
-        executor.equip(None, None, None, 0)
+        executor.set_task_context(None, None, None, 0)
         attempt = executor.new_context()
         assert (attempt.run(caches.all) == created) is is_alone
         assert attempt.run(owns_backends.get) is is_alone
