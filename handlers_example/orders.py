@@ -28,7 +28,7 @@ class Order:
 
 
 @dataclass
-class Notification:
+class Parcel:
     """What the (imagined) carrier answers."""
 
     tracking: str
@@ -49,10 +49,10 @@ async def charge_card(cents: int, key: str) -> str:
     return f"ch_{key[:8]}"
 
 
-async def ship(number: int) -> Notification:
+async def ship(number: int) -> Parcel:
     """Would order a parcel."""
     log.info("shipped", extra={"order": number})
-    return Notification(f"parcel-{number}")
+    return Parcel(f"parcel-{number}")
 
 
 async def send_mail(address: str, text: str) -> None:

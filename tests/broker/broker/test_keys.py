@@ -45,7 +45,7 @@ def test_the_keys_are_frozen() -> None:
         "call": queue.call("c"),
         "cancelled": queue.cancelled,
         "group": [queue.group("g"), queue.group_results("g")],
-        "trigger": queue.trigger("id:7"),
+        "trigger": queue.occurrence_mark("id:7"),
         "stream": queue.stream,
         "task": queue.task("id"),
         "sets": queue.sets,
@@ -98,7 +98,7 @@ def test_every_key_of_go_is_one_that_is_known_here_with_its_type(name: str) -> N
             known |= {
                 queue.group(owner): "set",
                 queue.group_results(owner): "hash",
-                queue.trigger(owner): "string",
+                queue.occurrence_mark(owner): "string",
             }
     for key, value in dump.items():
         if not GOS_ALONE.fullmatch(key):

@@ -123,7 +123,7 @@ def test_workers_without_cpu_time_are_full_with_fewer_tasks(rig, backlog):
 
 def test_places_whose_workers_are_being_replaced_are_full(rig, backlog):
     pool = rig([5, 0, 0])
-    pool.workers[0].last_tasks, pool.workers[1].slots, pool.fleet.places[2].worker = 5, 0, None
+    pool.workers[0].remaining_tasks, pool.workers[1].slots, pool.fleet.places[2].worker = 5, 0, None
     assert len(pool.positions_after(1)) == 4
 
 

@@ -3,11 +3,11 @@
 import pytest
 
 from chronosd.config.diff import difference
+from chronosd.config.levels import levels_of
 from chronosd.config.pitfalls import pitfalls
 from chronosd.config.pools import pool_of, pools_of, select_pools, worker_config
-from chronosd.config.priority_queues import levels_of
 from chronosd.errors import ConfigError
-from chronosd.supervisor.processes.locations import Layout
+from chronosd.supervisor.processes.places import Layout
 from tests.support.rigs.config_text import problems, read
 
 TOP = "queues: [default, mail, ocr]\nhandlers: [app]\n"
@@ -86,7 +86,7 @@ def test_worker_numbers_stay_unique_and_worker_0_stays_in_a_pool_that_is_not_rec
     layout = Layout(read(TOP + pools))
     layout.scale("b", change=-5)
     layout.scale("a", count=4)
-    assert sorted((place.index, place.pool.name) for place in layout.locations) == list(enumerate("baaaa"))
+    assert sorted((place.index, place.pool.name) for place in layout.places) == list(enumerate("baaaa"))
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_pool_inherits_min_workers_as_far_as_it_fits():
     pools = "pools: {small: {queues: [ocr], workers: 2}, solo: {queues: [mail], worker_pool: solo}}"
     layout = Layout(read(TOP + f"celery: app:app\nworkers: 8\nmin_workers: 3\n{pools}"))
     assert [len(layout.places_of(name)) for name in ("default", "small", "solo")] == [3, 2, 8]
-    assert len(Layout(read(TOP + "workers: auto\nmin_workers: 1024")).locations) < 1024
+    assert len(Layout(read(TOP + "workers: auto\nmin_workers: 1024")).places) < 1024
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_a_reload_keeps_the_size_within_the_new_range(keys, size, maximum):
     before.scale("default", change=-2)
     before.grow("default", 4)
     after = Layout(read(TOP + keys), before)
-    assert (len(after.locations), after.maximum["default"]) == (size, maximum)
+    assert (len(after.places), after.maximum["default"]) == (size, maximum)
 
 
 @pytest.mark.parametrize(("position", "size"), [(3, 3), (2, 2), (0, 2)])
@@ -158,13 +158,13 @@ def test_a_reload_does_not_keep_a_place_whose_worker_is_unable_to_load(position,
     config = read(TOP + "workers: 8\nmin_workers: 2")
     before = Layout(config)
     before.grow("default", 4)
-    before.locations[position].backoff.after_failure()
-    assert len(Layout(config, before).locations) == size
+    before.places[position].backoff.after_failure()
+    assert len(Layout(config, before).places) == size
 
 
 def test_positions_stay_unique_and_below_the_maximum():
     layout = Layout(read(TOP + "workers: 4\nmin_workers: 2"))
     layout.grow("default", 9)
-    layout.remove(layout.locations[1:3])
+    layout.remove(layout.places[1:3])
     layout.scale("default", count=3)
-    assert [place.position for place in layout.locations] == [0, 1]
+    assert [place.position for place in layout.places] == [0, 1]

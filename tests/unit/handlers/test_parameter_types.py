@@ -18,12 +18,12 @@ class Report:
     months: list[date]
 
 
-class ReplayOrder(BaseModel):
+class Order(BaseModel):
     total: Decimal = Field(alias="sum")
 
 
 def of_dataclass(task: Task[Report]) -> None: ...
-def of_model(task: Task[ReplayOrder]) -> None: ...
+def of_model(task: Task[Order]) -> None: ...
 def of_dict(task: Task[dict]) -> None: ...
 
 

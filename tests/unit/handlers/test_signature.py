@@ -49,7 +49,7 @@ class Line(TypedDict):
     count: NotRequired[int]
 
 
-class ReplayOrder(TypedDict):
+class Order(TypedDict):
     lines: list[Line]
 
 
@@ -277,7 +277,7 @@ def test_an_annotation_that_says_nothing_usable_is_refused(func: Any, sentence: 
         (Task[Welcome], b'{"user_id":1,"tags":["a"]}', Welcome(1, ("a",))),
         (Task[Resize], b'{"width":3}', Resize(width=3)),
         (
-            Task[ReplayOrder],
+            Task[Order],
             b'{"lines":[{"sku":"a"},{"sku":"b","count":2}]}',
             {"lines": [{"sku": "a"}, {"sku": "b", "count": 2}]},
         ),
@@ -317,7 +317,7 @@ def test_a_task_without_arguments_suits_every_handler_that_needs_none(
         (Task[Welcome], b"", "not a valid Welcome: Invalid JSON"),
         (Task[Welcome], b"\xff\xfe", "not a valid Welcome: Invalid JSON"),
         (Task[Resize], b'{"width":0}', "width: Input should be greater than 0"),
-        (Task[ReplayOrder], b'{"lines":[{"count":1}]}', "lines.0.sku: Field required"),
+        (Task[Order], b'{"lines":[{"count":1}]}', "lines.0.sku: Field required"),
         (Task, b"not json", "the payload is not JSON"),
         (Task, b'"\\ud800"', "the payload is not JSON"),
         (Task, b"[" * 100_000, "the payload is not JSON"),

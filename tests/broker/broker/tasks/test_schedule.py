@@ -65,7 +65,7 @@ def test_a_trigger_becomes_a_task_as_go_s_does_and_moves_the_mark(bench: Bench) 
     assert last(bench, one) == now - 4
     assert bench.redis.get(keys(bench, one).fired) == str(now - 4).encode()
     assert bench.redis.sismember(bench.namespace.queues, "q")
-    own = bench.queue.trigger(task_id)
+    own = bench.queue.occurrence_mark(task_id)
     assert own == f"{bench.namespace.prefix}:{{q}}:pdedup:{task_id}", "Go's key"
     assert bench.redis.get(own) == b"1"
     assert 40_000 < bench.redis.pttl(own) <= 50_000  # type: ignore[operator] # synchronous
@@ -97,7 +97,7 @@ def test_a_crash_after_firing_fires_nothing_again_however_long_it_is_away(bench:
     one, now = make(), server_now(bench)
     bench.redis.set(keys(bench, one).last, now - 5)
     shoot(bench, one, now - 2)  # and its reply is lost
-    bench.redis.delete(bench.queue.trigger(one.task_id(now - 2)))  # 50 s later
+    bench.redis.delete(bench.queue.occurrence_mark(one.task_id(now - 2)))  # 50 s later
     assert shoot(bench, one, now - 2).word == "old"
     assert bench.redis.xlen(bench.queue.stream) == 1
 
@@ -134,9 +134,9 @@ def test_a_trigger_whose_task_is_there_is_not_fired_again_though_the_mark_was_lo
     one, now = make(), server_now(bench)
     if how == "task":
         shoot(bench, one, now - 3)
-        bench.redis.delete(keys(bench, one).last, bench.queue.trigger(one.task_id(now - 3)))
+        bench.redis.delete(keys(bench, one).last, bench.queue.occurrence_mark(one.task_id(now - 3)))
     else:  # a Go service has the same schedule, and its task has run
-        bench.redis.set(bench.queue.trigger(one.task_id(now - 3)), "1", px=50_000)
+        bench.redis.set(bench.queue.occurrence_mark(one.task_id(now - 3)), "1", px=50_000)
     before = bench.look().waiting
     assert shoot(bench, one, now - 3).word == "taken"
     assert bench.look().waiting == before
@@ -155,7 +155,7 @@ def test_keys_of_another_type_change_nothing(bench: Bench) -> None:
         assert bench.look().hashes == {}
         assert last(bench, one) in (now - 5, None)
         assert not bench.redis.exists(bench.queue.stream)
-        assert not bench.redis.exists(bench.queue.trigger(one.task_id(now - 1)))
+        assert not bench.redis.exists(bench.queue.occurrence_mark(one.task_id(now - 1)))
 
 
 def test_what_is_left_of_an_id_in_a_set_goes_and_the_task_is_in_one_place(bench: Bench) -> None:

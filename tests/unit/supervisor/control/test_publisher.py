@@ -1,4 +1,4 @@
-"""When the supervisor writes the page of the web process."""
+"""When the supervisor writes the shared status for the web process."""
 
 from types import SimpleNamespace
 
@@ -8,13 +8,15 @@ from chronosd.supervisor.control.publisher import Publisher
 
 
 def written_at(change):
-    """The seconds at which the page is written, if ``change`` happens to an idle daemon at 103.5."""
+    """The seconds at which the shared status is written, if ``change`` happens to an idle daemon at 103.5."""
     written = []
 
-    def new_page():
+    def new_status():
         return SimpleNamespace(write=lambda at: written.append(at) or True)
 
-    daemon = SimpleNamespace(page=new_page(), new_page=new_page, text="running", read_at=99, asleep_since=99)
+    daemon = SimpleNamespace(
+        shared_status=new_status(), new_status=new_status, text="running", read_at=99, asleep_since=99
+    )
     daemon.line, daemon.queue_metrics = lambda: daemon.text, daemon
     daemon.sleep = SimpleNamespace(all_sleep=lambda since: daemon.asleep_since < since)
     publisher = Publisher(daemon, daemon, daemon)
@@ -40,7 +42,7 @@ def test_a_daemon_with_an_awake_queue_writes_every_second():
         pytest.param(lambda _: {"text": "0 of 1 worker running"}, id="status"),
         pytest.param(lambda _: {"read_at": 103.5}, id="sizes of queues"),
         pytest.param(lambda _: {"asleep_since": 103.9}, id="a task between two ticks"),
-        pytest.param(lambda daemon: {"page": daemon.new_page()}, id="another page"),
+        pytest.param(lambda daemon: {"shared_status": daemon.new_status()}, id="another shared status"),
     ],
 )
 def test_a_change_is_written_at_the_next_tick(change):
