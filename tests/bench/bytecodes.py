@@ -36,20 +36,23 @@ UNCOUNTED = 1000
 
 
 @contextmanager
-def daemon_of(checkout: Path, lab: Harness, concurrency: int | str) -> Iterator[subprocess.Popen[bytes]]:
+def daemon_of(checkout: Path, harness: Harness, concurrency: int | str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs the daemon of a checkout for the time of the block."""
     config = {
-        "redis": lab.server.url,
+        "redis": harness.server.url,
         "namespace": NAMESPACE,
         "queues": {QUEUE: 1},
         "workers": 1,
         "concurrency": concurrency,
         "handlers": {kind: f"counted:{kind}" for kind in ("begin", "empty", "end")},
     }
-    folder = lab.folder / "daemon"
+    folder = harness.folder / "daemon"
     folder.mkdir()
     (folder / "chronos.yaml").write_text(yaml.safe_dump(config))
-    env = os.environ | {"PYTHONPATH": f"{checkout}:{HANDLERS}", "RUNTIME_DIRECTORY": str(lab.folder / "run")}
+    env = os.environ | {
+        "PYTHONPATH": f"{checkout}:{HANDLERS}",
+        "RUNTIME_DIRECTORY": str(harness.folder / "run"),
+    }
     words = [sys.executable, "-m", "chronosd", "run", "-c", "chronos.yaml"]
     with (
         (folder / "daemon.log").open("ab") as log,
@@ -63,15 +66,15 @@ def daemon_of(checkout: Path, lab: Harness, concurrency: int | str) -> Iterator[
 
 def count(checkout: Path, tasks: int, concurrency: int | str) -> Counter[str]:
     """The bytecodes of all counted tasks together, by function."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-bytecodes-") as name, Harness(Path(name)) as lab:
-        report = lab.folder / "counts.json"
-        lab.fill(UNCOUNTED, "empty")
-        lab.client.enqueue("begin", payload(0))
-        lab.fill(tasks, "empty")
-        lab.client.enqueue("end", str(report))
-        lab.fill(UNCOUNTED, "empty")
-        with daemon_of(checkout, lab, concurrency) as daemon:
-            lab.wait_empty(daemon)
+    with tempfile.TemporaryDirectory(prefix="chronosd-bytecodes-") as name, Harness(Path(name)) as harness:
+        report = harness.folder / "counts.json"
+        harness.fill(UNCOUNTED, "empty")
+        harness.client.enqueue("begin", payload(0))
+        harness.fill(tasks, "empty")
+        harness.client.enqueue("end", str(report))
+        harness.fill(UNCOUNTED, "empty")
+        with daemon_of(checkout, harness, concurrency) as daemon:
+            harness.wait_empty(daemon)
         found = json.loads(report.read_text())
     if Path(found["package"]) != checkout / "chronosd":
         sys.exit(f"{checkout} is no checkout of chronosd: the daemon ran {found['package']}")

@@ -86,18 +86,18 @@ class Browser:
         return content
 
 
-def pages(lab: Harness, args: argparse.Namespace) -> bool:
+def pages(harness: Harness, args: argparse.Namespace) -> bool:
     """Fetches every page some times, and looks at what the server is asked meanwhile."""
-    _fill(lab, args.tasks, args.letters)
+    _fill(harness, args.tasks, args.letters)
     queues = dict.fromkeys((QUEUE, LETTERS, LATER), 1)
     with (
-        lab.daemon(workers=1, concurrency=1, queues=queues, **CONSOLE) as daemon,
-        connect(lab.server.url) as redis,
+        harness.daemon(workers=1, concurrency=1, queues=queues, **CONSOLE) as daemon,
+        connect(harness.server.url) as redis,
     ):
         redis.config_set("slowlog-log-slower-than", SLOW_US)
         redis.slowlog_reset()
-        browser = Browser(lab.folder / "daemon" / "chronos.yaml")
-        pids = [lab.server.pid or 0, _web_pid(daemon.pid)]
+        browser = Browser(harness.folder / "daemon" / "chronos.yaml")
+        pids = [harness.server.pid or 0, _web_pid(daemon.pid)]
         took: dict[str, list[float]] = {path: [] for path in PAGES}
         used: dict[str, list[float]] = {path: [] for path in PAGES}
         for path in itertools.chain(*[PAGES] * args.rounds):
@@ -106,7 +106,9 @@ def pages(lab: Harness, args: argparse.Namespace) -> bool:
             took[path].append(1000 * (time.monotonic() - began))
             used[path].append(1000 * (cpu_s(pids) - cpu))
         slow = [(one["duration"] // 1000, one["command"][:100]) for one in redis.slowlog_get(128)]
-        with Monitor(lab.socket_path) as seen:  # by itself, because it makes the server several times slower
+        with Monitor(
+            harness.socket_path
+        ) as seen:  # by itself, because it makes the server several times slower
             for path in PAGES:
                 browser.get(path)
     print(f"{'ms':>6} {'first':>6} {'most':>6} {'cpu':>6}  page")
@@ -118,15 +120,15 @@ def pages(lab: Harness, args: argparse.Namespace) -> bool:
     return not slow and not greedy and all(median(some[1:]) < MAX_MS for some in took.values())
 
 
-def _fill(lab: Harness, tasks: int, letters: int) -> None:
+def _fill(harness: Harness, tasks: int, letters: int) -> None:
     """Delayed tasks, dead letters of a few reasons, and tasks that wait because their queue is paused."""
     options = {"queue": LATER, "delay": "1d"}
-    lab.client.enqueue_many(("bench:async", payload(i), options) for i in range(tasks))
-    with Inspector(lab.server.url, namespace=NAMESPACE) as inspector:
+    harness.client.enqueue_many(("bench:async", payload(i), options) for i in range(tasks))
+    with Inspector(harness.server.url, namespace=NAMESPACE) as inspector:
         inspector.pause(QUEUE)
-    lab.fill(letters, "bench:async")
+    harness.fill(letters, "bench:async")
     queue, now = Namespace(NAMESPACE).queue(LETTERS), time.time()
-    with connect(lab.server.url) as redis:
+    with connect(harness.server.url) as redis:
         redis.sadd(f"{NAMESPACE}:queues", LETTERS)
         for start in range(0, letters, 1000):
             lines = redis.pipeline(transaction=False)
@@ -146,12 +148,12 @@ def _web_pid(daemon: int) -> int:
     return next(one.pid for one in children if " ".join(one.cmdline()).startswith("chronosd: web"))
 
 
-def cost(lab: Harness, args: argparse.Namespace) -> bool:
+def cost(harness: Harness, args: argparse.Namespace) -> bool:
     """Measures by turns, so that whatever else the machine does concerns both alike."""
     found: dict[bool, list[float]] = {False: [], True: []}
     for number in range(2 * args.pairs):
         is_open = (number + number // 2) % 2 == 1  # which one of a pair is first changes too
-        found[is_open].append(_ms_for_1000(lab, args.tasks, is_open))
+        found[is_open].append(_ms_for_1000(harness, args.tasks, is_open))
         print(f"CPU ms {'with' if is_open else 'without'} a console: {found[is_open][-1]:.1f}", flush=True)
     ratios = [with_ / without for without, with_ in zip(found[False], found[True], strict=True)]
     print(f"medians: {median(found[False]):.1f} without a console, {median(found[True]):.1f} with one")
@@ -161,19 +163,19 @@ def cost(lab: Harness, args: argparse.Namespace) -> bool:
     return median(ratios) < MAX_GROWTH
 
 
-def _ms_for_1000(lab: Harness, tasks: int, is_open: bool) -> float:
+def _ms_for_1000(harness: Harness, tasks: int, is_open: bool) -> float:
     """CPU milliseconds of server and workers for 1,000 tasks."""
-    lab.clear(tasks)
-    lab.fill(tasks, "bench:async")
+    harness.clear(tasks)
+    harness.fill(tasks, "bench:async")
     over = threading.Event()
-    with lab.daemon(workers=2, concurrency=64, **(CONSOLE if is_open else {})) as daemon:
-        lab.wait_done(daemon, tasks // 50, tasks, 0.002)
+    with harness.daemon(workers=2, concurrency=64, **(CONSOLE if is_open else {})) as daemon:
+        harness.wait_done(daemon, tasks // 50, tasks, 0.002)
         if is_open:
-            threading.Thread(target=_look, args=(lab.folder / "daemon" / "chronos.yaml", over)).start()
-        pids = [lab.server.pid or 0, *worker_pids(daemon.pid)]
-        before, cpu = lab.tally.done(tasks), cpu_s(pids)
-        lab.wait_done(daemon, tasks, tasks, 0.05)
-        used, done = cpu_s(pids) - cpu, lab.tally.done(tasks) - before
+            threading.Thread(target=_look, args=(harness.folder / "daemon" / "chronos.yaml", over)).start()
+        pids = [harness.server.pid or 0, *worker_pids(daemon.pid)]
+        before, cpu = harness.tally.done(tasks), cpu_s(pids)
+        harness.wait_done(daemon, tasks, tasks, 0.05)
+        used, done = cpu_s(pids) - cpu, harness.tally.done(tasks) - before
         over.set()
     return 1e6 * used / done
 
@@ -196,8 +198,8 @@ def main() -> int:
     args.tasks = args.tasks or (1_000_000 if args.what == "pages" else 100_000)
     folder = Path(tempfile.mkdtemp(prefix="chronosd-console-"))
     try:
-        with Harness(folder) as lab:
-            return 0 if (pages if args.what == "pages" else cost)(lab, args) else 1
+        with Harness(folder) as harness:
+            return 0 if (pages if args.what == "pages" else cost)(harness, args) else 1
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 

@@ -80,41 +80,43 @@ def spread(ratios: Sequence[float]) -> str:
     return f"turns {min(ratios):.2f} to {max(ratios):.2f}"
 
 
-def fill(lab: Harness, count: int, keys: int) -> None:
+def fill(harness: Harness, count: int, keys: int) -> None:
     """Enqueues a backlog; without keys if ``keys`` is 0."""
-    lab.client.enqueue_many(
+    harness.client.enqueue_many(
         ("bench:async", payload(i), {"key": f"customer-{i % keys}"} if keys else {}) for i in range(count)
     )
 
 
-def server_cpu_s(lab: Harness) -> float:
-    assert lab.server.pid is not None
-    return cpu_s([lab.server.pid])
+def server_cpu_s(harness: Harness) -> float:
+    assert harness.server.pid is not None
+    return cpu_s([harness.server.pid])
 
 
-def drain(lab: Harness, count: int, keys: int = 0, is_limited: bool = False) -> tuple[float, float]:
+def drain(harness: Harness, count: int, keys: int = 0, is_limited: bool = False) -> tuple[float, float]:
     """Tasks a second from the first start to the last, and the server's microseconds for each.
 
     Both include the indexing of the backlog, which a daemon does before its worker begins.
     """
-    lab.clear(count)
-    fill(lab, count, keys)
-    before_s = server_cpu_s(lab)
-    with lab.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: settings(keys, is_limited)}) as daemon:
-        indexing_s = wait_indexed(lab) if keys else 0.0
-        began, first = lab.wait_done(daemon, 1, count, POLL_S), lab.tally.done(count)
-        ended = lab.wait_done(daemon, count, count, POLL_S)
+    harness.clear(count)
+    fill(harness, count, keys)
+    before_s = server_cpu_s(harness)
+    with harness.daemon(
+        workers=1, concurrency=CONCURRENCY, queues={QUEUE: settings(keys, is_limited)}
+    ) as daemon:
+        indexing_s = wait_indexed(harness) if keys else 0.0
+        began, first = harness.wait_done(daemon, 1, count, POLL_S), harness.tally.done(count)
+        ended = harness.wait_done(daemon, count, count, POLL_S)
         return 1 / ((ended - began) / (count - first) + indexing_s / count), (
-            server_cpu_s(lab) - before_s
+            server_cpu_s(harness) - before_s
         ) / count * 1e6
 
 
-def rate(lab: Harness, scale: float) -> Iterator[Ratio]:
+def rate(harness: Harness, scale: float) -> Iterator[Ratio]:
     """In each turn the plain queue runs between the two that are compared with it."""
     count = int(100_000 * scale)
     for keys in (1, 100, count // 2):
         turns = [
-            (drain(lab, count, keys), drain(lab, count), drain(lab, count, keys, is_limited=True))
+            (drain(harness, count, keys), drain(harness, count), drain(harness, count, keys, is_limited=True))
             for _ in range(RATE_TURNS)
         ]
         unlimited, plains, limited = zip(*turns, strict=True)
@@ -127,12 +129,14 @@ def rate(lab: Harness, scale: float) -> Iterator[Ratio]:
             yield Ratio(name, f"{figures}, {spread(ratios)}", statistics.median(ratios), least=0.5)
 
 
-def wait_indexed(lab: Harness) -> float:
+def wait_indexed(harness: Harness) -> float:
     """Waits until the index covers the whole stream. Returns the seconds since it had its first entries."""
-    ((newest, _),) = lab.runner.run(redis_command("XREVRANGE", lab.queue.stream, "+", "-", "COUNT", 1))
+    ((newest, _),) = harness.runner.run(
+        redis_command("XREVRANGE", harness.queue.stream, "+", "-", "COUNT", 1)
+    )
     until = time.monotonic() + LIMIT_S
     began = time.monotonic()
-    while (cursor := lab.runner.run(redis_command("HGET", lab.queue.flow, "cursor"))) != newest:
+    while (cursor := harness.runner.run(redis_command("HGET", harness.queue.flow, "cursor"))) != newest:
         if cursor is None:
             began = time.monotonic()
         if time.monotonic() > until:
@@ -141,72 +145,72 @@ def wait_indexed(lab: Harness) -> float:
     return time.monotonic() - began
 
 
-def length(lab: Harness) -> int:
-    return int(lab.runner.run(redis_command("XLEN", lab.queue.stream)))
+def length(harness: Harness) -> int:
+    return int(harness.runner.run(redis_command("XLEN", harness.queue.stream)))
 
 
-def wait_length(lab: Harness, most: int) -> int:
+def wait_length(harness: Harness, most: int) -> int:
     """Waits until the stream has no more entries than this, and returns their number."""
     until = time.monotonic() + LIMIT_S
-    while (found := length(lab)) > most:
+    while (found := length(harness)) > most:
         if time.monotonic() > until:
             raise SystemExit(f"{found - most} tasks have not run after {LIMIT_S:g} s")
         time.sleep(10 * POLL_S)
     return found
 
 
-def cost_us(lab: Harness, waiting: int, sample: int) -> float:
+def cost_us(harness: Harness, waiting: int, sample: int) -> float:
     """One turn: fills the backlog up. The server's microseconds for a task, once all are indexed."""
-    fill(lab, waiting - length(lab), BACKLOG_KEYS)
-    while (state := lab.runner.run(maintain_index(lab.queue))) and state.is_behind:
+    fill(harness, waiting - length(harness), BACKLOG_KEYS)
+    while (state := harness.runner.run(maintain_index(harness.queue))) and state.is_behind:
         pass
-    with lab.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: settings(BACKLOG_KEYS, True)}):
-        first, before_s = wait_length(lab, waiting - 1), server_cpu_s(lab)
-        last = wait_length(lab, first - sample)
-        return (server_cpu_s(lab) - before_s) / (first - last) * 1e6
+    with harness.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: settings(BACKLOG_KEYS, True)}):
+        first, before_s = wait_length(harness, waiting - 1), server_cpu_s(harness)
+        last = wait_length(harness, first - sample)
+        return (server_cpu_s(harness) - before_s) / (first - last) * 1e6
 
 
-def backlog(lab: Harness, scale: float) -> Iterator[Ratio]:
+def backlog(harness: Harness, scale: float) -> Iterator[Ratio]:
     """Each backlog has a server of its own."""
     few, many, sample = (int(count * scale) for count in (100_000, 1_000_000, 20_000))
     limits = KeyLimits(KeyLimit(**settings(BACKLOG_KEYS, True)["per_key"]))
-    lab.clear(0)
+    harness.clear(0)
     with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Harness(Path(folder)) as other:
-        for one in (lab, other):
+        for one in (harness, other):
             one.make_group()
             one.runner.run(store_key_limits(one.queue, limits, may_replace=True))
-        turns = [(cost_us(other, many, sample), cost_us(lab, few, sample)) for _ in range(BACKLOG_TURNS)]
+        turns = [(cost_us(other, many, sample), cost_us(harness, few, sample)) for _ in range(BACKLOG_TURNS)]
     many_us, few_us = map(statistics.median, zip(*turns, strict=True))
     ratios = [with_many / with_few for with_many, with_few in turns]
     figures = f"{many_us:.1f} / {few_us:.1f} us, {spread(ratios)}"
     yield Ratio(f"cost, {many:,} / {few:,} waiting", figures, statistics.median(ratios), most=1.5)
 
 
-def wait_ms(lab: Harness, daemon: subprocess.Popen[bytes], i: int, **options: Any) -> float:
+def wait_ms(harness: Harness, daemon: subprocess.Popen[bytes], i: int, **options: Any) -> float:
     """From the enqueue call to the start of the handler."""
     time.sleep(random.uniform(0.004, 0.03))  # until the worker waits again, at no regular interval
     began_ns = time.monotonic_ns()
-    lab.client.enqueue("bench:stamp", payload(i), **options)
-    lab.wait_done(daemon, i + 1, i + 1, 0.0005)
-    return (lab.tally.instants[i] - began_ns) / 1e6
+    harness.client.enqueue("bench:stamp", payload(i), **options)
+    harness.wait_done(daemon, i + 1, i + 1, 0.0005)
+    return (harness.tally.instants[i] - began_ns) / 1e6
 
 
-def waits_ms(lab: Harness, count: int, queue: dict[str, Any], **options: Any) -> list[float]:
-    lab.clear(count + WARM_UP)
-    with lab.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: queue}) as daemon:
-        return [wait_ms(lab, daemon, i, **options) for i in range(count + WARM_UP)][WARM_UP:]
+def waits_ms(harness: Harness, count: int, queue: dict[str, Any], **options: Any) -> list[float]:
+    harness.clear(count + WARM_UP)
+    with harness.daemon(workers=1, concurrency=CONCURRENCY, queues={QUEUE: queue}) as daemon:
+        return [wait_ms(harness, daemon, i, **options) for i in range(count + WARM_UP)][WARM_UP:]
 
 
-def latency(lab: Harness, scale: float) -> Iterator[Ratio]:
+def latency(harness: Harness, scale: float) -> Iterator[Ratio]:
     count = max(int(100 * scale), 20)
-    plain_ms = statistics.median(waits_ms(lab, count, {}))
+    plain_ms = statistics.median(waits_ms(harness, count, {}))
     queues = {
         "keys": {},
         "max_in_flight": {"per_key": {"max_in_flight": 2}},
         "ordered": {"per_key": {"ordered": True}},
     }
     for name, queue in queues.items():
-        waits = waits_ms(lab, count, queue, key="customer-1")
+        waits = waits_ms(harness, count, queue, key="customer-1")
         keyed_ms = statistics.median(waits)
         figures = f"median {keyed_ms:.2f} / {plain_ms:.2f} ms, longest {max(waits):.1f}"
         yield Ratio(f"latency, {name}", figures, keyed_ms / plain_ms, most=10)
@@ -219,24 +223,26 @@ def compute(task: Task[Any]) -> None:
         sum(range(1000))
 
 
-def rate_after_kill(lab: Harness, count: int, queue: dict[str, Any], concurrency: Any) -> float:
+def rate_after_kill(harness: Harness, count: int, queue: dict[str, Any], concurrency: Any) -> float:
     """Tasks a second. Two keys share the backlog, which outlasts the measurement."""
     before, total = 2 * WARM_UP, 2 * count
     has_keys = "per_key" in queue
-    lab.clear(total)
-    lab.client.enqueue_many(("compute", payload(i), {"key": i % 2} if has_keys else {}) for i in range(total))
-    (lab.folder / "slow_app.py").write_text(
+    harness.clear(total)
+    harness.client.enqueue_many(
+        ("compute", payload(i), {"key": i % 2} if has_keys else {}) for i in range(total)
+    )
+    (harness.folder / "slow_app.py").write_text(
         f"import time\ntime.sleep(1)\nfrom {__spec__.name} import compute"
     )
-    code = {"handlers": {"compute": "slow_app:compute"}, "pythonpath": [str(lab.folder), str(CHECKOUT)]}
-    with lab.daemon(workers=2, concurrency=concurrency, queues={QUEUE: queue}, **code) as daemon:
-        began = lab.wait_done(daemon, before, total, POLL_S)
+    code = {"handlers": {"compute": "slow_app:compute"}, "pythonpath": [str(harness.folder), str(CHECKOUT)]}
+    with harness.daemon(workers=2, concurrency=concurrency, queues={QUEUE: queue}, **code) as daemon:
+        began = harness.wait_done(daemon, before, total, POLL_S)
         children = psutil.Process(daemon.pid).children()
         next(child for child in children if "worker" in " ".join(child.cmdline())).kill()
-        return count / (lab.wait_done(daemon, before + count, total, POLL_S) - began)
+        return count / (harness.wait_done(daemon, before + count, total, POLL_S) - began)
 
 
-def kill(lab: Harness, scale: float) -> Iterator[Ratio]:
+def kill(harness: Harness, scale: float) -> Iterator[Ratio]:
     queues = {
         "per_kind": {"per_kind": {"compute": {"max_in_flight": 2}}},
         "per_key": {"per_key": {"max_in_flight": 1}},
@@ -244,7 +250,7 @@ def kill(lab: Harness, scale: float) -> Iterator[Ratio]:
         "max_in_flight": {"max_in_flight": 2},
     }
     for name, queue in queues.items():
-        auto, single = (rate_after_kill(lab, int(300 * scale), queue, setting) for setting in ("auto", 1))
+        auto, single = (rate_after_kill(harness, int(300 * scale), queue, setting) for setting in ("auto", 1))
         yield Ratio(f"after a kill, {name}", f"{auto:.1f} / {single:.1f} a second", auto / single, least=0.9)
 
 
@@ -259,9 +265,9 @@ def main() -> int:
     if unknown := set(given.what) - set(MEASUREMENTS):
         parser.error(f"no such measurement: {', '.join(sorted(unknown))}")
     is_met = True
-    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Harness(Path(folder)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-flow-") as folder, Harness(Path(folder)) as harness:
         for name in given.what or MEASUREMENTS:
-            for ratio in MEASUREMENTS[name](lab, 0.1 if given.quick else 1.0):
+            for ratio in MEASUREMENTS[name](harness, 0.1 if given.quick else 1.0):
                 print(ratio, flush=True)
                 is_met &= ratio.is_met
     return 0 if is_met or given.quick else 1

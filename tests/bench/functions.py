@@ -54,26 +54,26 @@ def sync_function(i: int, language: str, urgent: bool) -> None:
 MIN_RATIO = 0.9
 
 
-def measure(lab: Harness, daemon: subprocess.Popen[bytes], kind: str, tasks: int) -> tuple[float, float]:
+def measure(harness: Harness, daemon: subprocess.Popen[bytes], kind: str, tasks: int) -> tuple[float, float]:
     """Tasks per second, and the worker's CPU microseconds per task."""
-    inspector = Inspector.sharing(lab.client)
+    inspector = Inspector.sharing(harness.client)
     inspector.pause(QUEUE)
-    lab.tally.clear(tasks)
-    lab.client.enqueue_many((kind, {"i": i, "language": "en", "urgent": True}) for i in range(tasks))
-    pids, early = worker_pids(daemon.pid), lab.tally.done(tasks)
+    harness.tally.clear(tasks)
+    harness.client.enqueue_many((kind, {"i": i, "language": "en", "urgent": True}) for i in range(tasks))
+    pids, early = worker_pids(daemon.pid), harness.tally.done(tasks)
     inspector.resume(QUEUE)
-    began = lab.wait_done(daemon, early + 1, tasks, 0.002)
-    left, used_s = tasks - lab.tally.done(tasks), cpu_s(pids)
-    ended = lab.wait_done(daemon, tasks, tasks, 0.002)
+    began = harness.wait_done(daemon, early + 1, tasks, 0.002)
+    left, used_s = tasks - harness.tally.done(tasks), cpu_s(pids)
+    ended = harness.wait_done(daemon, tasks, tasks, 0.002)
     return left / (ended - began), (cpu_s(pids) - used_s) / left * 1e6
 
 
-def compare(lab: Harness, daemon: subprocess.Popen[bytes], sort: str, tasks: int, rounds: int) -> float:
+def compare(harness: Harness, daemon: subprocess.Popen[bytes], sort: str, tasks: int, rounds: int) -> float:
     """Prints both handlers' figures and returns the ratio of their rates."""
     runs: dict[str, list[tuple[float, float]]] = {"task": [], "function": []}
     for turn in range(rounds):
         for form in sorted(runs, reverse=turn % 2 == 1):
-            runs[form].append(measure(lab, daemon, f"{sort} {form}", tasks))
+            runs[form].append(measure(harness, daemon, f"{sort} {form}", tasks))
     for form, found in runs.items():
         rate, cost_us = map(median, zip(*found, strict=True))
         print(f"{sort} {form}: {rate:,.0f} tasks/s, {cost_us:.1f} us of worker CPU per task")
@@ -87,12 +87,12 @@ def main() -> int:
     parser.add_argument("--tasks", type=int, default=20_000)
     parser.add_argument("--rounds", type=int, default=11)
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="chronosd-functions-") as name, Harness(Path(name)) as lab:
-        (lab.folder / "compared.py").write_text(HANDLERS)
-        with lab.daemon(workers=1, concurrency=64, handlers=["compared"], pythonpath=[name]) as daemon:
-            lab.client.enqueue("sync task", {"i": 0, "language": "en", "urgent": True})
-            lab.wait_empty(daemon)  # the worker is up
-            ratios = [compare(lab, daemon, sort, given.tasks, given.rounds) for sort in ("async", "sync")]
+    with tempfile.TemporaryDirectory(prefix="chronosd-functions-") as name, Harness(Path(name)) as harness:
+        (harness.folder / "compared.py").write_text(HANDLERS)
+        with harness.daemon(workers=1, concurrency=64, handlers=["compared"], pythonpath=[name]) as daemon:
+            harness.client.enqueue("sync task", {"i": 0, "language": "en", "urgent": True})
+            harness.wait_empty(daemon)  # the worker is up
+            ratios = [compare(harness, daemon, sort, given.tasks, given.rounds) for sort in ("async", "sync")]
     return 0 if min(ratios) >= MIN_RATIO else 1
 
 

@@ -54,66 +54,70 @@ _MAX_COST = 3.0
 _IDLE_S = 5.0
 
 
-def backlog(lab: Harness, args: argparse.Namespace) -> Found:
-    few = _rate(lab, {QUEUE: _FEW}, _FEW)
-    many = _rate(lab, {QUEUE: args.backlog}, 5 * _FEW)
+def backlog(harness: Harness, args: argparse.Namespace) -> Found:
+    few = _rate(harness, {QUEUE: _FEW}, _FEW)
+    many = _rate(harness, {QUEUE: args.backlog}, 5 * _FEW)
     return {f"tasks/s of {_FEW}": few, f"tasks/s of {args.backlog}": many, "ratio": many / few}
 
 
-def queues(lab: Harness, args: argparse.Namespace) -> Found:
+def queues(harness: Harness, args: argparse.Namespace) -> Found:
     each = 4 * _FEW // args.queues
-    one = _rate(lab, {QUEUE: each * args.queues}, each * args.queues)
-    many = _rate(lab, {f"q{i:02}": each for i in range(args.queues)}, each * args.queues)
+    one = _rate(harness, {QUEUE: each * args.queues}, each * args.queues)
+    many = _rate(harness, {f"q{i:02}": each for i in range(args.queues)}, each * args.queues)
     return {"tasks/s in 1": one, f"tasks/s in {args.queues}": many, "ratio": many / one}
 
 
-def _rate(lab: Harness, counts: dict[str, int], upto: int) -> float:
+def _rate(harness: Harness, counts: dict[str, int], upto: int) -> float:
     """Tasks a second of one worker, of the first ``upto`` of so many tasks in each queue."""
     total = sum(counts.values())
-    lab.clear(min(total, CAPACITY))
+    harness.clear(min(total, CAPACITY))
     first = 0
     for queue, count in counts.items():
-        lab.fill(count, "bench:async", first=first, queue=queue)
+        harness.fill(count, "bench:async", first=first, queue=queue)
         first += count
-    while lab.info()["aof_rewrite_in_progress"] != "0":  # of what was enqueued; that is not what is measured
+    while (
+        harness.info()["aof_rewrite_in_progress"] != "0"
+    ):  # of what was enqueued; that is not what is measured
         time.sleep(0.1)
-    with lab.daemon(workers=1, concurrency=64, queues=dict.fromkeys(counts, 1)) as daemon:
-        began = lab.wait_done(daemon, _WARM, total, _POLL_S)
-        before = lab.tally.done(total)
-        ended = lab.wait_done(daemon, min(upto, total), total, _POLL_S)
-        return (lab.tally.done(total) - before) / (ended - began)
+    with harness.daemon(workers=1, concurrency=64, queues=dict.fromkeys(counts, 1)) as daemon:
+        began = harness.wait_done(daemon, _WARM, total, _POLL_S)
+        before = harness.tally.done(total)
+        ended = harness.wait_done(daemon, min(upto, total), total, _POLL_S)
+        return (harness.tally.done(total) - before) / (ended - began)
 
 
-def payloads(lab: Harness, _args: argparse.Namespace) -> Found:
-    lab.clear(_LARGE)
+def payloads(harness: Harness, _args: argparse.Namespace) -> Found:
+    harness.clear(_LARGE)
     pad = PAD * (_MEGABYTE // len(PAD))
     began = time.monotonic()
-    lab.client.enqueue_many(("bench:async", {"i": i, "pad": pad}, {"queue": QUEUE}) for i in range(_LARGE))
+    harness.client.enqueue_many(
+        ("bench:async", {"i": i, "pad": pad}, {"queue": QUEUE}) for i in range(_LARGE)
+    )
     enqueued_s = time.monotonic() - began
-    with lab.daemon(workers=1, concurrency=64) as daemon:
-        began = lab.wait_done(daemon, 1, _LARGE, _POLL_S)
-        before = lab.tally.done(_LARGE)
-        ended = lab.wait_done(daemon, _LARGE, _LARGE, _POLL_S)
+    with harness.daemon(workers=1, concurrency=64) as daemon:
+        began = harness.wait_done(daemon, 1, _LARGE, _POLL_S)
+        before = harness.tally.done(_LARGE)
+        ended = harness.wait_done(daemon, _LARGE, _LARGE, _POLL_S)
     return {"enqueued MB/s": _LARGE / enqueued_s, "run MB/s": (_LARGE - before) / (ended - began)}
 
 
-def delayed(lab: Harness, args: argparse.Namespace) -> Found:
+def delayed(harness: Harness, args: argparse.Namespace) -> Found:
     count = args.delayed
-    lab.clear(count)
-    with lab.daemon(workers=1, concurrency=64) as daemon:
+    harness.clear(count)
+    with harness.daemon(workers=1, concurrency=64) as daemon:
         # enqueued for an instant by which all of them are surely stored
         began, wall_ns = time.time(), time.time_ns() - time.monotonic_ns()
         due_from = began + _LEAD_S + count / 10_000
         due_at = [due_from + i / count for i in range(count)]
-        lab.client.enqueue_many(
+        harness.client.enqueue_many(
             ("bench:stamp", payload(i), {"queue": QUEUE, "at": datetime.fromtimestamp(at, UTC)})
             for i, at in enumerate(due_at)
         )
         stored_s = time.time() - began
         assert time.time() < due_from, f"it took {stored_s:.1f} s to store them: they were due by then"
-        ended = lab.wait_done(daemon, count, count, 0.01)
+        ended = harness.wait_done(daemon, count, count, 0.01)
     # instants are kept in milliseconds, rounded up
-    late_ms = [(lab.tally.instants[i] + wall_ns) / 1e6 - at * 1e3 for i, at in enumerate(due_at)]
+    late_ms = [(harness.tally.instants[i] + wall_ns) / 1e6 - at * 1e3 for i, at in enumerate(due_at)]
     return {
         "late p50 ms": percentile(late_ms, 0.5),
         "late p99 ms": percentile(late_ms, 0.99),
@@ -123,51 +127,51 @@ def delayed(lab: Harness, args: argparse.Namespace) -> Found:
     }
 
 
-def delayed_queues(lab: Harness, _args: argparse.Namespace) -> Found:
+def delayed_queues(harness: Harness, _args: argparse.Namespace) -> Found:
     found: Found = {}
     costs = []
     for served in (1, 100, 1000):
-        cost_s, idle = _delayed_cost(lab, served, 2 * _FEW)
+        cost_s, idle = _delayed_cost(harness, served, 2 * _FEW)
         costs.append(cost_s)
         found |= {f"us/task with {served}": cost_s * 1e6, f"idle % with {served}": idle * 100}
     return found | {"cost ratio": max(costs[1:]) / costs[0]}
 
 
-def _delayed_cost(lab: Harness, served: int, count: int) -> tuple[float, float]:
+def _delayed_cost(harness: Harness, served: int, count: int) -> tuple[float, float]:
     """The server's CPU seconds for a delayed task, from due to done, and its share of a core while idle."""
 
     def reading() -> tuple[float, float]:
-        info = lab.info()
+        info = harness.info()
         return time.monotonic(), float(info["used_cpu_sys"]) + float(info["used_cpu_user"])
 
-    lab.clear(count)
+    harness.clear(count)
     options = {"queue": QUEUE, "delay": "1h"}
-    lab.client.enqueue_many(("bench:async", payload(i), options) for i in range(count))
-    lab.runner.run(redis_command("ZUNIONSTORE", "due", 1, lab.queue.scheduled, "WEIGHTS", 0))
+    harness.client.enqueue_many(("bench:async", payload(i), options) for i in range(count))
+    harness.runner.run(redis_command("ZUNIONSTORE", "due", 1, harness.queue.scheduled, "WEIGHTS", 0))
     names = [QUEUE, *(f"q{i}" for i in range(1, served))]
-    with lab.daemon(workers=1, concurrency=64, queues=dict.fromkeys(names, 1)) as daemon:
+    with harness.daemon(workers=1, concurrency=64, queues=dict.fromkeys(names, 1)) as daemon:
         time.sleep(_LEAD_S)
         idle_from, idle_cpu = reading()
         time.sleep(_IDLE_S)
         began, began_cpu = reading()
-        lab.runner.run(redis_command("RENAME", "due", lab.queue.scheduled))  # all are due now
-        lab.wait_done(daemon, count, count, 0.01)
+        harness.runner.run(redis_command("RENAME", "due", harness.queue.scheduled))  # all are due now
+        harness.wait_done(daemon, count, count, 0.01)
         ended, ended_cpu = reading()
     idle = (began_cpu - idle_cpu) / (began - idle_from)
     return (ended_cpu - began_cpu - idle * (ended - began)) / count, idle
 
 
-def memory(lab: Harness, args: argparse.Namespace) -> Found:
-    lab.clear(_ROUND)
+def memory(harness: Harness, args: argparse.Namespace) -> Found:
+    harness.clear(_ROUND)
     rows: list[dict[str, float]] = []
-    with lab.daemon(workers=1, concurrency=64) as daemon:
+    with harness.daemon(workers=1, concurrency=64) as daemon:
         (worker,) = worker_pids(daemon.pid)
         for turn in range(max(args.tasks // _ROUND, 2)):
-            lab.tally.clear(_ROUND)
-            lab.fill(_ROUND, "bench:async")
-            lab.wait_done(daemon, _ROUND, _ROUND, 0.01)
-            lab.wait_empty(daemon)
-            assert lab.tally.repeated(_ROUND) == 0
+            harness.tally.clear(_ROUND)
+            harness.fill(_ROUND, "bench:async")
+            harness.wait_done(daemon, _ROUND, _ROUND, 0.01)
+            harness.wait_empty(daemon)
+            assert harness.tally.repeated(_ROUND) == 0
             rows.append({"worker": _private_mib(worker), "supervisor": _private_mib(daemon.pid)})
             if not args.json:
                 shown = ", ".join(f"{who} {mib:.1f}" for who, mib in rows[-1].items())
@@ -225,9 +229,9 @@ def main() -> int:
     found: dict[str, Any] = {}
     folder = Path(tempfile.mkdtemp(prefix="chronosd-growth-"))
     try:
-        with Harness(folder) as lab:
+        with Harness(folder) as harness:
             for name in args.measures or MEASURES:
-                found[name] = MEASURES[name](lab, args)
+                found[name] = MEASURES[name](harness, args)
                 if not args.json:
                     shown = ", ".join(f"{what} {value:,.2f}" for what, value in found[name].items())
                     print(f"{name}: {shown}", flush=True)

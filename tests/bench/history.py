@@ -62,24 +62,24 @@ TO_FILL = 400_000
 @contextmanager
 def side(concurrency: int, **keys: Any) -> Iterator[Side]:
     """A server, and a daemon with these keys."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-history-") as name, Harness(Path(name)) as lab:
-        (lab.folder / "measured.py").write_text(HANDLERS)
+    with tempfile.TemporaryDirectory(prefix="chronosd-history-") as name, Harness(Path(name)) as harness:
+        (harness.folder / "measured.py").write_text(HANDLERS)
         keys |= {"handlers": ["measured"], "pythonpath": [name]}
-        with lab.daemon(workers=1, concurrency=concurrency, **keys) as daemon:
-            send_invoices(lab, 1)
-            lab.wait_empty(daemon)  # the worker is up
-            yield lab, daemon
+        with harness.daemon(workers=1, concurrency=concurrency, **keys) as daemon:
+            send_invoices(harness, 1)
+            harness.wait_empty(daemon)  # the worker is up
+            yield harness, daemon
 
 
-def send_invoices(lab: Harness, count: int) -> None:
+def send_invoices(harness: Harness, count: int) -> None:
     arguments = ({"customer": f"customer-{n}", "number": n} for n in range(count))
-    lab.client.enqueue_many(("billing.send_invoice", args) for args in arguments)
+    harness.client.enqueue_many(("billing.send_invoice", args) for args in arguments)
 
 
-def is_small_and_quick(lab: Harness, label: str) -> bool:
+def is_small_and_quick(harness: Harness, label: str) -> bool:
     """Prints the size of a full history, and the time of a search that reads all of it."""
-    used: Any = lab.runner.run(redis_command("MEMORY", "USAGE", lab.queue.ended, "SAMPLES", 0))
-    inspector, times = Inspector.sharing(lab.client), []
+    used: Any = harness.runner.run(redis_command("MEMORY", "USAGE", harness.queue.ended, "SAMPLES", 0))
+    inspector, times = Inspector.sharing(harness.client), []
     for _ in range(5):
         began = time.monotonic()
         records = inspector.ended_tasks(text="nobody").seen
@@ -91,19 +91,21 @@ def is_small_and_quick(lab: Harness, label: str) -> bool:
     return used / records < MAX_BYTES and used <= MAX_OVERSHOOT * MAX_SIZE and median(times) < MAX_SEARCH_S
 
 
-def fill(lab: Harness, daemon: subprocess.Popen[bytes]) -> None:
+def fill(harness: Harness, daemon: subprocess.Popen[bytes]) -> None:
     """Runs ten times as many tasks as the history holds."""
     for _ in range(TO_FILL // 10_000):
-        send_invoices(lab, 10_000)
-        lab.wait_empty(daemon)
+        send_invoices(harness, 10_000)
+        harness.wait_empty(daemon)
 
 
-def store_singly(lab: Harness) -> None:
+def store_singly(harness: Harness) -> None:
     """Adds the records again with an entry for each, as a worker without a backlog does."""
-    for entry in lab.runner.run(read_entries(lab.queue, "+", TO_FILL)):
+    for entry in harness.runner.run(read_entries(harness.queue, "+", TO_FILL)):
         lines = entry.records.encode().split(b"\n")
         config = HistoryConfig(max_size=MAX_SIZE)
-        lab.runner.run_many([command for line in lines for command in add_ended(lab.queue, config, [line])])
+        harness.runner.run_many(
+            [command for line in lines for command in add_ended(harness.queue, config, [line])]
+        )
 
 
 def main() -> int:
@@ -117,11 +119,11 @@ def main() -> int:
         sides = [stack.enter_context(side(given.concurrency, **keys)) for keys in settings]
         kinds = ("async empty", "sync empty")
         results = [compare(sides, kind, given.tasks, given.rounds) >= MIN_RATIO for kind in kinds]
-        lab, daemon = sides[0]
-        fill(lab, daemon)
-        results.append(is_small_and_quick(lab, "in batches"))
-        store_singly(lab)
-        results.append(is_small_and_quick(lab, "singly"))
+        harness, daemon = sides[0]
+        fill(harness, daemon)
+        results.append(is_small_and_quick(harness, "in batches"))
+        store_singly(harness)
+        results.append(is_small_and_quick(harness, "singly"))
     return 0 if all(results) else 1
 
 

@@ -77,36 +77,36 @@ def start_and_stop(url: str, label: str, rounds: int) -> float:
 
 
 @contextmanager
-def program(lab: Harness, queue: str) -> Iterator[Process]:
+def program(harness: Harness, queue: str) -> Iterator[Process]:
     """Runs a worker for the daemon's file until its input ends."""
-    command = [sys.executable, "-c", PROGRAM, str(lab.folder / "daemon" / "chronos.yaml"), queue]
-    env = {**os.environ, VARIABLE: str(lab.folder / "tally")}
+    command = [sys.executable, "-c", PROGRAM, str(harness.folder / "daemon" / "chronos.yaml"), queue]
+    env = {**os.environ, VARIABLE: str(harness.folder / "tally")}
     with subprocess.Popen(command, stdin=subprocess.PIPE, env=env) as process:
         yield process
 
 
-def measure(lab: Harness, process: Process, queue: str, kind: str, tasks: int) -> tuple[float, float]:
+def measure(harness: Harness, process: Process, queue: str, kind: str, tasks: int) -> tuple[float, float]:
     """Tasks per second, and CPU microseconds per task."""
-    inspector = Inspector.sharing(lab.client)
+    inspector = Inspector.sharing(harness.client)
     inspector.pause(queue)
-    lab.tally.clear(tasks)
-    lab.fill(tasks, kind, queue=queue)
-    pids, early = [process.pid, *worker_pids(process.pid)], lab.tally.done(tasks)
+    harness.tally.clear(tasks)
+    harness.fill(tasks, kind, queue=queue)
+    pids, early = [process.pid, *worker_pids(process.pid)], harness.tally.done(tasks)
     inspector.resume(queue)
-    began = lab.wait_done(process, min(early + 1, tasks), tasks, 0.002)
-    left, used_s = tasks - lab.tally.done(tasks), cpu_s(pids)
+    began = harness.wait_done(process, min(early + 1, tasks), tasks, 0.002)
+    left, used_s = tasks - harness.tally.done(tasks), cpu_s(pids)
     if not left:
-        return measure(lab, process, queue, kind, tasks)  # the worker had not seen the pause
-    ended = lab.wait_done(process, tasks, tasks, 0.002)
+        return measure(harness, process, queue, kind, tasks)  # the worker had not seen the pause
+    ended = harness.wait_done(process, tasks, tasks, 0.002)
     return left / (ended - began), (cpu_s(pids) - used_s) / left * 1e6
 
 
-def compare(lab: Harness, processes: dict[str, Process], kind: str, tasks: int, rounds: int) -> float:
+def compare(harness: Harness, processes: dict[str, Process], kind: str, tasks: int, rounds: int) -> float:
     """Prints the figures of all, and returns the highest ratio to the daemon's CPU time."""
     runs: dict[str, list[tuple[float, float]]] = {queue: [] for queue in processes}
     for turn in range(rounds):
         for queue in sorted(processes, reverse=turn % 2 == 1):
-            runs[queue].append(measure(lab, processes[queue], queue, kind, tasks))
+            runs[queue].append(measure(harness, processes[queue], queue, kind, tasks))
     ratios = []
     for queue, found in runs.items():
         rate, cost_us = map(median, zip(*found, strict=True))
@@ -123,15 +123,15 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=9)
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="chronosd-in-process-") as name, ExitStack() as stack:
-        lab = stack.enter_context(Harness(Path(name)))
-        servers = {"a running server": lab.server.url, "embedded://": "embedded://"}
+        harness = stack.enter_context(Harness(Path(name)))
+        servers = {"a running server": harness.server.url, "embedded://": "embedded://"}
         times_s = [start_and_stop(url, label, given.rounds) for label, url in servers.items()]
         processes = {
-            "daemon": stack.enter_context(lab.daemon(workers=1, concurrency=64, queues={"daemon": 1}))
+            "daemon": stack.enter_context(harness.daemon(workers=1, concurrency=64, queues={"daemon": 1}))
         }
-        processes |= {queue: stack.enter_context(program(lab, queue)) for queue in ("with", "async_with")}
+        processes |= {queue: stack.enter_context(program(harness, queue)) for queue in ("with", "async_with")}
         kinds = ("bench:async", "bench:sync")
-        ratios = [compare(lab, processes, kind, given.tasks, given.rounds) for kind in kinds]
+        ratios = [compare(harness, processes, kind, given.tasks, given.rounds) for kind in kinds]
     return 0 if max(times_s) < MAX_START_AND_STOP_S and max(ratios) <= MAX_RATIO else 1
 
 

@@ -64,22 +64,22 @@ def in_worker_1():
 """
 
 
-def cpu_us(lab: Harness, tasks: int, with_sdk: int) -> tuple[float, float]:
+def cpu_us(harness: Harness, tasks: int, with_sdk: int) -> tuple[float, float]:
     """The CPU time for a task in the worker without an SDK, and in the one that has it."""
-    lab.clear(tasks)
+    harness.clear(tasks)
     for request in range(tasks // REQUEST):
         first = request * REQUEST
         with trace.use(f"00-{uuid4().hex}-{uuid4().hex[16:]}-{int(request % 100 == 0):02x}"):
-            lab.client.enqueue_many(
+            harness.client.enqueue_many(
                 ("bench:async", payload(i), {"queue": QUEUE}) for i in range(first, first + REQUEST)
             )
-    setup = {"pythonpath": [str(lab.folder)], "setup": f"sdk:in_worker_{with_sdk}"}
+    setup = {"pythonpath": [str(harness.folder)], "setup": f"sdk:in_worker_{with_sdk}"}
     setup["handlers"] = {"bench:async": "sdk:work"}
-    with lab.daemon(workers=2, concurrency=64, control_socket="control.sock", **setup) as daemon:
-        control = ControlClient.find(str(lab.folder / "daemon" / "chronos.yaml"))
+    with harness.daemon(workers=2, concurrency=64, control_socket="control.sock", **setup) as daemon:
+        control = ControlClient.find(str(harness.folder / "daemon" / "chronos.yaml"))
         seen = []
         for part in (0.1, 0.95):  # both workers are busy all the time between
-            lab.wait_done(daemon, int(part * tasks), tasks, 0.002)
+            harness.wait_done(daemon, int(part * tasks), tasks, 0.002)
             workers = control.demand("status")["workers"]
             seen.append([(cpu_s([one["pid"]]), one["completed"]) for one in workers])
     costs = [1e6 * (cpu - cpu_0) / (n - n_0) for (cpu_0, n_0), (cpu, n) in zip(*seen, strict=True)]
@@ -94,10 +94,10 @@ def main() -> int:
     parser.add_argument("--work-us", type=int, default=100, help="CPU time of the handler")
     args = parser.parse_args()
     growth = []
-    with tempfile.TemporaryDirectory() as folder, Harness(Path(folder)) as lab:
-        (lab.folder / "sdk.py").write_text(f"{SETUP}\nWORK_NS = {args.work_us * 1000}\n")
+    with tempfile.TemporaryDirectory() as folder, Harness(Path(folder)) as harness:
+        (harness.folder / "sdk.py").write_text(f"{SETUP}\nWORK_NS = {args.work_us * 1000}\n")
         for turn in range(args.rounds):
-            without, spans = cpu_us(lab, args.tasks, turn % 2)
+            without, spans = cpu_us(harness, args.tasks, turn % 2)
             growth.append(spans / without)
             print(f"{without:6.1f} us without, {spans:6.1f} us with an SDK: {growth[-1]:.3f}", flush=True)
     print(f"median {median(growth):.3f}")

@@ -56,28 +56,28 @@ Side = tuple[Harness, "subprocess.Popen[bytes]"]
 @contextmanager
 def side(python: str, concurrency: int) -> Iterator[Side]:
     """A server, and a daemon that this interpreter runs."""
-    with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Harness(Path(name)) as lab:
+    with tempfile.TemporaryDirectory(prefix="chronosd-logs-") as name, Harness(Path(name)) as harness:
         handlers = (
             HANDLER.format(sort=sort, keyword=keyword, name=name, statement=statement)
             for sort, keyword in SORTS.items()
             for name, statement in STATEMENTS.items()
         )
-        (lab.folder / "compared.py").write_text(HANDLERS + "".join(handlers))
-        config = {"redis": lab.server.url, "namespace": NAMESPACE, "queues": [QUEUE]}
+        (harness.folder / "compared.py").write_text(HANDLERS + "".join(handlers))
+        config = {"redis": harness.server.url, "namespace": NAMESPACE, "queues": [QUEUE]}
         config |= {"workers": 1, "concurrency": concurrency, "handlers": ["compared"], "pythonpath": [name]}
-        (lab.folder / "chronos.yaml").write_text(yaml.safe_dump(config))
+        (harness.folder / "chronos.yaml").write_text(yaml.safe_dump(config))
         env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-        env |= {VARIABLE: str(lab.folder / "tally"), "RUNTIME_DIRECTORY": str(lab.folder / "run")}
-        (lab.folder / "daemon").mkdir()
+        env |= {VARIABLE: str(harness.folder / "tally"), "RUNTIME_DIRECTORY": str(harness.folder / "run")}
+        (harness.folder / "daemon").mkdir()
         words = [python, "-m", "chronosd", "run", "-c", "chronos.yaml"]
         with (
-            (lab.folder / "daemon" / "daemon.log").open("ab") as log,
+            (harness.folder / "daemon" / "daemon.log").open("ab") as log,
             subprocess.Popen(words, cwd=name, env=env, stdout=log, stderr=log) as daemon,
         ):
             try:
-                lab.client.enqueue("sync empty", {"i": 0, "language": "en", "urgent": True})
-                lab.wait_empty(daemon)  # the worker is up
-                yield lab, daemon
+                harness.client.enqueue("sync empty", {"i": 0, "language": "en", "urgent": True})
+                harness.wait_empty(daemon)  # the worker is up
+                yield harness, daemon
             finally:
                 daemon.terminate()
 
@@ -87,10 +87,10 @@ def compare(sides: list[Side], kind: str, tasks: int, rounds: int) -> float:
     runs: list[list[tuple[float, float]]] = [[], []]
     for turn in range(rounds):
         for index in (0, 1) if turn % 2 else (1, 0):
-            lab, daemon = sides[index]
-            runs[index].append(measure(lab, daemon, kind, tasks))
-            lab.wait_empty(daemon)
-            os.truncate(lab.folder / "daemon" / "daemon.log", 0)
+            harness, daemon = sides[index]
+            runs[index].append(measure(harness, daemon, kind, tasks))
+            harness.wait_empty(daemon)
+            os.truncate(harness.folder / "daemon" / "daemon.log", 0)
     (rate, cost_us), (other_rate, other_us) = (map(median, zip(*found, strict=True)) for found in runs)
     ratio = median(ours[0] / theirs[0] for ours, theirs in zip(*runs, strict=True))
     print(

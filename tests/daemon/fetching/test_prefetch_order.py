@@ -42,7 +42,7 @@ def test_they_start_before_the_rest_of_the_backlog(stalled):
 
 def test_an_idle_worker_gets_them_without_a_charge(stalled, worker):
     process, ids = stalled
-    assert process.slots(RowState.CLAIMED)
+    assert process.rows(RowState.CLAIMED)
     other = worker(QUICK).start()
     wait_until(lambda: len(process.ledger.starts() + other.ledger.starts()) == len(ids))
     assert set((process.ledger.starts() + other.ledger.starts()).values()) == {1}

@@ -39,7 +39,7 @@ def test_what_a_blocking_read_brings_of_a_queue_just_paused_goes_back(worker: Ma
     other = one.enqueue("count")
     wait_until(lambda: one.ledger.ends()[other], what="a task of the other queue")
     one.wait_blocked()
-    wait_until(lambda: one.pending("mail") == 0 and not one.slots(), what="all of it back")
+    wait_until(lambda: one.pending("mail") == 0 and not one.rows(), what="all of it back")
     assert one.redis.xlen(one.queues["mail"].stream) == 5
     assert set(one.ledger.starts()) == {other}
     fetched = one.deliveries()
@@ -72,7 +72,7 @@ def test_what_is_buffered_of_a_paused_queue_goes_back_and_what_runs_finishes(wor
     wait_until(lambda: psutil.Process(one.pid).status() == psutil.STATUS_STOPPED, what="it in full flow")
     assert one.link.send({"t": "paused", "queues": ["mail"]})
     os.kill(one.pid, signal.SIGCONT)
-    wait_until(lambda: one.pending() == 0 and not one.slots(), what="nothing held")
+    wait_until(lambda: one.pending() == 0 and not one.rows(), what="nothing held")
     heard(one)
     started = one.ledger.starts()
     assert 500 <= len(started) < 2000

@@ -395,12 +395,12 @@ def test_a_blocked_loop_is_attributed_to_its_task(worker: MakeWorker) -> None:
         """
     ).start()
     one.enqueue_many("fine", 3)
-    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 3)
+    wait_until(lambda: len(one.rows(RowState.RUNNING)) == 3)
     wait_until(lambda: one.board.current is None)
     one.enqueue("blocks")
-    slot = wait_until(lambda: one.board.current)
-    last = max(one.slots(), key=lambda s: [int(n) for n in s.entry.split("-")])
-    assert slot.entry == last.entry
+    row = wait_until(lambda: one.board.current)
+    last = max(one.rows(), key=lambda s: [int(n) for n in s.entry.split("-")])
+    assert row.entry == last.entry
     (one.directory / "over").touch()
     wait_until(lambda: one.board.current is None)
 
@@ -422,7 +422,7 @@ def test_a_handler_that_cancels_every_task_it_finds_does_not_end_the_worker(work
     ).start()
     one.wait_blocked()
     bystander = one.enqueue("bystander")
-    wait_until(lambda: one.slots(RowState.RUNNING))
+    wait_until(lambda: one.rows(RowState.RUNNING))
     one.enqueue("cancels")
     wait_until(lambda: one.succeeded() == 1)
     wait_until(lambda: one.ids(State.RETRY) == {bystander})

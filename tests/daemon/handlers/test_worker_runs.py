@@ -61,7 +61,7 @@ def test_a_task_runs_once_and_leaves_nothing_behind(worker: MakeWorker) -> None:
     assert one.ledger.starts() == dict.fromkeys(ids, 1)
     assert [one.hash(task_id) for task_id in ids] == [{}, {}]
     assert one.drain() == 0
-    assert one.slots() == []
+    assert one.rows() == []
 
 
 EXITS = {
@@ -95,7 +95,7 @@ def test_every_way_to_end_acknowledges_its_entry(worker: MakeWorker) -> None:
     }
     assert states == {State.RETRY: 280, State.ARCHIVED: 160, State.COMPLETED: 40, State.SCHEDULED: 0}
     assert one.drain() == 0
-    assert one.slots() == []
+    assert one.rows() == []
     consumers = one.redis.xinfo_consumers(one.queue.stream, "chronos")
     assert [c["pending"] for c in consumers] == [0]
 

@@ -117,7 +117,7 @@ def test_while_it_has_not_rested_it_waits_for_no_other(
     assert len(waits(one)) == 1
     runs_others(one)
     end_it(one)
-    wait_until(lambda: not one.slots(), what=one.log_tail())
+    wait_until(lambda: not one.rows(), what=one.log_tail())
     one.forward()
     one.wait_settled()
     assert [one.ledger.starts()[task_id] for task_id in ids] == [1] * 6, "beside nothing they need not wait"
@@ -128,15 +128,15 @@ def test_what_is_ordered_while_it_waits_is_done_at_once(worker: MakeWorker, orde
     one = worker(HANDLERS, max_crashes=3, queues={"default": 1, "other": 1})
     beside_one_that_lasts(one)
     suspect(one, "s", "other")
-    (slot,) = wait_until(lambda: one.slots(RowState.CLAIMED), what=one.log_tail())
+    (row,) = wait_until(lambda: one.rows(RowState.CLAIMED), what=one.log_tail())
     other = one.queues["other"]
-    entries = [["other", slot.entry]]
+    entries = [["other", row.entry]]
     if order == "quiet":
         one.link.send({"t": "quiet"})
         wait_until(lambda: one.hash("s", "other")["state"] == b"1")
         assert one.pending("other") == 0
         one.link.send({"t": "resume"})
-        wait_until(lambda: one.slots(RowState.CLAIMED))
+        wait_until(lambda: one.rows(RowState.CLAIMED))
         end_it(one)
         wait_until(lambda: one.ledger.starts()["s"])
         return
@@ -145,11 +145,11 @@ def test_what_is_ordered_while_it_waits_is_done_at_once(worker: MakeWorker, orde
         wait_until(lambda: one.hash("s", "other")["state"] == b"1")
         assert one.pending("other") == 0
     elif order == "cancel":
-        one.redis.hset(other.task("s"), "cancel", slot.entry)
+        one.redis.hset(other.task("s"), "cancel", row.entry)
         one.link.send({"t": "cancel", "entries": entries})
         wait_until(lambda: one.ids(State.ARCHIVED, "other") == {"s"})
     else:
-        one.redis.xclaim(other.stream, GROUP, "elsewhere", 0, [slot.entry])
+        one.redis.xclaim(other.stream, GROUP, "elsewhere", 0, [row.entry])
         one.link.send({"t": "lost", "entries": entries})
         wait_until(lambda: one.count(Cell.LEASES_LOST) == 1)
     runs_others(one)

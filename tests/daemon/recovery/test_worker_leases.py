@@ -75,7 +75,7 @@ def end_it(one: WorkerProcess) -> None:
 
 def take_over(one: WorkerProcess, state: RowState) -> list[str]:
     """Makes the entries in slots of that state another consumer's, as a recoverer of another host does."""
-    entries = [slot.entry for slot in one.slots(state)]
+    entries = [row.entry for row in one.rows(state)]
     one.redis.xclaim(one.queue.stream, GROUP, "elsewhere", 0, entries)
     return entries
 
@@ -83,12 +83,12 @@ def take_over(one: WorkerProcess, state: RowState) -> list[str]:
 def test_a_lost_lease_cancels_an_async_handler_and_drops_its_result(worker: MakeWorker) -> None:
     one = worker(HANDLERS).start()
     task_id = one.enqueue("awaits")
-    wait_until(lambda: one.slots(RowState.RUNNING))
+    wait_until(lambda: one.rows(RowState.RUNNING))
     (entry,) = take_over(one, RowState.RUNNING)
     before = one.hash(task_id)
     one.link.send({"t": "lost", "entries": [["default", entry], ["default", "1-1"], ["nowhere", entry]]})
     wait_until(lambda: one.ledger.entries("cancelled"))
-    wait_until(lambda: one.slots() == [])
+    wait_until(lambda: one.rows() == [])
     probe = one.enqueue("tick")
     wait_until(lambda: one.hash(probe) == {})
     after = one.hash(task_id)
@@ -110,7 +110,7 @@ def test_a_lost_lease_drops_the_result_of_a_sync_handler(worker: MakeWorker) -> 
     wait_until(lambda: one.count(Cell.LEASES_LOST) == 1, what=one.log_tail())
     end_it(one)
     wait_until(lambda: one.ledger.ends()[task_id])
-    wait_until(lambda: one.slots() == [])
+    wait_until(lambda: one.rows() == [])
     assert one.hash(task_id)["state"] == b"2"
     assert one.ids(State.ARCHIVED) == set()
     assert one.drain() == 0
@@ -123,9 +123,9 @@ def test_a_late_end_of_a_stale_owner_changes_nothing(worker: MakeWorker, kind: s
     one = worker(HANDLERS, concurrency=1).start()
     task_id = one.enqueue(kind, {"fail": fail}, max_retry=5)
     wait_until(one.ledger.starts)
-    (slot,) = one.slots(RowState.RUNNING)
+    (row,) = one.rows(RowState.RUNNING)
     # recovered: the task has a new entry, which is another worker's
-    one.runner.run(finish.requeue(one.queue, [finish.Requeued(slot.entry.encode(), task_id)]))
+    one.runner.run(finish.requeue(one.queue, [finish.Requeued(row.entry.encode(), task_id)]))
     (found,) = one.redis.xreadgroup(GROUP, "elsewhere", {one.queue.stream: ">"})
     (delivered,) = one.runner.run(consume.fetch(one.queue, "elsewhere", 0, [found[1][0][0]])).tasks
     before = one.hash(task_id)
@@ -134,7 +134,7 @@ def test_a_late_end_of_a_stale_owner_changes_nothing(worker: MakeWorker, kind: s
     assert one.ledger.ends() == {task_id: 1}
     assert one.hash(task_id) == before
     assert one.redis.zcard(one.queue.retry) == 0
-    wait_until(lambda: one.slots() == [])
+    wait_until(lambda: one.rows() == [])
     # and the new owner's end counts
     assert one.runner.run(finish.complete(one.queue, [finish.Completed(delivered.entry, task_id)])) == []
     assert one.hash(task_id) == {}
@@ -145,8 +145,8 @@ def test_a_task_that_another_worker_has_ended_meanwhile_counts_as_a_lost_lease(w
     not counted."""
     one = worker(HANDLERS, concurrency=1).start()
     task_id = one.enqueue("awaits")
-    (slot,) = wait_until(lambda: one.slots(RowState.RUNNING))
-    one.runner.run(finish.requeue(one.queue, [finish.Requeued(slot.entry.encode(), task_id)]))
+    (row,) = wait_until(lambda: one.rows(RowState.RUNNING))
+    one.runner.run(finish.requeue(one.queue, [finish.Requeued(row.entry.encode(), task_id)]))
     (found,) = one.redis.xreadgroup(GROUP, "elsewhere", {one.queue.stream: ">"})
     (delivered,) = one.runner.run(consume.fetch(one.queue, "elsewhere", 0, [found[1][0][0]])).tasks
     assert one.runner.run(finish.complete(one.queue, [finish.Completed(delivered.entry, task_id)])) == []
@@ -165,7 +165,7 @@ def test_what_is_delivered_again_while_it_runs_is_not_started_twice(
     freed twice and one never, and the supervisor killed the worker for it at the deadline."""
     one = worker(HANDLERS, concurrency=3).start()
     running = [one.enqueue("awaits"), one.enqueue("thread")]
-    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 2)
+    wait_until(lambda: len(one.rows(RowState.RUNNING)) == 2)
     if by == "a blocking read":
         one.wait_blocked()
     if how == "set back":
@@ -194,7 +194,7 @@ def test_what_was_taken_over_while_the_loop_stood_still_is_not_started(worker: M
     time.sleep(GAP_S)
     end_it(one)
     wait_until(lambda: one.ledger.ends()[blocker])
-    wait_until(lambda: one.slots() == [], what=one.log_tail())
+    wait_until(lambda: one.rows() == [], what=one.log_tail())
     assert one.ledger.starts() == {blocker: 1}
     wait_until(lambda: one.count(Cell.LEASES_LOST) == 10)
     probe = one.enqueue("tick")
@@ -208,14 +208,14 @@ def test_what_the_server_has_forgotten_before_it_began_is_not_started_and_told_o
     ids = one.enqueue_many("tick", 10)
     one.start()
     wait_until(lambda: one.ledger.starts()[blocker])
-    forgotten = [slot.entry for slot in one.slots(RowState.CLAIMED)]
+    forgotten = [row.entry for row in one.rows(RowState.CLAIMED)]
     assert len(forgotten) == 10, "they were to wait behind the blocker"
     one.redis.xack(one.queue.stream, GROUP, *forgotten)
     one.redis.xdel(one.queue.stream, *forgotten)
     one.redis.delete(*(one.queue.task(task_id) for task_id in ids))
     time.sleep(GAP_S)
     end_it(one)
-    wait_until(lambda: one.slots() == [], what=one.log_tail())
+    wait_until(lambda: one.rows() == [], what=one.log_tail())
     wait_until(lambda: len(one.log_records(GONE)) >= 10, what=one.log_tail())
     told = one.log_records(GONE)
     assert {record["task_id"]: record["outcome"] for record in told} == dict.fromkeys(ids, "not started")
@@ -233,7 +233,7 @@ def test_what_was_read_ahead_and_taken_over_meanwhile_is_not_started(worker: Mak
     time.sleep(GAP_S)
     end_it(one)
     wait_until(lambda: len(one.ledger.starts()) == 1500 - len(lost), what=one.log_tail())
-    wait_until(lambda: one.slots() == [], what=one.log_tail())
+    wait_until(lambda: one.rows() == [], what=one.log_tail())
     assert one.pending() == len(lost) > 0
     assert set(one.ledger.starts().values()) == {1}
 
@@ -310,7 +310,7 @@ def test_crashes_that_were_never_charged_are_not_the_tasks_own(worker: MakeWorke
     one.redis.hset(one.queue.task(suspect), "crashes", 2)
     one.enqueue("awaits")
     one.start()
-    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 2)
+    wait_until(lambda: len(one.rows(RowState.RUNNING)) == 2)
 
 
 def test_with_one_crash_allowed_tasks_still_run_side_by_side(worker: MakeWorker) -> None:
@@ -318,7 +318,7 @@ def test_with_one_crash_allowed_tasks_still_run_side_by_side(worker: MakeWorker)
     one = worker(HANDLERS, concurrency=4, max_crashes=1)
     one.enqueue_many("awaits", 4)
     one.start()
-    wait_until(lambda: len(one.slots(RowState.RUNNING)) == 4)
+    wait_until(lambda: len(one.rows(RowState.RUNNING)) == 4)
 
 
 def test_a_run_that_outlives_its_cycle_is_marked(worker: MakeWorker) -> None:

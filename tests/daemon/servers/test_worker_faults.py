@@ -66,7 +66,7 @@ def test_lost_replies_under_load_neither_lose_strand_nor_repeat_a_task(
         time.sleep(0.05)
     one.wait_settled(30)
     assert one.ledger.starts() == dict.fromkeys(ids, 1)
-    assert one.slots() == []
+    assert one.rows() == []
     assert one.count(Cell.LEASES_LOST) == 0
     assert one.drain() == 0
 
@@ -86,7 +86,7 @@ def test_an_end_that_is_sent_twice_is_no_lost_lease(worker: MakeWorker, proxy: P
     proxy.mode = "pass"
     for connection in one.connections():
         one.redis.client_kill_filter(_id=connection["id"])
-    wait_until(lambda: one.slots() == [])
+    wait_until(lambda: one.rows() == [])
     assert one.succeeded() == 2
     assert one.count(Cell.LEASES_LOST) == 0
     assert one.log_records("leases lost") == []
@@ -188,7 +188,7 @@ def test_what_arrives_late_is_not_started_before_its_lease_is_looked_at(
         time.sleep(1.2)
     kept = one.enqueue("tick")
     wait_until(lambda: one.ledger.starts()[kept], what=one.log_tail())
-    wait_until(lambda: not one.slots(), what=one.log_tail())
+    wait_until(lambda: not one.rows(), what=one.log_tail())
     assert one.ledger.starts()[lost] == 0
     assert one.pending() == 1
 
@@ -343,18 +343,18 @@ def test_a_queue_at_fault_does_not_slow_the_others_down(worker: MakeWorker) -> N
 def test_ends_that_their_queue_refuses_are_told_once_it_takes_them(worker: MakeWorker) -> None:
     one = worker(HANDLERS, queues={"a": 3, "b": 2}).start()
     task_id = one.enqueue("awaits", queue="b")
-    wait_until(lambda: one.slots(RowState.RUNNING))
+    wait_until(lambda: one.rows(RowState.RUNNING))
     stream = one.queues["b"].stream
     one.redis.rename(stream, stream + "x")
     one.redis.set(stream, "not a stream")
     (one.directory / "over").touch()
-    wait_until(lambda: one.slots(RowState.SUCCEEDED))
+    wait_until(lambda: one.rows(RowState.SUCCEEDED))
     other = one.enqueue("tick", queue="a")
     wait_until(lambda: one.ledger.starts()[other])
-    assert one.slots(RowState.SUCCEEDED)
+    assert one.rows(RowState.SUCCEEDED)
     one.redis.rename(stream + "x", stream)
     one.wait_settled()
-    assert one.slots() == []
+    assert one.rows() == []
     assert one.hash(task_id, "b") == {}
 
 
@@ -438,7 +438,7 @@ def test_an_idle_worker_waits_at_the_server_that_was_promoted(
         wait_until(lambda: any("b" in c["flags"] for c in demoted.client_list()), what=one.log_tail())
         with Client(fresh_server.url, namespace=one.config.namespace, timeout=LONG_S) as client:
             client.enqueue("awaits", {}, queue=one.queue.name)
-        wait_until(lambda: one.slots(RowState.RUNNING))
+        wait_until(lambda: one.rows(RowState.RUNNING))
         address.upstream = redis_url
         demoted.replicaof("127.0.0.1", 1)
         (one.directory / "over").touch()
@@ -457,19 +457,19 @@ def test_a_drain_while_redis_is_away_ends_soon_and_leaves_the_rest_on_the_board(
     assert one.drain(timeout=60) == 0
     assert time.monotonic() - began < PROMPT_S
     assert len(one.ledger.ends()) == 5
-    assert [slot.state for slot in one.slots()] == [RowState.SUCCEEDED] * 5
+    assert [row.state for row in one.rows()] == [RowState.SUCCEEDED] * 5
 
 
 def test_a_drain_does_not_wait_for_ever_for_a_queue_that_takes_nothing(worker: MakeWorker) -> None:
     one = worker(HANDLERS, queues={"a": 3, "b": 2}).start()
     one.enqueue("awaits", queue="b")
-    wait_until(lambda: one.slots(RowState.RUNNING))
+    wait_until(lambda: one.rows(RowState.RUNNING))
     one.redis.rename(one.queues["b"].stream, "elsewhere:" + one.queues["b"].stream)
     one.redis.set(one.queues["b"].stream, "not a stream")
     (one.directory / "over").touch()
-    wait_until(lambda: one.slots(RowState.SUCCEEDED))
+    wait_until(lambda: one.rows(RowState.SUCCEEDED))
     assert one.drain(wait_s=10) == 0
-    assert [slot.state for slot in one.slots()] == [RowState.SUCCEEDED]
+    assert [row.state for row in one.rows()] == [RowState.SUCCEEDED]
 
 
 @pytest.mark.parametrize("limit", ["stall_timeout", "a stop"])
@@ -482,8 +482,8 @@ def test_a_replaced_worker_does_not_wait_for_ever_to_store_a_result(
     proxy.mode = "refuse"
     (one.directory / "over").touch()
     assert one.link.send({"t": "drain", "timeout": None})
-    wait_until(lambda: one.slots(RowState.FINISHING) and one.count(Cell.STATE) >= WorkerStatus.DRAINING)
+    wait_until(lambda: one.rows(RowState.FINISHING) and one.count(Cell.STATE) >= WorkerStatus.DRAINING)
     if limit == "a stop":
         assert one.link.send({"t": "drain", "timeout": 3600})
     assert one.wait() == 0
-    assert [slot.state for slot in one.slots()] == [RowState.FINISHING]
+    assert [row.state for row in one.rows()] == [RowState.FINISHING]

@@ -285,7 +285,7 @@ def test_a_sync_handler_whose_task_another_worker_has_ends_at_its_next_step(work
     wait_until(lambda: one.ledger.entries("waits"), what="the handler")
     one.redis.hset(one.queue.task(task_id), "sid", "9-9")
     (one.directory / "go").touch()
-    wait_until(lambda: "lease lost" in one.log_tail() and not one.slots(), what="the end of the handler")
+    wait_until(lambda: "lease lost" in one.log_tail() and not one.rows(), what="the end of the handler")
     assert one.ledger.entries("caught") == one.ledger.entries("went on") == []
 
 

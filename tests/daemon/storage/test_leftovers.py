@@ -111,7 +111,7 @@ def test_whatever_ended_leaves_no_pending_entry_and_no_key_that_nobody_needs(wor
     one = run_every_end(worker)
     assert one.pending() == 0
     assert one.redis.xlen(one.queue.stream) == 0
-    assert (one.drain(), one.slots()) == (0, [])
+    assert (one.drain(), one.rows()) == (0, [])
     assert [c["pending"] for c in one.redis.xinfo_consumers(one.queue.stream, "chronos")] == [0]
 
     dead, kept, waiting = one.ids(State.ARCHIVED), one.ids(State.COMPLETED), one.ids(State.RETRY)

@@ -149,7 +149,7 @@ def test_an_entry_deleted_while_its_task_runs_is_a_lost_lease_and_no_more(worker
         """
     ).start()
     one.enqueue("wait")
-    wait_until(lambda: one.slots())
+    wait_until(lambda: one.rows())
     one.redis.xtrim(one.queue.stream, maxlen=0, approximate=False)
     probe = one.enqueue("probe")
     wait_until(lambda: one.succeeded() == 2)
@@ -330,7 +330,7 @@ def test_long_payloads_within_the_limit_run_beside_short_ones(worker: MakeWorker
     one.start()
     one.wait_settled()
     assert one.ledger.starts() == dict.fromkeys(ids, 1)
-    assert one.slots() == []
+    assert one.rows() == []
 
 
 def test_a_task_written_by_hand_is_seen_as_its_key_and_stream_say(worker: MakeWorker) -> None:

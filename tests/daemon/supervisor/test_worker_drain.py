@@ -75,7 +75,7 @@ def test_running_tasks_finish_and_nothing_starts_after_the_order(worker: MakeWor
     assert len(one.ledger.entries("start")) == 4
     assert one.pending() == 0
     assert one.redis.xlen(one.queue.stream) == 196
-    assert one.slots() == []
+    assert one.rows() == []
     assert one.board.state is WorkerStatus.STOPPED
 
 
@@ -190,7 +190,7 @@ def test_async_handlers_are_cancelled_when_the_time_is_over_and_left_to_the_supe
     ready(one, 2)
     assert one.drain(timeout=0.2) == 0
     assert one.pending() == 2
-    assert [slot.state for slot in one.slots()] == [RowState.FINISHING] * 2
+    assert [row.state for row in one.rows()] == [RowState.FINISHING] * 2
     for task_id in ids:
         assert one.message(task_id)["retried"] == 0
     assert one.redis.xlen(one.queue.stream) == 2
@@ -206,7 +206,7 @@ def test_what_cannot_be_stopped_stays_on_the_board_and_the_process_ends(
     began = time.monotonic()
     assert one.drain(timeout=0.2) == 0
     assert time.monotonic() - began < PROMPT_S
-    assert [slot.state for slot in one.slots()] == [RowState.RUNNING]
+    assert [row.state for row in one.rows()] == [RowState.RUNNING]
     assert one.pending() == 1
 
 
@@ -247,7 +247,7 @@ def test_a_drain_at_any_moment_under_load_loses_and_repeats_nothing(worker: Make
         time.sleep(rng.random() * 0.02)
         assert one.drain() == 0, one.log_tail()
         assert one.pending() == 0, one.log_tail()
-        assert one.slots() == []
+        assert one.rows() == []
     last = worker(HANDLERS, concurrency=16)
     last.ledger = book
     last.start().wait_settled(60)

@@ -64,10 +64,12 @@ class Hosts(ExitStack):
 
     def leader(self) -> OnChronosd:
         running = [daemon for daemon in self.daemons if daemon.returncode is None]
-        return wait_until(lambda: [one for one in running if beat_of(one)["is_leader"]], what="a leader")[0]
+        return wait_until(
+            lambda: [daemon for daemon in running if beat_of(daemon)["is_leader"]], what="a leader"
+        )[0]
 
     def runs(self) -> Counter[int]:
-        return Counter(int(entry.id) for one in self.daemons for entry in one.ledger.entries("tick"))
+        return Counter(int(entry.id) for daemon in self.daemons for entry in daemon.ledger.entries("tick"))
 
     def check(self) -> None:
         """Waits for the occurrences until now and for a later one, and asserts that none was repeated."""

@@ -167,9 +167,9 @@ class CeleryProject(Daemon):
         finally:
             with suppress(psutil.Error):
                 children = psutil.Process(process.pid).children(recursive=True)
-                for one in (process, *children):
+                for member in (process, *children):
                     with suppress(psutil.Error):
-                        one.kill()
+                        member.kill()
             process.wait()
 
     @contextmanager

@@ -55,15 +55,15 @@ def write_project(folder: Path, files: dict[str, str], settings: str = "") -> No
             (folder / package / name).write_text(textwrap.dedent(text))
 
 
-def run_in_project(one: Daemon, code: str) -> Any:
+def run_in_project(daemon: Daemon, code: str) -> Any:
     """Runs code in a process that has set Django up. Returns what it has put into ``found``, through JSON."""
     before, after = "import django, json\ndjango.setup()\n", "\nprint(json.dumps(found, default=str))"
-    ended = manage(one, "-c", f"{before}{textwrap.dedent(code)}{after}")
+    ended = manage(daemon, "-c", f"{before}{textwrap.dedent(code)}{after}")
     assert ended.returncode == 0, ended.stderr
     return json.loads(ended.stdout.splitlines()[-1])
 
 
-def manage(one: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
+def manage(daemon: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
     """Runs Python in the project's folder with these words."""
-    env = {**one.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
-    return fork_server.run(*words, cwd=one.directory, env=env, timeout_s=LONG_S, preload=DJANGO_MODULES)
+    env = {**daemon.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+    return fork_server.run(*words, cwd=daemon.directory, env=env, timeout_s=LONG_S, preload=DJANGO_MODULES)

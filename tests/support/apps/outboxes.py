@@ -21,19 +21,19 @@ ASYNC = ("aiosqlite", "asyncpg", "psycopg_async")
 
 @pytest.fixture
 def sqlite():
-    with database("sqlite") as one:
-        yield one
+    with database("sqlite") as opened:
+        yield opened
 
 
 @pytest.fixture
 def shop(request, driver):
     """A database for the driver, with an empty outbox."""
-    one = request.getfixturevalue("sqlite" if "sqlite" in driver else "postgresql")
-    with closing(one.connect()) as connection:
+    opened = request.getfixturevalue("sqlite" if "sqlite" in driver else "postgresql")
+    with closing(opened.connect()) as connection:
         connection.execute("DROP TABLE IF EXISTS chronosd_outbox")
-        connection.execute(DDL[one.kind])
+        connection.execute(DDL[opened.kind])
         connection.commit()
-    return one
+    return opened
 
 
 def drivers(*names):
@@ -43,7 +43,9 @@ def drivers(*names):
 
 def rows(shop):
     with closing(shop.connect()) as connection:
-        return [one for (one,) in connection.execute("SELECT task_id FROM chronosd_outbox ORDER BY seq")]
+        return [
+            task_id for (task_id,) in connection.execute("SELECT task_id FROM chronosd_outbox ORDER BY seq")
+        ]
 
 
 def url_of(shop, driver):

@@ -53,12 +53,12 @@ def write(kind: str, folder: str, url: str, namespace: str) -> None:
 
 def relay(kind: str, folder: str, url: str, namespace: str) -> None:
     """Relays until it is killed."""
-    one = Relay(
+    relay = Relay(
         Client(url, namespace=namespace, timeout=0.5), partial(connect, kind, folder), after_s=AFTER_S
     )
     while True:
         try:
-            one.run_once()
+            relay.run_once()
         except BrokerUnavailable:
             pass  # Redis was killed
         time.sleep(0.02)
@@ -90,9 +90,9 @@ def main(kind: str, folder: str, url: str, namespace: str, seconds: str) -> None
         time.sleep(KILL_EVERY_S)
         # on a busy machine no writer would live until its first commit
         wait_until(lambda: has_committed.value, what="an order")
-        place = random.randrange(len(pids))
-        end(pids[place])
-        pids[place] = fork(roles[place])
+        index = random.randrange(len(pids))
+        end(pids[index])
+        pids[index] = fork(roles[index])
         kills += 1
     for pid in pids:
         end(pid)

@@ -35,13 +35,15 @@ def install_library(site: Path, version: int) -> None:
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: marked-yaml\nVersion: {version}\n")
 
 
-def create_environment(place: Path) -> Path:
+def create_environment(directory: Path) -> Path:
     """An environment that finds the tests' packages only while it exists. Returns its site-packages."""
-    venv.create(place, symlinks=True)
-    site = place / SITE_PACKAGES
-    (place / "shared").symlink_to(sysconfig.get_paths()["purelib"])
-    (site / "tests.pth").write_text(f"{ROOT}\n{place / 'shared'}\n")
-    script = place / "bin/chronosd"
-    script.write_text(f"#!{place}/bin/python\nfrom chronosd.cli.main import main\nraise SystemExit(main())\n")
+    venv.create(directory, symlinks=True)
+    site = directory / SITE_PACKAGES
+    (directory / "shared").symlink_to(sysconfig.get_paths()["purelib"])
+    (site / "tests.pth").write_text(f"{ROOT}\n{directory / 'shared'}\n")
+    script = directory / "bin/chronosd"
+    script.write_text(
+        f"#!{directory}/bin/python\nfrom chronosd.cli.main import main\nraise SystemExit(main())\n"
+    )
     script.chmod(0o755)
     return site

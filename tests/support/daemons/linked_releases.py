@@ -32,9 +32,9 @@ def deploy(root, number, more=""):
 
 
 def daemon_in(daemon, directory, file, **env):
-    one = daemon(env={"RUNTIME_DIRECTORY": None, "PWD": str(directory), **env})
-    one.directory, one.config_path = directory, Path(file)
-    return one
+    started = daemon(env={"RUNTIME_DIRECTORY": None, "PWD": str(directory), **env})
+    started.directory, started.config_path = directory, Path(file)
+    return started
 
 
 def call(release, kind, file="VERSION"):

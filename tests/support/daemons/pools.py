@@ -21,7 +21,7 @@ def pools_by_pid(daemon):
 
 def wait_for(daemon, what, task):
     """The first entry of that kind that a task writes into the ledger."""
-    return wait_until(lambda: [one for one in daemon.ledger.entries(what) if one.id == task.id])[0]
+    return wait_until(lambda: [entry for entry in daemon.ledger.entries(what) if entry.id == task.id])[0]
 
 
 def pool_serving(daemon, client, queue):

@@ -29,30 +29,34 @@ QUIET = {"level": "info", "format": "json"}
 """A log without the lines about each task, of which there are thousands."""
 
 
-def write_version(one: Daemon, version: object) -> None:
+def write_version(daemon: Daemon, version: object) -> None:
     """Other code for the kind ``v``: its ledger lines say which."""
-    one.write_handlers(VERSIONED.format(version=version))
+    daemon.write_handlers(VERSIONED.format(version=version))
 
 
-def last_reload(one: Daemon) -> dict[str, Any]:
+def last_reload(daemon: Daemon) -> dict[str, Any]:
     """How the last reload ended, as status tells it."""
-    found: dict[str, Any] = one.ask("status")["reload"]["last"]
+    found: dict[str, Any] = daemon.ask("status")["reload"]["last"]
     return found
 
 
-def kill_children(one: Daemon, title: str = "") -> None:
+def kill_children(daemon: Daemon, title: str = "") -> None:
     """Kills all children of the supervisor, or waits for those with this title and kills them."""
-    pids = [child.pid for child in wait_until(lambda: one.children(title))] if title else children_of(one.pid)
+    pids = (
+        [child.pid for child in wait_until(lambda: daemon.children(title))]
+        if title
+        else children_of(daemon.pid)
+    )
     for pid in pids:
         with contextlib.suppress(psutil.NoSuchProcess):
             psutil.Process(pid).kill()
     wait_gone(pids)
 
 
-def pairs(one: Daemon) -> list[str]:
+def pairs(daemon: Daemon) -> list[str]:
     """READY, RELOADING and STOPPING as systemd got them, in order."""
     words = ("READY=1", "RELOADING=1", "STOPPING=1")
-    return [line for said in one.read_notifications() for line in said.split("\n") if line in words]
+    return [line for said in daemon.read_notifications() for line in said.split("\n") if line in words]
 
 
 class Load:
@@ -90,14 +94,14 @@ class Load:
 
 
 @contextlib.contextmanager
-def watched(one: Daemon) -> Iterator[list[int]]:
+def watched(daemon: Daemon) -> Iterator[list[int]]:
     """How many workers were ready, asked for all the time."""
     ready: list[int] = []
     is_over = threading.Event()
 
     def watch() -> None:
         while not is_over.is_set():
-            ready.append(one.ask("status")["ready"])
+            ready.append(daemon.ask("status")["ready"])
             time.sleep(0.01)
 
     thread = threading.Thread(target=watch)
@@ -121,6 +125,6 @@ def dummy(directory: Path, redis_url: str, namespace: str, plan: str = "ok", **c
     )
 
 
-def plan(one: Daemon, words: str) -> None:
+def plan(daemon: Daemon, words: str) -> None:
     """What dummies that are forked from now on do."""
-    (one.directory / "dummy").write_text(words)
+    (daemon.directory / "dummy").write_text(words)

@@ -266,7 +266,7 @@ class WorkerProcess:
     def ids(self, state: State, queue: str = "") -> set[str]:
         """Ids in the sorted set of a state."""
         keys = self.queues[queue] if queue else self.queue
-        return {one.decode() for one in self.redis.zrange(keys.set_of(state), 0, -1)}
+        return {task_id.decode() for task_id in self.redis.zrange(keys.set_of(state), 0, -1)}
 
     def pending(self, queue: str = "") -> int:
         """How many entries are pending in the group, whoever owns them."""
@@ -284,7 +284,7 @@ class WorkerProcess:
 
         def done() -> bool:
             assert self.alive, f"the worker ended with {self._status}:\n{self.log_tail()}"
-            return self.settled() and not self.slots()
+            return self.settled() and not self.rows()
 
         wait_until(done, timeout_s=timeout_s, what=f"all tasks settled:\n{self.log_tail()}")
         for name in self.queues:
@@ -297,9 +297,9 @@ class WorkerProcess:
                 self.redis.zadd(queue.retry, {task_id: 1})
             self.runner.run(maintenance.forward(queue, State.RETRY))
 
-    def slots(self, state: RowState | None = None) -> list[BoardRow]:
-        """The board's slots that are not free."""
-        return [slot for slot in self.board.read() if state is None or slot.state is state]
+    def rows(self, state: RowState | None = None) -> list[BoardRow]:
+        """The board's rows that are not free."""
+        return [row for row in self.board.read() if state is None or row.state is state]
 
     def count(self, cell: Cell) -> int:
         """A counter on the board."""

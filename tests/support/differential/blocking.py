@@ -59,7 +59,8 @@ class BlockingTask:
 
 
 class AsyncBlockingTask:
-    """`BlockingTask` for async handlers. Each call lets other branches run for a random number of turns."""
+    """`BlockingTask` for async handlers. Each call lets other branches run for a random number of
+    iterations."""
 
     def __init__(self, world: World) -> None:
         self._world = world

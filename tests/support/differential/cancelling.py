@@ -150,19 +150,24 @@ class Cancellations:
         entries, in_clean_up = run.entries(), clean_up_calls(run.program)
         has_failed = run.task.id in self._failed  # in its clean-up, which the rerun continues
         repeated = _effects_after(entries, "rerun")
-        rerun = [one for one in repeated if one.id not in self._failed and not has_failed]
-        effects = [one for one in entries if one.what == "effect" and one not in repeated]
-        own = [one for one in _effects_after(entries, "cancelled") if one.id == run.task.id]
-        notes = [one.note for one in effects]
+        rerun = [entry for entry in repeated if entry.id not in self._failed and not has_failed]
+        effects = [entry for entry in entries if entry.what == "effect" and entry not in repeated]
+        own = [entry for entry in _effects_after(entries, "cancelled") if entry.id == run.task.id]
+        notes = [entry.note for entry in effects]
         late = effects[notes.index(_RELEASE) + 1 :] if _RELEASE in notes else []
-        faults = [f"{one.note} has run in the bulk rerun" for one in rerun]
-        faults += [f"{one.note} is no clean-up" for one in own + late if call_of(one.note) not in in_clean_up]
-        faults += [f"{note} is repeated" for note, n in Counter(one.note for one in own).items() if n > 1]
+        faults = [f"{entry.note} has run in the bulk rerun" for entry in rerun]
+        faults += [
+            f"{entry.note} is no clean-up" for entry in own + late if call_of(entry.note) not in in_clean_up
+        ]
+        faults += [f"{note} is repeated" for note, n in Counter(entry.note for entry in own).items() if n > 1]
         if '"release"' in run.program.source and notes.count(_RELEASE) != 1:
             faults.append(f"released {notes.count(_RELEASE)} times")
         if (mark := self._redis.hget(self._key(run), "cancel")) != b"0-0" and not has_failed:
             faults.append(f"its field `cancel` is {mark}")
-        return faults and [*faults, str([(one.what, one.note) for one in entries if one.what != "received"])]
+        return faults and [
+            *faults,
+            str([(entry.what, entry.note) for entry in entries if entry.what != "received"]),
+        ]
 
 
 def _has_ended_attempt(note: bytes | None) -> bool:
@@ -176,7 +181,7 @@ def _has_ended_attempt(note: bytes | None) -> bool:
 
 def send_signals(client: Client, task: Any, entries: list[Entry], sent: set[str]) -> None:
     """Sends the signals that a program has asked for, and adds their names to ``sent``."""
-    asked = {one.note[:-3] for one in entries if one.what == "received" and one.note.endswith("?#1")}
+    asked = {entry.note[:-3] for entry in entries if entry.what == "received" and entry.note.endswith("?#1")}
     for name in asked - sent:
         sent.add(name)
         with suppress(TaskNotFound):
@@ -185,12 +190,12 @@ def send_signals(client: Client, task: Any, entries: list[Entry], sent: set[str]
 
 
 def _effects_after(entries: list[Entry], what: str) -> list[Entry]:
-    start = next((place for place, one in enumerate(entries) if one.what == what), len(entries))
-    return [one for one in entries[start:] if one.what == "effect"]
+    start = next((index for index, entry in enumerate(entries) if entry.what == what), len(entries))
+    return [entry for entry in entries[start:] if entry.what == "effect"]
 
 
 def call_of(name: str) -> str:
-    """What identifies a call in the source, without its branch, indexes and turn."""
+    """What identifies a call in the source, without its branch, indexes and call number."""
     return re.split(r"[:#?]", name.rpartition("/")[2])[0]
 
 

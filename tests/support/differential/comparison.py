@@ -122,9 +122,9 @@ class Comparison:
 
     def _behaviour(self, entries: list[Entry], end: str) -> Behaviour:
         """A program that has raised is over. If its worker is killed just then, the retry calls the step."""
-        for place, entry in enumerate(entries):
+        for index, entry in enumerate(entries):
             if entry.what == "ended" and entry.note and entry.pid in self.killed and end != NEVER_ENDS:
-                return Behaviour(_effects(entries[:place], self.killed), f"raises {entry.note}")
+                return Behaviour(_effects(entries[:index], self.killed), f"raises {entry.note}")
         return Behaviour(_effects(entries, self.killed), end)
 
     def _start(self, program: Program) -> _Run:
@@ -166,11 +166,12 @@ def _error(entries: list[Entry]) -> str:
 
 
 def _effects(entries: list[Entry], killed: Collection[int]) -> list[str]:
-    """Leaves out each call of a killed worker that another worker has repeated for the same task and turn."""
+    """Leaves out each call of a killed worker that another worker has repeated for the same task and call
+    number."""
     calls = [entry for entry in entries if entry.what == "effect"]
 
-    def was_lost(place: int, call: Entry) -> bool:
-        repeats = (later for later in calls[place + 1 :] if (later.id, later.note) == (call.id, call.note))
+    def was_lost(index: int, call: Entry) -> bool:
+        repeats = (later for later in calls[index + 1 :] if (later.id, later.note) == (call.id, call.note))
         return call.pid in killed and next(repeats, call).pid != call.pid
 
-    return [call.note for place, call in enumerate(calls) if not was_lost(place, call)]
+    return [call.note for index, call in enumerate(calls) if not was_lost(index, call)]

@@ -313,10 +313,12 @@ class _Writer:
         """The scopes of two or three branches, by the names of their functions."""
         number = next(self.numbers)
         return {
-            f"branch{number}_{place}": scope.inner(
-                branch=f"{scope.branch}g{number}{scope.indexes}.{place}/", is_guarded=True, may_return=False
+            f"branch{number}_{position}": scope.inner(
+                branch=f"{scope.branch}g{number}{scope.indexes}.{position}/",
+                is_guarded=True,
+                may_return=False,
             )
-            for place in range(self.random.randint(2, 3))
+            for position in range(self.random.randint(2, 3))
         }
 
     def caught_block(self, scope: _Scope) -> Lines:

@@ -1,11 +1,11 @@
 """What a generated program calls. Each program has a ledger of its own, with these entries:
 
-``effect``    a step's function or a child was called; the note is ``NAME#TURN``
+``effect``    a step's function or a child was called; the note is ``NAME#NUMBER``
 ``received``  the handler got that step's result or error, or the value of a signal
 ``ended``     the program returned or raised; the note describes the error
 
-A step's turn advances only when the handler has received its outcome. A call that is lost in a kill therefore
-does not change what the next call does, whereas a call that replaces a received error succeeds.
+A step's call number advances only when the handler has received its outcome. A call that is lost in a kill
+therefore does not change what the next call does, whereas a call that replaces a received error succeeds.
 """
 
 from __future__ import annotations
@@ -116,15 +116,15 @@ class World:
         self.write("ended", "")
 
     def act(self, name: str, failures: int = 0, error: type[Exception] = Declined) -> str:
-        """The function of a step, which raises in its first ``failures`` turns."""
-        turn = self._begin(name)
+        """The function of a step, which raises in its first ``failures`` calls."""
+        number = self._begin(name)
         time.sleep(random.random() * self._pause_s)
-        return _outcome(name, turn, failures, error)
+        return _outcome(name, number, failures, error)
 
     async def act_async(self, name: str, failures: int = 0, error: type[Exception] = Declined) -> str:
-        turn = self._begin(name)
+        number = self._begin(name)
         await self.io()
-        return _outcome(name, turn, failures, error)
+        return _outcome(name, number, failures, error)
 
     async def act_after(self, event: asyncio.Event, name: str, failures: int) -> str:
         await event.wait()
@@ -150,9 +150,9 @@ class World:
 
     def _begin(self, name: str) -> int:
         received = {entry.note for entry in Ledger(self._path).entries("received")}
-        turn = next(turn for turn in count(1) if f"{name}#{turn}" not in received)
-        self.write("effect", f"{name}#{turn}")
-        return turn
+        number = next(number for number in count(1) if f"{name}#{number}" not in received)
+        self.write("effect", f"{name}#{number}")
+        return number
 
     def write(self, what: str, note: str) -> None:
         with closing(Ledger(self._path)) as ledger:
@@ -219,9 +219,9 @@ def _noted(world: World, value: Any) -> Any:
     return value
 
 
-def _outcome(name: str, turn: int, failures: int, error: type[Exception]) -> str:
-    call = f"{name}#{turn}"
-    if turn <= failures:
+def _outcome(name: str, number: int, failures: int, error: type[Exception]) -> str:
+    call = f"{name}#{number}"
+    if number <= failures:
         raise Declined(call, code=402) if error is Declined else error(call)
     return call
 

@@ -7,7 +7,7 @@ the runners; every process then picks a few points of which few have been hit so
 which on the next of them to be reached is its last. The points are
 
 ``board <store> before|after``
-    every single store with which a worker changes a slot of its board;
+    every single store with which a worker changes a row of its board;
 ``worker|supervisor <command> before|half|sent|late|received``
     every script (or command) on its way: before it is sent, after half of its bytes, after all of them, not
     before the process has been dead for a while (bytes that were still on the way), and after its reply.
@@ -238,14 +238,14 @@ def _watch_board() -> None:
     entries: dict[int, str] = {}
     claim, succeed = Board.claim, Board.succeed
 
-    def claimed(board: Board, slot: int, entry: bytes, queue_index: int, now_ns: int) -> None:
-        entries[slot] = f"{entry.decode()} {board.queues[queue_index]}"
-        events.write("claim", entries[slot], now_ns)
-        claim(board, slot, entry, queue_index, now_ns)
+    def claimed(board: Board, row: int, entry: bytes, queue_index: int, now_ns: int) -> None:
+        entries[row] = f"{entry.decode()} {board.queues[queue_index]}"
+        events.write("claim", entries[row], now_ns)
+        claim(board, row, entry, queue_index, now_ns)
 
-    def succeeded(board: Board, slot: int, counter: int = 0) -> None:
-        succeed(board, slot, counter)
-        events.write("succeeded", entries[slot])
+    def succeeded(board: Board, row: int, counter: int = 0) -> None:
+        succeed(board, row, counter)
+        events.write("succeeded", entries[row])
 
     _replace(Board, "claim", claimed)
     _replace(Board, "succeed", succeeded)
@@ -270,8 +270,8 @@ def _watch_board() -> None:
 
         def parse(reply: Any) -> consume.Arrivals:
             found = command.parse(reply)
-            for place, delivery in found.deliveries.items():
-                took(queues[place], delivery)
+            for index, delivery in found.deliveries.items():
+                took(queues[index], delivery)
             return found
 
         return replace(command, parse=parse)

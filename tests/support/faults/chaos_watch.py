@@ -48,7 +48,7 @@ class Boards:
 
     def __init__(self, runtime: Path) -> None:
         self.seen: set[tuple[str, str, int]] = set()
-        """Entry, queue and instant of claim of every slot."""
+        """Entry, queue and instant of claim of every row."""
         self.reads = 0
         self._runtime = runtime
 
@@ -64,15 +64,15 @@ class Boards:
                 continue  # not made yet, or gone by now
             cells = board.cells
             board.cells = _Slow(cells, board._rows_at)
-            for slot in board.read():
+            for row in board.read():
                 self.reads += 1
-                self.seen.add((slot.entry, slot.queue, slot.claimed_ns))
+                self.seen.add((row.entry, row.queue, row.claimed_ns))
             board.cells = cells
             board.close()
 
 
 class _Slow:
-    """Cells read so slowly, between the two halves of an entry, that a slot is often used again meanwhile."""
+    """Cells read so slowly, between the two halves of an entry, that a row is often used again meanwhile."""
 
     def __init__(self, cells: memoryview, rows_at: int) -> None:
         self._cells = cells

@@ -23,7 +23,9 @@ class NodeDown:
     def __init__(self, directory):
         self.cluster = Cluster(directory, replicas=self.has_replicas, extra_args=_SETTINGS.split())
         self.node, other, _ = self.cluster.primaries
-        self.away, self.healthy = self.queues = [self.cluster.queue_on(one) for one in (self.node, other)]
+        self.away, self.healthy = self.queues = [
+            self.cluster.queue_on(primary) for primary in (self.node, other)
+        ]
         self.namespace = self.cluster.namespace_with(self.node, self.shared_keys)
 
     def begin(self):

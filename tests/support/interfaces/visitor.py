@@ -103,11 +103,11 @@ class Visitor:
 
     def _keep(self, received: Mapping[str, str]) -> None:
         for name, value in received.items():
-            one = SimpleCookie(value)[name]
-            if one["max-age"] == "0":
+            cookie = SimpleCookie(value)[name]
+            if cookie["max-age"] == "0":
                 self.cookies.pop(name, None)
             else:
-                self.cookies[name] = one.value
+                self.cookies[name] = cookie.value
 
 
 async def _parts(body: Iterable[bytes]) -> AsyncIterator[Any]:

@@ -52,7 +52,7 @@ def tables():
         },
         "commands": {
             "Commands": dict(_commands(root_command, [])),
-            "Signals": {f"`{one.name}`": "" for one in CAUGHT},
+            "Signals": {f"`{caught.name}`": "" for caught in CAUGHT},
             "Environment variables": {f"`{name}`": "" for name in _variables(sources)},
             "Codes of doctor": {
                 f"`{code}` | {row.meaning}": f"{row.when.value}{_condition(row)}"
@@ -122,9 +122,8 @@ def _entry(name, value):
     elif _is_exception(value):
         pass
     elif dataclasses.is_dataclass(value):
-        name += (
-            f"({', '.join(one.name for one in dataclasses.fields(value) if not one.name.startswith('_'))})"
-        )
+        public = (field.name for field in dataclasses.fields(value) if not field.name.startswith("_"))
+        name += f"({', '.join(public)})"
     elif hasattr(value, "_fields"):
         name += f"({', '.join(value._fields)})"
     return f"`{name}`", (inspect.getdoc(value) or "").partition("\n")[0]
@@ -134,8 +133,8 @@ def _parameters(function):
     """Their names. A name with ``=`` has a default."""
     stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     return ", ".join(
-        stars.get(one.kind, "") + name + ("" if one.default is one.empty else "=")
-        for name, one in inspect.signature(function).parameters.items()
+        stars.get(parameter.kind, "") + name + ("" if parameter.default is parameter.empty else "=")
+        for name, parameter in inspect.signature(function).parameters.items()
         if name not in ("self", "_rejected")
     )
 
@@ -144,9 +143,11 @@ def _commands(command, path):
     context = click.Context(command)
     is_group = isinstance(command, click.Group)
     if path and (not is_group or command.invoke_without_command):
-        arguments = [piece for one in command.params for piece in one.get_usage_pieces(context)]
-        options = [_long_name(one) for one in command.params if isinstance(one, click.Option)]
-        words = [*path, *arguments, *(f"[{one}]" for one in options if one not in COMMON_OPTIONS)]
+        arguments = [piece for parameter in command.params for piece in parameter.get_usage_pieces(context)]
+        options = [
+            _long_name(parameter) for parameter in command.params if isinstance(parameter, click.Option)
+        ]
+        words = [*path, *arguments, *(f"[{option}]" for option in options if option not in COMMON_OPTIONS)]
         yield f"`{' '.join(words).replace('|', ', ')}`", command.get_short_help_str(100)
     for name in command.list_commands(context) if is_group else ():
         yield from _commands(command.get_command(context, name), [*path, name])

@@ -128,7 +128,7 @@ class Flow:
         return None if raw is None else State(int(raw))
 
     def open_members(self, group_id: str, name: str = "default") -> set[str]:
-        return {one.decode() for one in self.redis.smembers(self.queue(name).group(group_id))}
+        return {member.decode() for member in self.redis.smembers(self.queue(name).group(group_id))}
 
     def keys(self) -> list[bytes]:
         """All keys but the marks of resent calls, the aliases of locks, and the log of actions."""
@@ -149,10 +149,10 @@ class Flow:
             elif kind == "string":
                 value["value"] = self.redis.get(key).decode()
             elif kind == "set":
-                value["members"] = [one.decode() for one in self.redis.smembers(key)]
+                value["members"] = [member.decode() for member in self.redis.smembers(key)]
             elif kind == "zset":
                 pairs = self.redis.zrange(key, 0, -1, withscores=True)
-                value["members"] = [[one.decode(), score] for one, score in pairs]
+                value["members"] = [[member.decode(), score] for member, score in pairs]
             elif kind == "stream":
                 value["entries"] = [
                     [entry.decode(), {k.decode(): v.decode() for k, v in fields.items()}]
@@ -176,7 +176,9 @@ def comparable(dump: dict[str, Any], now: float) -> dict[str, Any]:
         elif kind == "set":
             made["members"] = sorted(map(_anonymous, value["members"]))
         elif kind == "zset":
-            made["members"] = {_anonymous(one): (float(s) - now + 5) // 20 for one, s in value["members"]}
+            made["members"] = {
+                _anonymous(member): (float(s) - now + 5) // 20 for member, s in value["members"]
+            }
         elif kind == "string":
             made["value"] = _anonymous(value["value"])
         else:

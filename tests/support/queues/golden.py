@@ -38,7 +38,7 @@ def taken_at(dumped: dict[str, Any]) -> float:
 
 
 def _scores(value: dict[str, Any]) -> list[tuple[str, float]]:
-    return [(one, float(score)) for one, score in value["members"]] if value["type"] == "zset" else []
+    return [(member, float(score)) for member, score in value["members"]] if value["type"] == "zset" else []
 
 
 def essence(dumped: dict[str, Any], now: float) -> dict[str, Any]:
@@ -109,16 +109,16 @@ class Loaded:
 
     def _load_set(self, key: str, value: dict[str, Any]) -> None:
         is_names = key in (f"{self.namespace}:queues", f"{self.namespace}:paused")
-        self.redis.sadd(key, *((self._label if is_names else "") + one for one in value["members"]))
+        self.redis.sadd(key, *((self._label if is_names else "") + member for member in value["members"]))
         if value["pttl_ms"] > 0:
             self.redis.pexpire(key, value["pttl_ms"])
 
     def _load_zset(self, key: str, value: dict[str, Any]) -> None:
         at = {"scheduled": 1, "retry": 1, "completed": time.time() + 3600}.get(key.rpartition(":")[2])
-        self.redis.zadd(key, {one: at or float(score) for one, score in value["members"]})
+        self.redis.zadd(key, {member: at or float(score) for member, score in value["members"]})
 
     def _load_hash(self, key: str, value: dict[str, Any]) -> None:
-        self.redis.hset(key, mapping={name: self.text(one) for name, one in value["fields"].items()})
+        self.redis.hset(key, mapping={name: self.text(content) for name, content in value["fields"].items()})
         if value["pttl_ms"] > 0:
             self.redis.pexpire(key, value["pttl_ms"])
 
@@ -127,8 +127,15 @@ class Loaded:
             self.redis.xadd(key, fields, id=entry)
         for group in value["groups"]:
             self.redis.xgroup_create(key, GROUP, "0", mkstream=True)
-            for one in group["pel"]:
+            for pending in group["pel"]:
                 self.redis.xclaim(
-                    key, GROUP, one["consumer"], 0, [one["message_id"]], idle=60_000, force=True, justid=True
+                    key,
+                    GROUP,
+                    pending["consumer"],
+                    0,
+                    [pending["message_id"]],
+                    idle=60_000,
+                    force=True,
+                    justid=True,
                 )
             self.redis.xgroup_setid(key, GROUP, group["last-delivered-id"])

@@ -28,8 +28,10 @@ class Indexed:
     def add(self, *ids: str, kind: str = "mail:send", **options: Any) -> None:
         for start in range(0, len(ids), 500):
             tasks = [
-                self.bench.new(one, kind=kind)._replace(flow=Flow(**{"key": one[0].strip("_")} | options))
-                for one in ids[start : start + 500]
+                self.bench.new(task_id, kind=kind)._replace(
+                    flow=Flow(**{"key": task_id[0].strip("_")} | options)
+                )
+                for task_id in ids[start : start + 500]
             ]
             assert set(self.bench.run(enqueue.enqueue(self.queue, tasks))) == {"pending"}
 

@@ -39,7 +39,7 @@ class QueueView:
 
     def ids(self, state: State) -> set[str]:
         """The ids in the set of a state."""
-        return {one.decode() for one in self.redis.zrange(self.keys.set_of(state), 0, -1)}
+        return {task_id.decode() for task_id in self.redis.zrange(self.keys.set_of(state), 0, -1)}
 
     def bodies(self) -> set[str]:
         """The ids of all tasks that have a hash, wherever they are."""
@@ -56,7 +56,9 @@ class QueueView:
         """Waits until Redis knows that the tasks run, which is a cycle after their start. Only then does
         another host charge them for a lost lease."""
         waited = list(task_ids)
-        wait_until(lambda: all(self.field(one, "run") for one in waited), what="the marks of the runs")
+        wait_until(
+            lambda: all(self.field(task_id, "run") for task_id in waited), what="the marks of the runs"
+        )
 
     def unfinished(self) -> int:
         """Tasks that have yet to run, or to run again: ready, delivered, scheduled, retrying."""

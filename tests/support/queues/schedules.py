@@ -42,29 +42,31 @@ def server_now(bench: Bench) -> int:
     return int(bench.redis.time()[0])  # type: ignore[index] # synchronous
 
 
-def keys(bench: Bench, one: Schedule) -> Any:
-    return bench.namespace.schedule(one.id, "")
+def keys(bench: Bench, schedule: Schedule) -> Any:
+    return bench.namespace.schedule(schedule.id, "")
 
 
-def last(bench: Bench, one: Schedule) -> int | None:
-    value: Any = bench.redis.get(keys(bench, one).last)
+def last(bench: Bench, schedule: Schedule) -> int | None:
+    value: Any = bench.redis.get(keys(bench, schedule).last)
     return None if value is None else int(value)
 
 
-def shoot(bench: Bench, one: Schedule, trigger: int, known: int = 0, *, passing: bool = False) -> Fired:
-    return bench.run(fire(bench.namespace, one, trigger, known, passing=passing))
+def shoot(
+    bench: Bench, schedule: Schedule, occurrence: int, known: int = 0, *, passing: bool = False
+) -> Fired:
+    return bench.run(fire(bench.namespace, schedule, occurrence, known, passing=passing))
 
 
-def entry(bench: Bench, one: Schedule) -> dict[str, Any]:
-    raw: Any = bench.redis.hget(bench.namespace.schedules(""), one.id)
+def entry(bench: Bench, schedule: Schedule) -> dict[str, Any]:
+    raw: Any = bench.redis.hget(bench.namespace.schedules(""), schedule.id)
     return {} if raw is None else dict(json.loads(raw))
 
 
 def look(
-    bench: Bench, one: Schedule, known: int | None = None, owner: str = "a", *, refresh: bool = True
+    bench: Bench, schedule: Schedule, known: int | None = None, owner: str = "a", *, refresh: bool = True
 ) -> LeasedSchedules:
     return bench.run(
-        lease_schedules(bench.namespace, owner, [(one, known)], by="host:/etc/c.yaml", refresh=refresh)
+        lease_schedules(bench.namespace, owner, [(schedule, known)], by="host:/etc/c.yaml", refresh=refresh)
     )
 
 
@@ -74,8 +76,8 @@ def scheduler(
     return Scheduler(bench.namespace, owner, by, schedules, clock=clock)
 
 
-def once(bench: Bench, one: Scheduler) -> PassResult:
-    return bench.runner.drive(one.run_once())
+def once(bench: Bench, scheduler: Scheduler) -> PassResult:
+    return bench.runner.drive(scheduler.run_once())
 
 
 def fired(bench: Bench) -> list[int]:

@@ -27,7 +27,7 @@ class Rig:
         self.said = asyncio.Event()
         self.executor = Executor(board, limit, self._finished, self._unstarted)
         self.executor.state = "state"
-        self._slots = 0
+        self._rows = 0
 
     def _finished(self, run: Run, outcome: Outcome | None) -> None:
         self.ended.append((run, outcome))
@@ -39,13 +39,13 @@ class Rig:
 
     def run(self, func: Any, *, timeout: float = 60.0, payload: bytes = b'{"a":1}', **fields: Any) -> Run:
         handler = func if isinstance(func, Handler) else make_handler("k", func, timeout=timeout)
-        slot, self._slots = self._slots, self._slots + 1
+        row, self._rows = self._rows, self._rows + 1
         now_ns = time.monotonic_ns()
-        self.board.claim(slot, b"1-%d" % slot, 0, now_ns)
+        self.board.claim(row, b"1-%d" % row, 0, now_ns)
         message = Message("id", "k", "q", payload, **{"retention": 60, **fields})
-        one = Run(slot, b"1-%d" % slot, 0, message, handler, 0, now_ns, now_ns)
-        self.executor.start(one)
-        return one
+        run = Run(row, b"1-%d" % row, 0, message, handler, 0, now_ns, now_ns)
+        self.executor.start(run)
+        return run
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Waits for something that the executor will say."""
@@ -54,9 +54,9 @@ class Rig:
                 self.said.clear()
                 await self.said.wait()
 
-    async def outcome(self, one: Run) -> Outcome | None:
-        await self.until(lambda: any(run is one for run, _ in self.ended))
-        return next(outcome for run, outcome in self.ended if run is one)
+    async def outcome(self, awaited: Run) -> Outcome | None:
+        await self.until(lambda: any(run is awaited for run, _ in self.ended))
+        return next(outcome for run, outcome in self.ended if run is awaited)
 
     async def of(self, func: Any, **options: Any) -> Outcome | None:
         return await self.outcome(self.run(func, **options))

@@ -125,10 +125,10 @@ class Cluster:
         """The node that has a key, or a queue by its name, if no slot was moved."""
         return self.primaries[_slot(key) * PRIMARIES // SLOTS]
 
-    def queue_on(self, node: Node, turn: int = 0) -> str:
-        """The name of a queue on this primary; another one for each ``turn``."""
+    def queue_on(self, node: Node, index: int = 0) -> str:
+        """The name of a queue on this primary; another one for each ``index``."""
         found = (name for i in count() if self.primary_of(name := f"queue{i}") == node)
-        return [next(found) for _ in range(turn + 1)][-1]
+        return [next(found) for _ in range(index + 1)][-1]
 
     def namespace_with(self, node: Node, shared_keys: int, first: int = 0) -> str:
         """A namespace that has so many of the `SHARED` keys on this primary."""

@@ -187,7 +187,7 @@ def test_what_cannot_be_delivered_stays_and_stops_nothing_else(
 def test_a_queue_that_moves_meanwhile_gets_every_task(flow: Flow, loop: FollowUps, cluster: Cluster) -> None:
     """The first queue's node still has a part of the second one's keys, and must not write beside them."""
     source, target, _ = cluster.primaries
-    first, second = cluster.queue_on(source), cluster.queue_on(source, turn=1)
+    first, second = cluster.queue_on(source), cluster.queue_on(source, index=1)
     flow.client.enqueue("later", {}, queue=second, delay="1h")  # a node knows by missing keys that they move
     chains = [flow.chain(Chain().then("a", queue=first).then("b", queue=second)) for _ in range(40)]
     members = [flow.chain(Chain().then("b", queue=second)) for _ in range(10)]
