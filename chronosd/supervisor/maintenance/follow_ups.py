@@ -59,7 +59,9 @@ class _Progress:
 
     def to_deliver(self, page: Page) -> list[FollowUp]:
         """The records of a page that this pass delivers."""
-        new = [one for one in page.new if one.id not in self.delivered and one.id not in self.failed]
+        new = [
+            record for record in page.new if record.id not in self.delivered and record.id not in self.failed
+        ]
         return [*new, *filter(None, page.again.values())]
 
     def forget(self, id_: str) -> None:
@@ -126,13 +128,19 @@ class FollowUps:
         if is_all:
             self._errors = {}
             yield from self._find_others(now)
-            queues = [one for name, one in self._served.items() if one.known or not self._sleeps(name)]
+            queues = [
+                progress
+                for name, progress in self._served.items()
+                if progress.known or not self._sleeps(name)
+            ]
             queues += self._others.values()
         replies = yield [
-            read_follow_ups(one.queue, one.newest, [*one.due_again(now), *islice(one.failed, PAGE)])
-            for one in queues
+            read_follow_ups(
+                progress.queue, progress.newest, [*progress.due_again(now), *islice(progress.failed, PAGE)]
+            )
+            for progress in queues
         ]
-        pages = list(succeeded(queues, replies, self._errors, lambda one: one.queue.name))
+        pages = list(succeeded(queues, replies, self._errors, lambda progress: progress.queue.name))
         yield from self._deliver(pages)
         if is_all:
             self._all_at = self._clock() + self.interval_s
@@ -167,26 +175,26 @@ class FollowUps:
         Progress is noted only after the replies: a pass may be dropped at any round trip.
         """
         due = [progress.to_deliver(page) for progress, page in pages]
-        replies = iter((yield from send_each([deliver_follow_up(one) for some in due for one in some])))
+        replies = iter((yield from send_each([deliver_follow_up(record) for some in due for record in some])))
         now = self._clock()
         finished: list[FollowUp] = []
         self._behind = []
         for (progress, page), records in zip(pages, due, strict=True):
             before, has_recovered = len(finished), False
-            for one, reply in zip(records, replies, strict=False):
-                is_second, had_failed = one.id in progress.delivered, one.id in progress.failed
-                progress.forget(one.id)
+            for record, reply in zip(records, replies, strict=False):
+                is_second, had_failed = record.id in progress.delivered, record.id in progress.failed
+                progress.forget(record.id)
                 if reply not in ("delivered", "known"):
-                    self._errors[one.target] = (
+                    self._errors[record.target] = (
                         reply if isinstance(reply, BrokerError) else BrokerRefused(reply)
                     )
-                    progress.failed[one.id] = None
+                    progress.failed[record.id] = None
                     continue
                 has_recovered = has_recovered or had_failed
                 if is_second:
-                    finished.append(one)
+                    finished.append(record)
                 else:
-                    progress.delivered[one.id] = now
+                    progress.delivered[record.id] = now
             progress.move_on(page, len(finished) - before)
             if page.is_cut or progress.due_again(now) or (has_recovered and progress.failed):
                 self._behind.append(progress)
@@ -197,10 +205,10 @@ class FollowUps:
     def _delete(records: Sequence[FollowUp]) -> Operation[None]:
         """Deletes records, and then lets their marks expire. What fails is done again in a later pass."""
         ids: dict[QueueKeys, list[str]] = {}
-        for one in records:
-            ids.setdefault(one.queue, []).append(one.id)
+        for record in records:
+            ids.setdefault(record.queue, []).append(record.id)
         replies = yield [delete_follow_ups(queue, some) for queue, some in ids.items()]
         deleted = {
             queue for queue, reply in zip(ids, replies, strict=True) if not isinstance(reply, BrokerError)
         }
-        yield from send_each([forget_delivery(one) for one in records if one.queue in deleted])
+        yield from send_each([forget_delivery(record) for record in records if record.queue in deleted])

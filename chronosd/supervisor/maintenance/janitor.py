@@ -85,7 +85,7 @@ class Janitor:
             if not sets:
                 return PassResult()
         else:
-            sets = [one for one in sets if not self._is_empty(one[0].name)]
+            sets = [task_set for task_set in sets if not self._is_empty(task_set[0].name)]
         has_progress = len(sets) < len(self._sets) and not is_early
         errors: dict[str, BrokerError] = {}
         for trip in range(_ROUND_TRIPS):
@@ -119,8 +119,8 @@ class Janitor:
             maintenance.trim(queue, state, age_s, keep, limit) for queue, state, age_s, keep in sets
         ]
         unfinished: list[_Set] = []
-        for one, reply in succeeded(sets, replies, errors, lambda one: one[0].name):
-            queue, state = one[0], one[1]
+        for task_set, reply in succeeded(sets, replies, errors, lambda task_set: task_set[0].name):
+            queue, state = task_set[0], task_set[1]
             over = reply.over
             if reply.aged_members or reply.over_members:
                 try:
@@ -137,7 +137,7 @@ class Janitor:
             # Members of a group that were only taken out of the set count too: there may be more behind them.
             found = reply.aged + reply.over + len(reply.aged_members) + len(reply.over_members)
             if found >= limit or reply.is_partial:
-                unfinished.append(one)
+                unfinished.append(task_set)
         return any(not isinstance(reply, BrokerError) for reply in replies), unfinished
 
     def _log_trimmed(self) -> None:

@@ -100,9 +100,13 @@ class QueueMetrics:
         earlier = self._counts
         stats = yield from self._count(names)
         known = announced.union(self._served)
-        waits = {one.queue: one.pending + one.scheduled + one.retry for one in stats if not one.paused}
+        waits = {
+            counts.queue: counts.pending + counts.scheduled + counts.retry
+            for counts in stats
+            if not counts.paused
+        }
         unserved = {name: tasks for name, tasks in waits.items() if tasks and name not in known}
-        asked = [ns.queue(one.queue) for one in stats if one.active or one.queue in unserved]
+        asked = [ns.queue(counts.queue) for counts in stats if counts.active or counts.queue in unserved]
         oldest = yield from send_each(
             [redis_command("XPENDING", q.stream, GROUP, "-", "+", 1) for q in asked]
         )
@@ -111,11 +115,15 @@ class QueueMetrics:
         for queue, entries, some in zip(asked, oldest, members, strict=True):
             if not isinstance(entries, BrokerError) and entries:
                 idle[queue.name] = int(entries[0][2]) / 1000
-            if not isinstance(some, BrokerError) and any(one.idle_s < _FETCHED_FROM_S for one in some):
+            if not isinstance(some, BrokerError) and any(
+                consumer.idle_s < _FETCHED_FROM_S for consumer in some
+            ):
                 unserved.pop(queue.name, None)
         self.queues = tuple(
-            QueueSnapshot(one, idle.get(one.queue), one.queue in self._served, one.queue in unserved)
-            for one in stats
+            QueueSnapshot(
+                counts, idle.get(counts.queue), counts.queue in self._served, counts.queue in unserved
+            )
+            for counts in stats
         )
         self.read_at = self._clock()
         self._unserved.note(unserved, self.read_at)
@@ -127,11 +135,12 @@ class QueueMetrics:
         if self._decisions is None:
             return PassResult()
         counting = {
-            one.queue: self._decisions.count(
-                self._namespace.queue(one.queue),
-                may_have_new=one.archived > 0 and one is not earlier.get(one.queue),  # else the queue sleeps
+            counts.queue: self._decisions.count(
+                self._namespace.queue(counts.queue),
+                may_have_new=counts.archived > 0
+                and counts is not earlier.get(counts.queue),  # else the queue sleeps
             )
-            for one in stats
+            for counts in stats
         }
         _, errors = yield from run_together(counting)
         return PassResult(has_progress=True, errors=errors)

@@ -126,7 +126,7 @@ class MemoryGauge:
         limits = (_limit(proc, directory, files) for directory, files in self._cgroups)
         self._limits, self._limits_at = [limit for limit in limits if limit.size < _NO_LIMIT], now
         if self._may_share and not all(
-            proc.read(f"{one.directory}/{one.files.usage}") for one in self._limits
+            proc.read(f"{limit.directory}/{limit.files.usage}") for limit in self._limits
         ):
             self._read_sharing(proc)
 
