@@ -64,7 +64,7 @@ class Tally:
         self._cells = board.cells
         self._ready_at = board.entry_ms_at
         queues = len(board.queues)
-        self._latency_at, rows_at = _places(board)
+        self._latency_at, rows_at = _offsets(board)
         self._rows_end = rows_at + (queues + _MORE_ROWS) * _ROW
         self._kinds = {kind: i + 1 for i, kind in enumerate(_write_names(board, kinds))}
         self._rows: list[dict[str, int]] = []
@@ -112,7 +112,7 @@ class Tally:
 
     def instead(self, counter: int, end: int) -> int:
         """The counter of the same queue and kind for another outcome."""
-        _, rows_at = _places(self._board)
+        _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
     def _find(self, queue: int, kind: str) -> int:
@@ -130,7 +130,7 @@ class Tally:
         return at
 
 
-def _places(board: Board) -> tuple[int, int]:
+def _offsets(board: Board) -> tuple[int, int]:
     latency_at = board.tally_at + _NAMES_CELLS
     return latency_at, latency_at + len(board.queues) * _HISTOGRAM
 
@@ -182,7 +182,7 @@ def read(board: Board) -> Reading:
     reading = Reading()
     if not _has_tally(board):
         return reading
-    latency_at, _ = _places(board)
+    latency_at, _ = _offsets(board)
     for i, queue in enumerate(board.queues):
         histogram = _histogram(board, latency_at + i * _HISTOGRAM)
         if any(histogram.buckets):
@@ -212,7 +212,7 @@ def snapshot(board: Board) -> bytes:
     """The raw counters and histograms. While they stay the same, so does the result of `read`."""
     if not _has_tally(board):
         return b""
-    latency_at, _ = _places(board)
+    latency_at, _ = _offsets(board)
     return board.cells[latency_at : _used_rows(board).stop].tobytes()
 
 
@@ -220,7 +220,7 @@ def end_of(board: Board, counter: int) -> tuple[str, CountedOutcome] | None:
     """The kind and the outcome that a cell counts; None if it is no counter."""
     if not _has_tally(board):
         return None
-    _, rows_at = _places(board)
+    _, rows_at = _offsets(board)
     row, column = divmod(counter - rows_at, _ROW)
     at = rows_at + row * _ROW
     if not (rows_at <= at < _rows_end(board) and _COUNTS <= column < _DURATION):
@@ -234,13 +234,13 @@ def _has_tally(board: Board) -> bool:
 
 
 def _rows_end(board: Board) -> int:
-    _, rows_at = _places(board)
+    _, rows_at = _offsets(board)
     return rows_at + (len(board.queues) + _MORE_ROWS) * _ROW
 
 
 def _used_rows(board: Board) -> range:
     """The first cell of each row that is in use. Rows are taken in order."""
-    _, rows_at = _places(board)
+    _, rows_at = _offsets(board)
     at, end = rows_at, _rows_end(board)
     while at < end and board.cells[at]:
         at += _ROW

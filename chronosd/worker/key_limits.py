@@ -29,8 +29,8 @@ async def check_key_limits(worker: WorkerState) -> bool:
     commands = [has_key_limits([worker.queues[queue] for queue in part]) for part in parts]
     replies = await round_trip(worker, worker.redis.run_many(commands))
     for part, reply in zip(parts, replies, strict=True):
-        for place, queue in enumerate(part):
+        for position, queue in enumerate(part):
             # the fetch also reveals which queue caused an error
-            if isinstance(reply, BrokerError) or reply[place] != (queue in worker.controls.key_limited):
+            if isinstance(reply, BrokerError) or reply[position] != (queue in worker.controls.key_limited):
                 worker.picker.note_non_empty(queue)
     return True

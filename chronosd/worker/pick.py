@@ -244,9 +244,9 @@ class Picker:
         few = sorted(non_empty, key=lambda q: -credit[q])[:MAX_ASKED]
         # every credit may be negative, because empty queues have forfeited theirs
         owned = {queue: credit[queue] for queue in few if credit[queue] > 0} or {few[0]: 1}
-        wealth, left, counts = sum(owned.values()), free, {}
+        total_credit, left, counts = sum(owned.values()), free, {}
         for queue, own in owned.items():
-            counts[queue] = count = free * own // wealth
+            counts[queue] = count = free * own // total_credit
             left -= count
         for queue in list(owned)[:left]:  # rounding remainders go to the queues with the most credit
             counts[queue] += 1

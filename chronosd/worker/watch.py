@@ -93,11 +93,11 @@ class Watcher:
             after = {self._queues[queue]: self._newest.get(queue, b"$") for queue in queues}
             found = await runner.run(consume.watch(after, int(WATCH_S * 1000)), timeout_s=WATCH_S + GAP_S)
             self._picker.note_read(queues, time.monotonic())
-            for place, entry in found:
-                self._newest[queues[place]] = entry
-                self._woke_in_vain.add(queues[place])
-                self._picker.arrived(queues[place])
-                self._on_arrival(queues[place])
+            for position, entry in found:
+                self._newest[queues[position]] = entry
+                self._woke_in_vain.add(queues[position])
+                self._picker.arrived(queues[position])
+                self._on_arrival(queues[position])
         except BrokerError:  # the cycles report errors
             self._picker.note_read(queues, -math.inf)
             await runner.aclose()  # the address may lead to another node by now

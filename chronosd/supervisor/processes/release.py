@@ -165,9 +165,9 @@ def share_state(config: Config) -> None:
 
 
 def _uses_dot_dir(config: Config) -> bool:
-    place, url = paths.dot_dir(config.base), config.redis.url
-    has_data = is_embedded(url) and state_dir(url, config.base) == place
-    return has_data or paths.runtime_path(config).parent == place
+    dot_dir, url = paths.dot_dir(config.base), config.redis.url
+    has_data = is_embedded(url) and state_dir(url, config.base) == dot_dir
+    return has_data or paths.runtime_path(config).parent == dot_dir
 
 
 class ReleaseWatcher:
@@ -211,14 +211,14 @@ class ReleaseWatcher:
                 log.warning("cannot link into the release", target=str(target), error=str(error))
 
 
-def _link(place: Path, target: Path) -> None:
-    if place.resolve() == target.resolve():
+def _link(link: Path, target: Path) -> None:
+    if link.resolve() == target.resolve():
         return
     try:
         if target.is_symlink() and target.resolve().name == paths.DOT_DIR:
             _move_out_of_release(target)
     finally:
-        place.symlink_to(target)
+        link.symlink_to(target)
 
 
 def _move_out_of_release(shared: Path) -> None:

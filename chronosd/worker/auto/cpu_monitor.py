@@ -62,7 +62,7 @@ class CpuMonitor:
         self._alarm.set(max(delay_s, min(affordable_in_s, 2 * _MAX_INTERVAL_S)))
 
     def _sample(self) -> None:
-        was_spent = self.budget.is_exhausted
+        was_exhausted = self.budget.is_exhausted
         if running := [run for run in self._running if not run.handler.is_async]:
             self._observe([run for run in running if run.thread])
             self._sampled_at = now = time.monotonic()
@@ -70,7 +70,7 @@ class CpuMonitor:
             self._sample_in(min(max(youngest_s / 4, _MIN_INTERVAL_S), _MAX_INTERVAL_S))
         else:
             self._was_idle = True
-        self._on_sampled(was_spent)
+        self._on_sampled(was_exhausted)
 
     def _observe(self, runs: list[Run]) -> None:
         began_s = time.thread_time()

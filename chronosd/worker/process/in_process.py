@@ -65,7 +65,7 @@ class InProcessWorker(Lifecycle):
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._context = contextvars.copy_context()
         self._context.run(hidden_tasks.set, self._tasks)
-        self._life: asyncio.Task[int] | None = None
+        self._main_task: asyncio.Task[int] | None = None
         """Runs `_main`."""
         self._has_ended = asyncio.Event()
         self._code: int | None = None
@@ -110,22 +110,22 @@ class InProcessWorker(Lifecycle):
                     _log.error("handler tried to end the event loop", error=describe(error))
 
     def _begin(self) -> None:
-        self._life = self._loop.create_task(self._main())
-        self._life.add_done_callback(lambda _: self._has_ended.set())
-        self._keeper = self._loop.create_task(self._outlive(self._life))
-        hide(self._life)
+        self._main_task = self._loop.create_task(self._main())
+        self._main_task.add_done_callback(lambda _: self._has_ended.set())
+        self._keeper = self._loop.create_task(self._outlive(self._main_task))
+        hide(self._main_task)
         hide(self._keeper)
 
-    async def _outlive(self, life: asyncio.Task[int]) -> None:
+    async def _outlive(self, main_task: asyncio.Task[int]) -> None:
         """Waits for `_main` to end, and releases the resources that a process's exit would release."""
         code = 1
         try:
             await self._has_ended.wait()
-            if not life.cancelled():
-                if error := life.exception():
+            if not main_task.cancelled():
+                if error := main_task.exception():
                     _log.error("worker failed", error=describe(error), exc_info=error)
                 else:
-                    code = life.result()
+                    code = main_task.result()
             if self._handler_threads is not None:
                 await self._clean_up()
         finally:
@@ -195,8 +195,8 @@ class InProcessWorker(Lifecycle):
             super()._read_link()
 
     def _exit(self, code: int) -> None:
-        if self._life is not None:
-            self._life.cancel()
+        if self._main_task is not None:
+            self._main_task.cancel()
 
     def _check_overruns(self) -> None:
         running, limit_at = self._worker.executor.running, time.monotonic() - self._config.kill_grace

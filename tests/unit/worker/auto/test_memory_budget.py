@@ -5,7 +5,7 @@ import random
 import pytest
 
 from chronosd.ipc.reservations import Reservation
-from chronosd.worker.auto.memory_budget import PATIENCE_S
+from chronosd.worker.auto.memory_budget import CLAIM_TIMEOUT_S
 from chronosd.worker.auto.memory_needs import MIB
 from tests.support.rigs.memory_machine import FOREVER, Job, Machine, OutOfMemory, jobs
 
@@ -162,7 +162,7 @@ def test_a_first_task_starts_even_if_the_others_never_make_room():
     machine.run(jobs(1, "child", 300))
     machine.run(parents := jobs(1, "parent", 200, FOREVER), until=have_started(parents))
     machine.run(jobs(1, "idle"))
-    assert PATIENCE_S <= machine.run(jobs(1, "child", 10, duration_s=0.1)) < PATIENCE_S + 1
+    assert CLAIM_TIMEOUT_S <= machine.run(jobs(1, "child", 10, duration_s=0.1)) < CLAIM_TIMEOUT_S + 1
 
 
 def test_known_kinds_that_do_not_fit_together_wait_for_each_other():
