@@ -267,6 +267,6 @@ def _times(count: int) -> str:
 def _alerts(alerts: AlertsConfig) -> str:
     if not alerts.to:
         return ALERTS_OFF
-    looks = f"the daemon looks for problems every {span(alerts.every)}"
+    checks = f"the daemon looks for problems every {span(alerts.every)}"
     reports = f"reports them to {counted(len(alerts.to), 'URL')}"
-    return f"{looks}, and {reports}; to try it: " + command("doctor", alert=True)
+    return f"{checks}, and {reports}; to try it: " + command("doctor", alert=True)

@@ -49,12 +49,12 @@ def _read_line(path: str, line: int, source_folder: str) -> str:
     from chronosd.handlers.kept_source import source_of  # producers do without it
 
     try:
-        if (kept := source_of(path, source_folder)) is None:
+        if (source_copy := source_of(path, source_folder)) is None:
             found = os.stat(path)
             # any code can name /dev/zero or a pipe as its file
             if not S_ISREG(found.st_mode) or found.st_size > _MAX_FILE:
                 return ""
-        with open(path, "rb") if kept is None else io.BytesIO(kept) as file:
+        with open(path, "rb") if source_copy is None else io.BytesIO(source_copy) as file:
             text = next(islice(file, max(line - 1, 0), None), b"")
     except (OSError, ValueError):
         return ""

@@ -75,8 +75,8 @@ def finish_loading() -> None:
 
 def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
     """The results of the release's first complete ``search`` of the disk: strings, or tuples of them."""
-    if _finder is not None and (kept := _read(_finder.folder, f"-{name}")) is not None:
-        yield from kept
+    if _finder is not None and (stored := _read(_finder.folder, f"-{name}")) is not None:
+        yield from stored
         return
     results = []
     for result in search():
@@ -89,8 +89,8 @@ def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
 def source_of(path: str, folder: str = "") -> bytes | None:
     """The kept source of a file, if any. ``folder`` defaults to the folder that this process serves."""
     folder = folder or (_finder.folder if _finder else "")
-    kept = _read(folder, _digest(path)) if folder else None
-    return None if kept is None else _Module(*kept).source
+    stored = _read(folder, _digest(path)) if folder else None
+    return None if stored is None else _Module(*stored).source
 
 
 def _cache_lines(from_disk: Callable[..., list[str]], filename: str, module_globals: Any = None) -> list[str]:
@@ -125,13 +125,13 @@ class _Finder:
         search_path = sys.path if path is None else path
         spec = self._find_on_disk(name, path)
         found = spec.origin if spec is not None and spec.has_location else None
-        kept = self._find_kept(name, search_path, found)
-        if kept and kept != found and (name, kept) not in self._imported:
-            return spec_from_file_location(name, kept, loader=_Loader(name, kept))
+        copied_path = self._find_copied(name, search_path, found)
+        if copied_path and copied_path != found and (name, copied_path) not in self._imported:
+            return spec_from_file_location(name, copied_path, loader=_Loader(name, copied_path))
         if spec is None or spec.loader is None:
             return self._without_file(name, spec)
         if found and isinstance(spec.loader, SourceFileLoader) and self._is_application(name, found):
-            if self.is_loading and not kept and name in (_read(self.folder, "-missing") or ()):
+            if self.is_loading and not copied_path and name in (_read(self.folder, "-missing") or ()):
                 # such as a new admin.py, which Django imports if it exists
                 raise ModuleNotFoundError(f"No module named {name!r} until the next reload", name=name)
             if type(spec.loader) is SourceFileLoader:
@@ -139,7 +139,7 @@ class _Finder:
                 loader.is_from_hook = _ancestor(_absolute(found), 1) not in _folders(search_path)
         return spec
 
-    def _find_kept(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
+    def _find_copied(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
         """The kept file that Python would find if the disk were unchanged, where it has ``found`` now."""
         if not (entry := _read(self.folder, name)):
             return None
@@ -148,8 +148,8 @@ class _Finder:
         tail, last_folder = name.rpartition(".")[2], found and _ancestor(_absolute(found), 1)
         for folder in _folders(search_path):
             for path in (f"{folder}/{tail}/__init__.py", f"{folder}/{tail}.py"):
-                if kept := _read(self.folder, _digest(path)):
-                    return found if found and _absolute(found) == path else _Module(*kept).path
+                if stored := _read(self.folder, _digest(path)):
+                    return found if found and _absolute(found) == path else _Module(*stored).path
             if folder == last_folder:
                 return None
         first = _Module(*entry)
@@ -203,14 +203,14 @@ class _Finder:
     def get_code(self, loader: SourceFileLoader) -> CodeType:
         """Uses the cached bytecode of an unchanged file, and otherwise compiles the kept source."""
         name, path = loader.name, loader.path
-        kept = source_of(path)
-        source = loader.get_data(path) if kept is None else kept
+        source_copy = source_of(path)
+        source = loader.get_data(path) if source_copy is None else source_copy
         fullname = (name,) if sys.version_info >= (3, 15) else ()  # as Python calls a hook's loader
         code = _code_on_disk(loader, source) or loader.source_to_code(source, path, *fullname)
         self._parents.add(name)
         self._imported.add((name, path))
         module = _Module(path, getattr(loader, "is_from_hook", False), source)
-        if kept is not None or not self._is_newer(path):
+        if source_copy is not None or not self._is_newer(path):
             self._keep(name, module)
         elif self.is_loading:  # otherwise a task has generated it, or it is part of the next deployment
             self._newer.append((name, module))

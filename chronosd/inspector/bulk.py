@@ -229,8 +229,8 @@ def _count_matches(
             queue, state, after, found.snapshot, matching, brief=matching.text is None
         )
         for task in (yield from with_decisions(queue, [row.task for row in rows if matching(row.task)])):
-            if task in found.snapshot and (one := digest(task.id)) not in ids:
-                ids.add(one)
+            if task in found.snapshot and (id_digest := digest(task.id)) not in ids:
+                ids.add(id_digest)
                 found.sleeping += task.is_sleeping
                 found.in_workflows += task.in_workflow
                 found.decisions += task.decision is not None
@@ -359,10 +359,10 @@ def _read(
     Tasks that became pending after ``start`` are left out, so that the pages end. With ``brief``, long
     arguments are not transferred, and the rows have no message.
     """
-    score, _, place = after.rpartition(" ")
+    score, _, position = after.rpartition(" ")
     commands: list[Command[Any]] = [
         inspect.read_page(
-            queue, state, place, PAGE, from_score=score, brief=brief, only=matching.key_and_kind
+            queue, state, position, PAGE, from_score=score, brief=brief, only=matching.key_and_kind
         ),
         end_of_stream(queue),
     ]
@@ -399,8 +399,8 @@ def _next(after: str, rows: Sequence[_Candidate], gone: Iterable[_Candidate]) ->
     last = rows[-1]
     if last.task.state is State.PENDING:
         return last.task.entry
-    score, _, place = after.rpartition(" ")
-    offset = int(place) if score == repr(last.score) else 0
+    score, _, position = after.rpartition(" ")
+    offset = int(position) if score == repr(last.score) else 0
     offset += sum(row.score == last.score for row in rows) - sum(row.score == last.score for row in gone)
     return f"{last.score!r} {offset}"
 

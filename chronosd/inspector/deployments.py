@@ -19,7 +19,7 @@ from chronosd.ipc.metrics import BOUNDS_S
 
 MIN_ATTEMPTS = 20
 """A kind with fewer attempts on either side is not compared."""
-_NEIGHBOURS_S = 120
+_MAX_GAP_S = 120
 """Marks that are at most this far apart are one deployment, which has reached one host after another."""
 _NOISE_S = 0.01
 """Added to both run times, so that 0.3ms to 0.5ms is no slowdown."""
@@ -140,12 +140,12 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
     # Counting begins with a start. Nothing is mixed into that point, and it must not absorb an early reload.
     first = next((point for point in points if point.is_known), None)
     runs: list[list[int]] = []
-    for place, point in enumerate(points):
+    for index, point in enumerate(points):
         if point.reloads or (point.starts and point is not first):
-            if runs and point.at - points[runs[-1][-1]].at <= max(_NEIGHBOURS_S, point.seconds):
-                runs[-1].append(place)
+            if runs and point.at - points[runs[-1][-1]].at <= max(_MAX_GAP_S, point.seconds):
+                runs[-1].append(index)
             else:
-                runs.append([place])
+                runs.append([index])
     bounds = [[-1], *runs, [len(points)]]
     found = (
         Deployment(
@@ -161,9 +161,12 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
 
 def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
     """The deployment under way at this instant; else the latest that has changes, or else the latest."""
-    named = next((one for one in offered if one.began_at <= at < one.ended_at), None)
+    named = next(
+        (deployment for deployment in offered if deployment.began_at <= at < deployment.ended_at), None
+    )
     return named or next(
-        (one for one in reversed(offered) if one.changes or one.stopped), offered[-1] if offered else None
+        (deployment for deployment in reversed(offered) if deployment.changes or deployment.stopped),
+        offered[-1] if offered else None,
     )
 
 

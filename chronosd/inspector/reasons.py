@@ -124,13 +124,13 @@ class ErrorPattern:
         """Selects the tasks of a kind that have such an error: a digest, and the positions of the gaps."""
         text = "\0".join([kind, *(word or "" for word in self._with_statuses())])
         digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
-        gaps = sum(1 << place for place, word in enumerate(self.words) if word is None)
+        gaps = sum(1 << position for position, word in enumerate(self.words) if word is None)
         return f"{digest}-{gaps:x}" if gaps else digest
 
     def has_name(self, name: str, kind: str) -> bool:
         """Whether the name selects this error of a task of this kind."""
         gaps = int(name.partition("-")[2] or "0", 16)
-        words = tuple(None if gaps >> place & 1 else word for place, word in enumerate(self.words))
+        words = tuple(None if gaps >> position & 1 else word for position, word in enumerate(self.words))
         if len(_text_in_gaps(self.words, words)) > _MAX_VARYING * len(words):
             return False  # "KeyError: …" stands for numbers, and must not select "KeyError: 'price'"
         masked = replace(self, words=words)
@@ -146,8 +146,8 @@ class ErrorPattern:
         """A status may be part of a word that differs, as in ``status=503,id=17``."""
         statuses = dict(self.statuses)
         return [
-            f"…{statuses[place]}…" if word is None and place in statuses else word
-            for place, word in enumerate(self.words)
+            f"…{statuses[position]}…" if word is None and position in statuses else word
+            for position, word in enumerate(self.words)
         ]
 
 
@@ -159,7 +159,7 @@ def _without_identifiers(words: Words) -> list[str | None]:
 def _text_in_gaps(words: Words, shared: Words) -> set[int]:
     """The positions at which ``shared`` has a gap for a word that is no identifier."""
     pairs = enumerate(zip(words, shared, strict=True))
-    return {place for place, (word, kept) in pairs if kept is None and word and not _DIGIT.search(word)}
+    return {position for position, (word, kept) in pairs if kept is None and word and not _DIGIT.search(word)}
 
 
 def by_cause(items: Iterable[tuple[ErrorPattern, T]]) -> list[tuple[ErrorPattern, list[T]]]:
@@ -171,12 +171,12 @@ def by_cause(items: Iterable[tuple[ErrorPattern, T]]) -> list[tuple[ErrorPattern
     leaders: dict[tuple[object, ...], dict[Words, int]] = {}
     for pattern, item in items:
         words, known = tuple(_without_identifiers(pattern.words)), leaders.setdefault(pattern.shape, {})
-        similar = (place for one, place in islice(known.items(), _MAX_COMPARED) if _agree(one, words))
-        for place in [known[words]] if words in known else similar:
-            covering, members = groups[place]
+        similar = (index for leader, index in islice(known.items(), _MAX_COMPARED) if _agree(leader, words))
+        for index in [known[words]] if words in known else similar:
+            covering, members = groups[index]
             if (joined := covering.joined(pattern)).is_specific:
                 members.append(item)
-                groups[place] = joined, members
+                groups[index] = joined, members
                 break
         else:
             known[words] = len(groups)
@@ -280,8 +280,8 @@ class Reason:
 
     def add(self, task: ListedTask, words: Words) -> None:
         """Counts a dead letter, and keeps it as a sample if it is the newest so far."""
-        for place, counts in self.differences.items():
-            word = words[place] or ""
+        for position, counts in self.differences.items():
+            word = words[position] or ""
             counts[word if word in counts or len(counts) < _MAX_DIFFERENT else ""] += 1
         at = task.at or 0.0
         insort(self.times, at)
@@ -295,9 +295,9 @@ class Reason:
 
     def widen(self, shared: list[str | None]) -> None:
         """Sets the words that all errors still have in common."""
-        for place, (old, new) in enumerate(zip(self.words, shared, strict=True)):
+        for position, (old, new) in enumerate(zip(self.words, shared, strict=True)):
             if old is not None and new is None:
-                self.differences[place] = Counter({old: self.count})
+                self.differences[position] = Counter({old: self.count})
         self.words, self.fixed = shared, _without_identifiers(shared)
 
     def count_since(self, instant: float) -> int:
@@ -326,18 +326,20 @@ class Cause:
     @property
     def count(self) -> int:
         """The number of dead letters."""
-        return sum(one.count for one in self.reasons)
+        return sum(reason.count for reason in self.reasons)
 
     @property
     def decisions(self) -> int:
         """How many of them bulk reruns leave out."""
-        return sum(one.decisions for one in self.reasons)
+        return sum(reason.decisions for reason in self.reasons)
 
 
 def causes_of(reasons: Iterable[Reason]) -> list[Cause]:
     """Groups reasons across kinds and queues; the most frequent cause comes first."""
-    groups = by_cause((one.pattern, one) for one in sorted(reasons, key=lambda one: -one.count))
-    return sorted((Cause(pattern, tuple(some)) for pattern, some in groups), key=lambda one: -one.count)
+    groups = by_cause(
+        (reason.pattern, reason) for reason in sorted(reasons, key=lambda reason: -reason.count)
+    )
+    return sorted((Cause(pattern, tuple(some)) for pattern, some in groups), key=lambda cause: -cause.count)
 
 
 class Reasons:
@@ -378,7 +380,9 @@ class Reasons:
     @property
     def all(self) -> list[Reason]:
         """Every reason, that with the most tasks first."""
-        return sorted((one for some in self._found.values() for one in some), key=lambda one: -one.count)
+        return sorted(
+            (reason for some in self._found.values() for reason in some), key=lambda reason: -reason.count
+        )
 
     def add(self, task: ListedTask) -> None:
         """Counts a dead letter. Older ones must be added before newer ones."""
@@ -437,8 +441,8 @@ class Reasons:
 def share_out(archived: Mapping[str, int]) -> dict[str, int]:
     """How many of the newest dead letters to read of each queue. Queues with few leave room for others."""
     left, shares = NEWEST, {}
-    for place, queue in enumerate(sorted(archived, key=lambda name: archived[name])):
-        share = left // (len(archived) - place)
+    for index, queue in enumerate(sorted(archived, key=lambda name: archived[name])):
+        share = left // (len(archived) - index)
         shares[queue] = NEWEST if archived[queue] <= share else share  # all of them
         left -= min(archived[queue], share)
     return shares

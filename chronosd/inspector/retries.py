@@ -60,8 +60,8 @@ def read_failing_retries(
                 partial.add(names[row.queue])
         for task in failing.values():
             joined[names[row.queue]].add(task)
-    found = [FailingRetries(one, name in partial) for name, part in joined.items() for one in part.all]
-    return sorted(found, key=lambda one: -one.reason.count)
+    found = [FailingRetries(reason, name in partial) for name, part in joined.items() for reason in part.all]
+    return sorted(found, key=lambda retries: -retries.reason.count)
 
 
 def _failing_in(inspector: Inspector, queue: str, state: State, most: int) -> dict[str, ListedTask]:

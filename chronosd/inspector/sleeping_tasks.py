@@ -18,7 +18,7 @@ from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.task import State
 from chronosd.wording import shortened
 
-_SORTS: Final = ("signal", "subtask", "sleep")
+_WAIT_TYPES: Final = ("signal", "subtask", "sleep")
 """Signals are named first, because an operator may have to send them."""
 
 _MAX_NAMED: Final = 3
@@ -90,7 +90,7 @@ def own_sleeps(task: TaskDetails) -> dict[str, float]:
 
 
 def _in_words(task: TaskDetails) -> str:
-    waits = sorted(task.waits, key=lambda wait: (_SORTS.index(wait.kind), wait.name))
+    waits = sorted(task.waits, key=lambda wait: (_WAIT_TYPES.index(wait.kind), wait.name))
     names = [*dict.fromkeys(_named(wait, task) for wait in waits)] or ["sleep"]
     is_race = all(wait.race for wait in task.waits) and len({wait.race for wait in task.waits}) == 1
     rest = f" and {len(names) - _MAX_NAMED:,} more" if names[_MAX_NAMED:] else ""

@@ -26,11 +26,11 @@ from chronosd.inspector.sleeping_tasks import own_sleeps, stopping_subtask, wait
 from chronosd.inspector.workflows import shown_state
 from chronosd.wording import counted
 
-Sort = Literal["step", "sleep", "subtask", "signal", "race"]
+EntryType = Literal["step", "sleep", "subtask", "signal", "race"]
 Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
 """``open``: it has no outcome, and the task is awake or has ended."""
 
-_MARKS: Final[Mapping[bytes, Sort]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
+_MARKS: Final[Mapping[bytes, EntryType]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
 
 _MAX_ENTRIES: Final = 500
 """Of the finished calls, and again of the others."""
@@ -60,7 +60,7 @@ class Entry:
     """One call of the handler, or one option of a race."""
 
     name: str
-    sort: Sort
+    sort: EntryType
     status: Status
     result: str = ""
     """As JSON, as far as it was read."""
@@ -108,13 +108,15 @@ def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline
         with suppress(BrokerError):  # it may be damaged, or on a node that is down
             children[name] = yield from _read_child(namespace, root, task.queue)
     entries = [*_finished(task, stored, children), *_unfinished(task, waits, children)]
-    places = {name: place for place, name in enumerate(calls)}
-    entries.sort(key=lambda e: (places.get(e.name, len(places)), e.status != "done", _naturally(e.name)))
+    positions = {name: position for position, name in enumerate(calls)}
+    entries.sort(
+        key=lambda e: (positions.get(e.name, len(positions)), e.status != "done", _naturally(e.name))
+    )
     done = [entry.name for entry in entries if entry.status == "done"]
     others = [entry.name for entry in entries if entry.status != "done"]
     unlisted = {*done[_MAX_ENTRIES:], *others[_MAX_ENTRIES:]}
     listed = tuple(entry for entry in entries if entry.name not in unlisted)
-    is_ordered = all(entry.name in places for entry in listed)
+    is_ordered = all(entry.name in positions for entry in listed)
     return Timeline(listed, len(unlisted), is_ordered, waiting_since(task, fields))
 
 
@@ -144,8 +146,8 @@ def _finished(
         status: Status = "done" if name not in open_sleeps else "waiting" if task.is_sleeping else "open"
         yield Entry(name, "sleep", status, until=end_at)
     for name in task.steps.keys() - task.sleeps.keys():
-        sorts = (sort for mark, sort in _MARKS.items() if stored.get(name, b"").endswith(mark))
-        entry, child = Entry(name, next(sorts, "step"), "done", task.step_text(name)), children.get(name)
+        step_types = (step_type for mark, step_type in _MARKS.items() if stored.get(name, b"").endswith(mark))
+        entry, child = Entry(name, next(step_types, "step"), "done", task.step_text(name)), children.get(name)
         is_linked = entry.sort != "step" and child and child.state != "not stored"
         yield replace(entry, child=child) if is_linked else entry
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 def _read(folder: str) -> dict[str, str]:
     """The files of a folder by name, without those that an editor hides there."""
-    return {one.name: one.read_text("utf-8") for one in (Path(__file__).parent / folder).glob("[!.]*")}
+    return {path.name: path.read_text("utf-8") for path in (Path(__file__).parent / folder).glob("[!.]*")}
 
 
 TEMPLATES = _read("templates")

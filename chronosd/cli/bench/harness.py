@@ -206,9 +206,9 @@ FULL = Load(
     workflows=50,
     idle_s=5.0,
     combinations=tuple(
-        (sort, concurrency, workers)
+        (handler_type, concurrency, workers)
         for workers in (1, 2)
-        for sort in ("async", "sync")
+        for handler_type in ("async", "sync")
         for concurrency in (1, 16, 64, 256)
     ),
 )

@@ -66,10 +66,10 @@ async def _shared(harness: Harness, count: int) -> float:
 def throughput(harness: Harness, load: Load) -> Iterator[Figure]:
     """Runs tasks that do nothing, enqueued before the daemon starts; its start is not measured."""
     ceilings = []
-    for sort, concurrency, workers in load.combinations:
-        count = load.run_slow if sort == "sync" or concurrency == 1 else load.run
-        name = f"{sort}/c{concurrency}/w{workers}"
-        run = run_backlog(harness, count, f"bench:{sort}", concurrency, workers)
+    for handler_type, concurrency, workers in load.combinations:
+        count = load.run_slow if handler_type == "sync" or concurrency == 1 else load.run
+        name = f"{handler_type}/c{concurrency}/w{workers}"
+        run = run_backlog(harness, count, f"bench:{handler_type}", concurrency, workers)
         ceilings.append(ceiling(harness, count))
         yield Figure(f"throughput/{name}", "tasks/s", run.rate, ceilings[-1])
         if workers == 1:

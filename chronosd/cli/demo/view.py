@@ -88,8 +88,10 @@ def summary(
 ) -> None:
     """Prints the outcomes as a table and a few sentences."""
     numbers = ("tasks", "succeeded", "archived", "discarded", "lost")
-    counts = [[getattr(one, name) for name in numbers] for one in outcomes]
-    titles = [one.title if one.is_as_planned else f"{one.title}: NOT AS PLANNED" for one in outcomes]
+    counts = [[getattr(outcome, name) for name in numbers] for outcome in outcomes]
+    titles = [
+        outcome.title if outcome.is_as_planned else f"{outcome.title}: NOT AS PLANNED" for outcome in outcomes
+    ]
     rows = [[title, *(count or "-" for count in row)] for title, row in zip(titles, counts, strict=True)]
     print_table(["task", *numbers], [*rows, ["total", *map(sum, zip(*counts, strict=True))]], right=numbers)
     for line in _sentences(outcomes, ledger, killed, took_s):
@@ -99,12 +101,12 @@ def summary(
 def _sentences(
     outcomes: Sequence[BatchOutcomes], ledger: Ledger, killed: KilledWorker | None, took_s: float
 ) -> Iterator[str]:
-    retried = sum(one.retried for one in outcomes)
+    retried = sum(outcome.retried for outcome in outcomes)
     failed = counted(ledger.failures.total(), "attempt")
     yield f"retried: {failed} failed; {counted(retried, 'task')} succeeded on a retry"
-    for one in outcomes:
-        if one.archived and one.expected == "archived":
-            yield f"archived: {one.archived} x {one.title}: {one.error}"
+    for outcome in outcomes:
+        if outcome.archived and outcome.expected == "archived":
+            yield f"archived: {outcome.archived} x {outcome.title}: {outcome.error}"
     if killed is None:
         yield "recovered: no worker was killed, because none was busy enough"
     else:

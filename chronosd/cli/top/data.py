@@ -74,8 +74,8 @@ def running_tasks(daemon: DaemonStatus) -> list[RunningTask]:
         }
         if blocking := daemon.blocking_entry(worker):
             seconds.setdefault(blocking, None)
-        found += [RunningTask(worker["index"], one, s, one == blocking) for one, s in seconds.items()]
-    found.sort(key=lambda one: (not one.is_blocking, -(one.seconds or 0)))
+        found += [RunningTask(worker["index"], entry, s, entry == blocking) for entry, s in seconds.items()]
+    found.sort(key=lambda task: (not task.is_blocking, -(task.seconds or 0)))
     return found[:_MAX_TASKS]
 
 
@@ -138,9 +138,13 @@ class Collector:
         failed: Counter[str] = Counter()
         for (name, outcome), count in ({} if daemon is None else _ended(daemon)).items():
             failed[name] += count if outcome in ("retried", "crashed") else 0
-        suspects = [one for one in queues if one.retry or (failed[one.queue] and (one.active or one.pending))]
-        suspects.sort(key=lambda one: (failed[one.queue] > 0, one.retry), reverse=True)
-        names = {one.queue: one.queue for one in suspects[:_RETRIES_QUEUES]}
+        suspects = [
+            stats
+            for stats in queues
+            if stats.retry or (failed[stats.queue] and (stats.active or stats.pending))
+        ]
+        suspects.sort(key=lambda stats: (failed[stats.queue] > 0, stats.retry), reverse=True)
+        names = {stats.queue: stats.queue for stats in suspects[:_RETRIES_QUEUES]}
         self._retries = read_failing_retries(self._inspector, names, _RETRIES_READ) if names else ()
         self._retries_due_at = time.monotonic() + _RETRIES_EVERY_S if names else 0.0
 
@@ -156,12 +160,12 @@ class Collector:
     def _look_up(self, daemon: DaemonStatus | None) -> Mapping[tuple[str, str], Progress]:
         """Finds out which tasks run, and returns their progress."""
         running = [] if daemon is None else running_tasks(daemon)
-        missing = [one.entry for one in running if one.entry not in self._names]
+        missing = [task.entry for task in running if task.entry not in self._names]
         if missing:
             self._names |= self._inspector.name_entries(missing)
         while len(self._names) > _MAX_NAMES:
             del self._names[next(iter(self._names))]
-        entries = [one.entry for one in running if one.entry in self._names]
+        entries = [task.entry for task in running if task.entry in self._names]
         return self._inspector.progress_of((entry[0], self._names[entry][0]) for entry in entries)
 
 

@@ -55,9 +55,9 @@ class EarlyConnections:
         if not (descriptors := self._descriptors()):
             return
         if all(map(_exists, filter(None, self._users))):
-            place = self._users.tolist().index(0)
-            self._users[place] = os.getpid()
-            atexit.register(self._users.__setitem__, place, 0)  # not called after an interrupted task
+            index = self._users.tolist().index(0)
+            self._users[index] = os.getpid()
+            atexit.register(self._users.__setitem__, index, 0)  # not called after an interrupted task
             return
         _log.warning(
             "connections of worker_ready closed",

@@ -144,7 +144,7 @@ class _Search:
                     known.add(f"{source.module}.{name}")
                     source.imports[name] = origin  # also if another branch imports Celery's under this name
                 elif name == "*":
-                    exported = [one.rpartition(".") for one in known]
+                    exported = [path.rpartition(".") for path in known]
                     known.update(f"{source.module}.{last}" for home, _, last in exported if home == origin)
         statements = list(_run_at_import(source.tree.body))
         for statement in statements:

@@ -38,7 +38,7 @@ class Call:
     @property
     def stored(self) -> dict[str, Any]:
         """The fields to store: those that are not empty."""
-        values = {one.name: getattr(self, one.name) for one in fields(self)}
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
         return {name: storable(value) for name, value in values.items() if value}
 
 
@@ -68,8 +68,8 @@ def read_result(task: Task, found: TaskDetails, call: Call) -> TaskResult:
     attempts = found.attempts
     # Redis keeps the newest ten: the workers of earlier ones are not known
     workers = [""] * (attempts[-1].attempt - len(attempts) if attempts else 0)
-    workers += [one.worker for one in attempts]
-    started = [one.started_at for one in attempts if one.started_at is not None]
+    workers += [attempt.worker for attempt in attempts]
+    started = [attempt.started_at for attempt in attempts if attempt.started_at is not None]
     if found.state is State.ACTIVE:
         workers.append(found.consumer)
         started.append(found.started_at or time.time())
@@ -92,9 +92,9 @@ def read_result(task: Task, found: TaskDetails, call: Call) -> TaskResult:
 
 def _errors(attempts: Sequence[TaskAttempt], stack: str) -> list[TaskError]:
     """Only the newest error that was raised has a stack."""
-    failed = [one for one in attempts if one.outcome not in ("succeeded", "postponed")]
-    newest = next((one for one in reversed(failed) if one.outcome in ("failed", "crashed")), None)
-    return [_error(one, stack if one is newest else "") for one in failed]
+    failed = [attempt for attempt in attempts if attempt.outcome not in ("succeeded", "postponed")]
+    newest = next((attempt for attempt in reversed(failed) if attempt.outcome in ("failed", "crashed")), None)
+    return [_error(attempt, stack if attempt is newest else "") for attempt in failed]
 
 
 def _error(attempt: TaskAttempt, stack: str) -> TaskError:

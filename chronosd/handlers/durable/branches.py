@@ -68,9 +68,9 @@ class Snapshot:
 
     def busy(self) -> list[Branch]:
         """The branches that are likely to go on although no wait ends."""
-        return [branch for branch in self._joined if not self._is_at_rest(branch)]
+        return [branch for branch in self._joined if not self._is_idle(branch)]
 
-    def _is_at_rest(self, branch: Branch) -> bool:
+    def _is_idle(self, branch: Branch) -> bool:
         if self.awaited[branch] is None:
             return False
         if branch in self._queued:
@@ -161,7 +161,7 @@ class Snapshot:
             branch
             for branch in self._joined
             if id(branch) in named
-            or (id(branch) in self._known and self._is_at_rest(branch))
+            or (id(branch) in self._known and self._is_idle(branch))
             or (branch in self._queued and id(self._queued[branch]) in self._known)
         ]
         return self._with_joined([*self._roots, *self._leading, *held])

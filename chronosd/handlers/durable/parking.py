@@ -207,9 +207,9 @@ class Parking:
     def _schedule(self, delay_s: float, callback: Callable[..., None], *args: object) -> None:
         self._handle = reschedule(self.loop, self._handle, delay_s, callback, *args)
 
-    def _after_iterations(self, turns: int, callback: Callable[..., None], *args: object) -> None:
-        if turns:
-            self._schedule(0.0, self._after_iterations, turns - 1, callback, *args)
+    def _after_iterations(self, iterations: int, callback: Callable[..., None], *args: object) -> None:
+        if iterations:
+            self._schedule(0.0, self._after_iterations, iterations - 1, callback, *args)
         else:
             callback(*args)
 

@@ -300,20 +300,15 @@ class ReplayOrder:
         snapshot = self._suspension.snapshot(
             self._task, [turn.branch for turn in self._waiting if turn.branch]
         )
-        is_at_rest = not snapshot.busy()
+        is_idle = not snapshot.busy()
         if any(self.waited_s >= _SHARE_OF_WAIT * timeout_s for timeout_s in snapshot.wait_timeouts()):
             self._pass_over(is_overdue=True)
-        elif (
-            is_at_rest
-            and earlier
-            and earlier.awaited == snapshot.awaited
-            and not self._may_get_lock(snapshot)
-        ):
+        elif is_idle and earlier and earlier.awaited == snapshot.awaited and not self._may_get_lock(snapshot):
             self._grace_s -= time.monotonic() - earlier.taken_at  # thousands of branches make that slow
             self._pass_over(is_overdue=False)
         else:
             poll_s = min(2 * poll_s, POLL_S[1])
-            self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_at_rest else None)
+            self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
         """Whether a branch waits for a lock or semaphore that another task may release."""
@@ -326,7 +321,7 @@ class ReplayOrder:
         """Lets a new outcome go ahead, and does the same in later attempts. Otherwise drops missing turns."""
         if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())
-            for name in [name for name, place in self._wait_turns.items() if place < before]:
+            for name in [name for name, number in self._wait_turns.items() if number < before]:
                 del self._pending[self._wait_turns.pop(name)]
             self._advance()
             return

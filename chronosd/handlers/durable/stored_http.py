@@ -125,8 +125,8 @@ def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> 
 
 
 def _text_of(body: _Form) -> str | None:
-    sort, part = body.get("body", {}).get("text", ("", ""))
-    text: str | None = orjson.loads(part) if sort == "json" else body.get("text")
+    encoding, part = body.get("body", {}).get("text", ("", ""))
+    text: str | None = orjson.loads(part) if encoding == "json" else body.get("text")
     return text
 
 
@@ -166,8 +166,8 @@ def rebuild_http(
 class _Headers(Placeholder):
     """A remnant of headers that can look up their names, and the values that are stored."""
 
-    def __init__(self, remnant: Placeholder, form: _Form) -> None:
-        vars(self).update(vars(remnant))
+    def __init__(self, placeholder: Placeholder, form: _Form) -> None:
+        vars(self).update(vars(placeholder))
         keys = ("headers", "exact_names", "absent_is_none")
         self._form: _Form = {key: form[key] for key in keys if key in form}
 
@@ -194,14 +194,14 @@ class _Headers(Placeholder):
 class _Response(Placeholder):
     """A remnant of a response that has its headers, and its body if that is stored."""
 
-    def __init__(self, remnant: Placeholder, form: _Form, rebuild_error: _RebuildError) -> None:
-        vars(self).update(vars(remnant))
+    def __init__(self, placeholder: Placeholder, form: _Form, rebuild_error: _RebuildError) -> None:
+        vars(self).update(vars(placeholder))
         self._body: _Form = {key: form[key] for key in _BODY_KEYS if key in form}
         self.headers = _Headers(
             Placeholder("Headers", bool(form["headers"]), {}, DYNAMIC, self._missing), form
         )
-        for name, (sort, text) in form.get("body", {}).items():
-            vars(self)[name] = base64.b64decode(text) if sort == "bytes" else orjson.loads(text)
+        for name, (encoding, text) in form.get("body", {}).items():
+            vars(self)[name] = base64.b64decode(text) if encoding == "bytes" else orjson.loads(text)
         if (text := form.get("text")) is not None:
             self.text, self.content = text, text.encode()
         if "json_error" in form:

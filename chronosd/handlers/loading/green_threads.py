@@ -67,17 +67,19 @@ def check_threads(config: Config, handlers: Iterable[Handler], *, has_started: b
     if library not in ("gevent", "eventlet") or (library == "gevent" and _is_green(config)):
         return []
     key = "django" if config.django else "handlers"
-    place, remedy = f"{config.where(key)}: {key}", _remedy(config, library)
+    location, remedy = f"{config.where(key)}: {key}", _remedy(config, library)
     if threads is None:
-        return [f"{place}: {library} has patched sockets, so tasks that share connections can fail; {remedy}"]
+        return [
+            f"{location}: {library} has patched sockets, so tasks that share connections can fail; {remedy}"
+        ]
     if sync := next((handler for handler in handlers if not handler.is_async), None):
         consequence = f"sync handlers such as {sync.source} cannot run"
-        raise ConfigError([f"{place}: {explain(library, consequence, remedy)}"])
+        raise ConfigError([f"{location}: {explain(library, consequence, remedy)}"])
     # gevent renumbers the main thread, and uvloop then refuses to install signal handlers in it
     needs_signals = not has_started and not all(pool.uses_main_thread for pool in pools_of(config).values())
     if library == "gevent" and needs_signals:
-        raise ConfigError([f"{place}: {explain(library, 'a worker cannot start', remedy)}"])
-    return [f"{place}: {explain(library, 'asyncio.to_thread and the outbox relay would hang', remedy)}"]
+        raise ConfigError([f"{location}: {explain(library, 'a worker cannot start', remedy)}"])
+    return [f"{location}: {explain(library, 'asyncio.to_thread and the outbox relay would hang', remedy)}"]
 
 
 def _remedy(config: Config, library: str) -> str:

@@ -99,12 +99,12 @@ class Facts:
         return [entry for entry in self.entries if entry.kind != "acked"]
 
     @property
-    def places(self) -> int:
+    def location_count(self) -> int:
         """The number of places that it is in: 1 is right."""
         return len(self.sets) + len(self.live_entries)
 
 
-def places(
+def read_facts(
     queue: QueueKeys,
     ids: Mapping[bytes, Sequence[bytes]],
     *,
@@ -147,7 +147,7 @@ def _facts(task_id: bytes, row: Sequence[Any]) -> Facts:
 
 def misplaced(queue: QueueKeys, facts: Facts) -> list[Finding]:
     """What is wrong with a task's place; empty if it is in exactly one, and its hash agrees."""
-    return [replace(one, queue=queue.name, task_id=facts.name) for one in _misplaced(queue, facts)]
+    return [replace(finding, queue=queue.name, task_id=facts.name) for finding in _misplaced(queue, facts)]
 
 
 def _misplaced(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
@@ -164,9 +164,9 @@ def _misplaced(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
                 f"entry {entry.id} was acknowledged but not deleted: no worker will receive it",
                 redis_cli("XDEL", queue.stream, entry.id),
             )
-    if facts.places == 0:
+    if facts.location_count == 0:
         yield _nowhere(queue, facts)
-    elif facts.places > 1:
+    elif facts.location_count > 1:
         yield _in_several(queue, facts)
     elif facts.sets:
         yield from _in_set(queue, facts, facts.sets[0])
@@ -345,7 +345,7 @@ class ConsistencyCheck:
             wrong = [f for f in (yield from self._facts(queue, entries)) if misplaced(queue, f)]
             again = {facts.task_id: list(entries[facts.task_id]) for facts in wrong}
             last = ""
-            if any(facts.places == 0 for facts in wrong):
+            if any(facts.location_count == 0 for facts in wrong):
                 last = yield from _search(queue, again)
             for facts in (yield from self._facts(queue, again, after=last)):
                 self._found += misplaced(queue, facts)
@@ -439,7 +439,7 @@ class ConsistencyCheck:
     ) -> Operation[list[Facts]]:
         facts: list[Facts] = []
         for part in in_parts(list(ids.items())):
-            facts += yield from send(places(queue, dict(part), with_messages=with_messages, after=after))
+            facts += yield from send(read_facts(queue, dict(part), with_messages=with_messages, after=after))
         return facts
 
     def _read_message(self, queue: QueueKeys, facts: Facts) -> Operation[None]:

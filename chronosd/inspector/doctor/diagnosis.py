@@ -104,19 +104,21 @@ class LocalDaemons:
         found = list(self.unanswered)
         for daemon, answer in self.answers:
             own, stacks = daemon_findings(answer, name_of), known or {}
-            if any(one.task_id and (one.queue, one.task_id) not in stacks for one in own):
+            if any(finding.task_id and (finding.queue, finding.task_id) not in stacks for finding in own):
                 stacks = _stacks(daemon, name_of)
             pools = ", ".join(answer["selected_pools"])
-            for one in own:
-                problem = f"pool {pools}: {one.problem}" if pools else one.problem
-                found.append(replace(one, problem=problem, stack=stacks.get((one.queue, one.task_id), "")))
+            for finding in own:
+                problem = f"pool {pools}: {finding.problem}" if pools else finding.problem
+                found.append(
+                    replace(finding, problem=problem, stack=stacks.get((finding.queue, finding.task_id), ""))
+                )
         return found
 
 
 def combined(of_daemons: Sequence[Finding], examined: Iterable[Finding]) -> tuple[Finding, ...]:
     """All findings, errors first. A task that is stuck now is not also reported for blocking earlier."""
-    stuck = {one.task_id for one in of_daemons if one.task_id}
-    others = [one for one in examined if one.code != "blocking" or one.task_id not in stuck]
+    stuck = {finding.task_id for finding in of_daemons if finding.task_id}
+    others = [finding for finding in examined if finding.code != "blocking" or finding.task_id not in stuck]
     return ordered([*of_daemons, *others])
 
 

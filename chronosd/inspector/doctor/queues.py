@@ -41,7 +41,7 @@ _GONE_S = 900.0
 _FAR_S = 20 * 365 * 86_400
 """A time this far ahead was written in milliseconds instead of seconds."""
 _LAST_ID = f"{2**64 - 1}-{2**64 - 1}"
-_OF_ONE, _SILENT = 100, 50
+_PER_CONSUMER, _SILENT = 100, 50
 """The most entries of one silent consumer, and the most such consumers, that are read."""
 _COMPARED = 30
 """How many names on either side are compared with one that may be mistyped; there may be thousands."""
@@ -129,7 +129,11 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Operation[
         )
     consumers = yield from send(redis_command("XINFO", "CONSUMERS", queue.stream, GROUP, parse=maps))
     found += yield from _stuck(queue, consumers, expected.stuck_s)
-    silent = [text(one["name"]) for one in consumers if not one["pending"] and one["idle"] > _GONE_S * 1000]
+    silent = [
+        text(consumer["name"])
+        for consumer in consumers
+        if not consumer["pending"] and consumer["idle"] > _GONE_S * 1000
+    ]
     # a running daemon deletes those of its dead workers itself; one that drains may run for hours
     gone = [name for name in silent if name.rpartition("-")[0] not in expected.daemons]
     if gone and not is_paused:  # workers do not ask a paused queue for tasks
@@ -177,10 +181,12 @@ def _stuck(
     thousand reads them all, and serves no one else meanwhile.
     """
     stuck_ms = round(stuck_s * 1000)
-    silent = [one["name"] for one in consumers if one["pending"] and one["idle"] > stuck_ms]
+    silent = [
+        consumer["name"] for consumer in consumers if consumer["pending"] and consumer["idle"] > stuck_ms
+    ]
     commands: list[Command[Any]] = [redis_command("XPENDING", queue.stream, GROUP, "-", "+", BATCH)]
     for name in silent[:_SILENT]:
-        commands.append(redis_command("XPENDING", queue.stream, GROUP, "-", "+", _OF_ONE, name))
+        commands.append(redis_command("XPENDING", queue.stream, GROUP, "-", "+", _PER_CONSUMER, name))
     pages = yield from send_all(commands)
     stuck = {row[0]: row for page in pages for row in page if row[2] > stuck_ms}
     remedy = "start a daemon that serves this queue; it will recover the task"
@@ -194,7 +200,7 @@ def _stuck(
         for entry, owner, idle_ms, _ in sorted(stuck.values(), key=lambda row: -row[2])
     ]
     if len(found) > _NAMED:
-        is_more = len(pages[0]) == BATCH or any(len(page) == _OF_ONE for page in pages[1:])
+        is_more = len(pages[0]) == BATCH or any(len(page) == _PER_CONSUMER for page in pages[1:])
         rest = f"{'at least ' if is_more else ''}{len(found) - _NAMED}"
         found[_NAMED:] = [Finding("stuck", f"{rest} more entries are held by silent workers", remedy)]
     return found
@@ -253,11 +259,13 @@ def check_service(
     details = yield from queue_details(queue, expected.recover_min_idle_s or SILENT_S)
     stats, consumers = details.stats, details.consumers
     findings = [
-        _silent(one, expected)
-        for one in consumers
-        if one.is_stale and one.pending and one.idle_s <= expected.stuck_s  # later it is a stuck entry
+        _silent(consumer, expected)
+        for consumer in consumers
+        if consumer.is_stale
+        and consumer.pending
+        and consumer.idle_s <= expected.stuck_s  # later it is a stuck entry
     ]
-    if go := [one for one in consumers if one.is_go and not one.is_stale]:
+    if go := [consumer for consumer in consumers if consumer.is_go and not consumer.is_stale]:
         findings.append(_shared_with_go(len(go)))
     pool = expected.pools.get(queue.name)
     waited_s = stats.oldest_pending_s or 0.0
@@ -266,7 +274,7 @@ def check_service(
             findings.append(_paused(stats, (yield from (pauses or PauseLog()).describe(queue))))
     elif stats.pending and details.has_group:
         # A pool's workers may all be busy with another queue, or be recycled after each task.
-        if all(one.is_stale for one in consumers) and queue.name not in expected.served:
+        if all(consumer.is_stale for consumer in consumers) and queue.name not in expected.served:
             if waited_s > _UNSERVED_S:
                 findings.append(_unserved(stats, consumers, pool))
         elif waited_s > expected.behind_s(queue.name):
@@ -350,7 +358,7 @@ def _paused(stats: QueueStats, by: str) -> Finding:
 
 
 def _unserved(stats: QueueStats, consumers: tuple[Consumer, ...], pool: str | None) -> Finding:
-    heard = min((one.idle_s for one in consumers), default=None)
+    heard = min((consumer.idle_s for consumer in consumers), default=None)
     since = "" if heard is None else f"; a worker was last active {span(heard)} ago"
     return Finding(
         "unserved",
@@ -386,11 +394,11 @@ def _ready(stats: QueueStats) -> str:
     )
 
 
-def _silent(one: Consumer, expected: Expected) -> Finding:
+def _silent(consumer: Consumer, expected: Expected) -> Finding:
     return Finding(
         "ageing",
-        f"worker {one.name} holds {counted(one.pending, 'task')} and has been silent for {span(one.idle_s)}:"
-        " the worker or its host is probably dead",
+        f"worker {consumer.name} holds {counted(consumer.pending, 'task')} and has been silent for"
+        f" {span(consumer.idle_s)}: the worker or its host is probably dead",
         "no action is needed if a daemon serves this queue; it will recover the tasks within"
         f" {span(expected.recover_interval_s)}",
         is_error=False,
@@ -406,7 +414,7 @@ def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     if not page.new:
         return []
     now = yield from send(server.time())
-    late = [one for one in page.new if _age_s(one, now) > _FOLLOW_UP_LATE_S]
+    late = [follow_up for follow_up in page.new if _age_s(follow_up, now) > _FOLLOW_UP_LATE_S]
     if not late:
         return []
     # The oldest ones of a daemon that has stopped are delivered, and only wait to be deleted.
@@ -415,8 +423,8 @@ def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     )
     for id_, _ in newest:
         late += filter(None, (yield from send(read_follow_ups(queue, text(id_), [text(id_)]))).again.values())
-    marks = yield from send_each([redis_command("EXISTS", one.mark, parse=int) for one in late])
-    targets = sorted({one.target for one, mark in zip(late, marks, strict=True) if mark != 1})
+    marks = yield from send_each([redis_command("EXISTS", follow_up.mark, parse=int) for follow_up in late])
+    targets = sorted({follow_up.target for follow_up, mark in zip(late, marks, strict=True) if mark != 1})
     effect = f": tasks of chains or groups have not reached {', '.join(targets[:5])}" if targets else ""
     return [
         Finding(

@@ -185,10 +185,10 @@ def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
     """A crawler always has some timeouts, and after an outage its errors remain on the waiting tasks."""
     daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
     has_run = any(
-        (one.queue, one.kind) == (queue.name, kind)
+        (totals.queue, totals.kind) == (queue.name, kind)
         for daemon in daemons
-        for one in daemon.kinds
-        if one.attempts
+        for totals in daemon.kinds
+        if totals.attempts
     )
     return has_run and (queue.name, kind) not in failing_kinds(daemons)
 

@@ -68,10 +68,10 @@ class Host:
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """The tasks of each worker."""
-    stats = [one for one in await sources.queues.get() or () if one.active]
-    names, daemons = [one.queue for one in stats], await sources.daemons.get() or ()
+    stats = [queue_stats for queue_stats in await sources.queues.get() or () if queue_stats.active]
+    names, daemons = [queue_stats.queue for queue_stats in stats], await sources.daemons.get() or ()
     tasks = await sources.ask(lambda inspector: _read(inspector, names))
-    more = sum(max(one.active - _MAX_READ, 0) for one in stats)
+    more = sum(max(queue_stats.active - _MAX_READ, 0) for queue_stats in stats)
     own = sources.status()
     return {
         "hosts": _hosts(tasks, daemons, sources.config, own.get("name", ""), sources.now()),
@@ -93,28 +93,28 @@ def _hosts(
 ) -> dict[str, Host]:
     """The daemons by name, also those without a task."""
     hosts = {
-        one.name: Host(
-            one,
-            one.name == own,
+        daemon.name: Host(
+            daemon,
+            daemon.name == own,
             {
                 str(worker.pid): WorkerView(str(worker.index), worker)
-                for worker in one.workers
+                for worker in daemon.workers
                 if worker.role == "running"
             },
         )
-        for one in daemons
+        for daemon in daemons
     }
-    known = {(task.queue, task.entry): task for one in daemons for w in one.workers for task in w.tasks}
+    known = {(task.queue, task.entry): task for daemon in daemons for w in daemon.workers for task in w.tasks}
     for task in tasks:
-        name, number = _place(task.consumer)
+        name, number = _daemon_and_worker(task.consumer)
         host = hosts.setdefault(name, Host(Daemon(name), False, {}))
         active = _active(task, known.get((task.queue, task.entry)), config, now)
         facts = _holder(task, host.facts)
         key = task.consumer if facts is None else str(facts.pid)
         host.workers.setdefault(key, WorkerView(number, facts)).tasks.append(active)
     for host in hosts.values():
-        for one in host.workers.values():
-            one.tasks.sort(key=lambda active: -(active.running_s or 0.0))
+        for worker in host.workers.values():
+            worker.tasks.sort(key=lambda active: -(active.running_s or 0.0))
     return dict(sorted(hosts.items(), key=lambda item: (not item[1].is_own, item[0])))
 
 
@@ -129,7 +129,7 @@ def _holder(task: ListedTask, daemon: Daemon) -> DaemonWorker | None:
     return None
 
 
-def _place(consumer: str) -> tuple[str, str]:
+def _daemon_and_worker(consumer: str) -> tuple[str, str]:
     """Daemon and worker: ``web1-3f2a9c10-0.4`` is worker 0 of ``web1-3f2a9c10``, in its fourth process."""
     try:
         UUID(consumer)

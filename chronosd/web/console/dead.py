@@ -24,17 +24,17 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         raise sources.dead_letters.error
     queue, order = request.query_params.get("queue", ""), request.query_params.get("order", "")
     reasons, causes = (found.groups, found.causes) if found else ((), ())
-    groups = [one for one in reasons if queue in one.queues] if queue else list(causes)
+    groups = [group for group in reasons if queue in group.queues] if queue else list(causes)
     if order == "newest":
-        groups.sort(key=lambda one: -one.times[-1])
+        groups.sort(key=lambda group: -group.times[-1])
     return {
         "found": found,
         "queue": queue,
         "order": order,
-        "queues": sorted({one.queues[0] for one in reasons} | ({queue} - {""})),
+        "queues": sorted({group.queues[0] for group in reasons} | ({queue} - {""})),
         "groups": with_last_day(groups[:_SHOWN]),
         "reasons": len(groups),
-        "letters": sum(one.count for one in groups),
+        "letters": sum(group.count for group in groups),
         "retention_s": sources.config.janitor.archived_retention,
     }
 

@@ -90,9 +90,9 @@ class DeadLetters:
 
     def group_of(self, selection: Selection) -> DeadLetterGroup | None:
         """The group whose buttons select these tasks, if there is one."""
-        for one in (*self.causes, *self.groups):
-            if one.reason == selection.reason and selection.queues in (None, one.queues):
-                return one
+        for group in (*self.causes, *self.groups):
+            if group.reason == selection.reason and selection.queues in (None, group.queues):
+                return group
         return None
 
 
@@ -169,5 +169,5 @@ def _key(shape: str, alike: Counter[str]) -> str:
 def _most(counts: Iterable[tuple[str, int]]) -> tuple[tuple[str, int], ...]:
     """The words, with the further ones last."""
     return tuple(
-        sorted(((word or "others", count) for word, count in counts), key=lambda one: one[0] == "others")
+        sorted(((word or "others", count) for word, count in counts), key=lambda pair: pair[0] == "others")
     )

@@ -59,8 +59,8 @@ def draw(values: Sequence[float], top: float = 0.0) -> Bars:
     """Bars without a scale. ``top`` is the value of the full height; by default the highest."""
     top = top or max(values, default=0) or 1
     path = "".join(
-        f"M{place} 100V{100 - max(_MIN_BAR_HEIGHT, 100 * min(value / top, 1)):.1f}h{_WIDTH}V100z"
-        for place, value in enumerate(values)
+        f"M{index} 100V{100 - max(_MIN_BAR_HEIGHT, 100 * min(value / top, 1)):.1f}h{_WIDTH}V100z"
+        for index, value in enumerate(values)
         if value > 0
     )
     return Bars(len(values) or 1, path)
@@ -118,7 +118,7 @@ class Part:
 
 def charts(live: LiveHistory, now: float) -> list[Chart]:
     """Tasks ended, failed attempts, and the wait before the start; empty if nothing is known yet."""
-    if not any(one.is_known for one in live.points):
+    if not any(point.is_known for point in live.points):
         return []
     parts = _together(live, _MAX_BARS)
     if bar := _newest_bar(live, parts):
@@ -128,15 +128,15 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
         minutes, period = newest.minutes, _in_period(newest)
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
     axis = _Axis(parts, now)
-    half, most = [one.wait(0.5) for one in parts], [one.wait(0.99) for one in parts]
+    half, most = [part.wait(0.5) for part in parts], [part.wait(0.99) for part in parts]
     top = max(most)
     return [
-        axis.chart("Attempts", newest.ended * minutes, period, [one.ended for one in parts]),
+        axis.chart("Attempts", newest.ended * minutes, period, [part.ended for part in parts]),
         axis.chart(
             "Failed attempts",
             newest.failed * minutes,
             f"{period}, {share:.1f}%",
-            [one.failed for one in parts],
+            [part.failed for part in parts],
             tone="red",
         ),
         replace(
@@ -170,7 +170,7 @@ def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
             failed,
             tone="red",
         ),
-        axis.chart("Run time", total.mean_s or 0, "mean", [one.mean_s or 0 for one, _ in bars], say=span),
+        axis.chart("Run time", total.mean_s or 0, "mean", [bar.mean_s or 0 for bar, _ in bars], say=span),
     ]
 
 
@@ -201,7 +201,7 @@ class _Axis:
             say(top),
             clock(self.parts[0].at, self.now),
             tone=tone,
-            marks=tuple(place for place, part in enumerate(self.parts) if part.has_deployment),
+            marks=tuple(index for index, part in enumerate(self.parts) if part.has_deployment),
         )
 
     def labels(self, values: Sequence[float], say: Callable[[float], str]) -> tuple[str, ...]:
@@ -212,11 +212,11 @@ class _Axis:
 def of_queues(live: LiveHistory) -> dict[str, tuple[float, Bars]]:
     """For each queue, how many attempts end per minute, and small bars for the whole time."""
     parts, newest = _together(live, _SPARK_BARS), _newest(live)
-    names = {name for one in parts for name in one.total.ended}
+    names = {name for part in parts for name in part.total.ended}
     return {
         name: (
             newest.total.ended[name] / newest.minutes,
-            draw([one.total.ended[name] / one.minutes for one in parts]),
+            draw([part.total.ended[name] / part.minutes for part in parts]),
         )
         for name in names
     }
@@ -230,7 +230,7 @@ def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
     """The last whole bar, unless a later bar exceeds it; None if no bar is whole."""
     ended = {point.at for point in live.complete if point.is_known}
     whole = [
-        place for place, bar in enumerate(bars) if bar.at >= live.began_at and bar.points[-1].at in ended
+        index for index, bar in enumerate(bars) if bar.at >= live.began_at and bar.points[-1].at in ended
     ]
     return max(bars[whole[-1] :], key=lambda bar: bar.ended) if whole else None
 
@@ -241,10 +241,10 @@ def _newest(live: LiveHistory) -> Part:
     A few seconds are not extrapolated while there is a whole point: tasks come in bursts, and daemons of
     version 0.5 report a minute only after its end.
     """
-    whole = [one for one in live.complete if one.is_known and one.at >= live.began_at]
+    whole = [point for point in live.complete if point.is_known and point.at >= live.began_at]
     if not whole:
         return _part(live, live.points, least_s=1.0)
-    parts = [_part(live, [one]) for one in (whole[-1], *live.current)]
+    parts = [_part(live, [point]) for point in (whole[-1], *live.current)]
     return max(parts, key=lambda part: part.ended)
 
 
@@ -261,9 +261,9 @@ def _part(live: LiveHistory, points: Sequence[HistoryPoint], least_s: float = 60
     ended: Counter[str] = Counter()
     failed: Counter[str] = Counter()
     waits: Counter[float] = Counter()
-    for one in points:
-        ended.update(one.ended)
-        failed.update(one.failed)
-        waits.update(one.waits)
+    for point in points:
+        ended.update(point.ended)
+        failed.update(point.failed)
+        waits.update(point.waits)
     minutes = max(live.counted_s(points), least_s) / 60
     return Part(points[0].at if points else 0.0, minutes, HistoryPoint(ended, failed, waits), points)

@@ -70,7 +70,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
             keys = inspector.queue_keys(queue, _KEYS)
         return {
             "keys": keys,
-            "sleepers": sleeping_tasks_among(inspector, found.tasks),
+            "sleeping_tasks": sleeping_tasks_among(inspector, found.tasks),
             "sent": sent_among(inspector, found.tasks),
             "details": details,
             "counts": counts,
@@ -84,7 +84,11 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     given["sleeping"] = sleeping if sleeping in _SLEEPING else ""
     chosen = {name: value for name, value in given.items() if value}
     config = sources.config.all_queues.get(queue)
-    workers = [one for one in answer["details"].consumers if not (one.is_recoverer or one.is_stale)]
+    workers = [
+        consumer
+        for consumer in answer["details"].consumers
+        if not (consumer.is_recoverer or consumer.is_stale)
+    ]
     shown = earlier + len(found.tasks)
     is_unfinished = bool(found.next) and shown < _SHOWN
     following = chosen | {"after": found.next} | ({"found": str(shown)} if is_unfinished else {})

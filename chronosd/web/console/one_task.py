@@ -84,8 +84,10 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "cursor": "" if task.cursor is None else pretty(task.cursor),
         "parent": parent,
         "workflow_id": "" if is_single_subtask(task, parent) else workflow_of(task.id),
-        "place": [fact for fact in facts_of(task, parent=parent) if fact.label in ("chain", "group")],
-        "times": [(_TIMES[place], at) for place, at in task.places.items() if place in _TIMES],
+        "workflow_facts": [
+            fact for fact in facts_of(task, parent=parent) if fact.label in ("chain", "group")
+        ],
+        "times": [(_TIMES[location], at) for location, at in task.places.items() if location in _TIMES],
         "can_restart": task.has_steps or task.cursor is not None,
         "can_copy": message is not None and message.kind in sources.listed_kinds and can_copy(task),
         "details": list(_details(task)),

@@ -63,7 +63,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
         "hours": hours,
         "charts": history.charts(live, time.time()),
         "queues": table(queues, lambda queue: queue.queue, columns, request.query_params),
-        "has_retries": any(one.retry for one in queues),
+        "has_retries": any(queue.retry for queue in queues),
         "most": _MAX_QUEUES,
         "rates": rates,
         "daemons": sorted(hosts.daemons, key=lambda daemon: daemon.name not in troubled),

@@ -119,12 +119,12 @@ class Recent(Generic[T]):
 
     Args:
         read: reads it, given the previous value.
-        patience_s: how long a page waits for the first value, and for a new one after `outdate` or after a
+        max_wait_s: how long a page waits for the first value, and for a new one after `outdate` or after a
             time without viewers. Otherwise it gets the previous value at once.
     """
 
     def __init__(
-        self, read: Callable[[T | None], Awaitable[T]], *, every_s: float, patience_s: float = 0.2
+        self, read: Callable[[T | None], Awaitable[T]], *, every_s: float, max_wait_s: float = 0.2
     ) -> None:
         self.value: T | None = None
         self.read_at = 0.0
@@ -133,7 +133,7 @@ class Recent(Generic[T]):
         """Why the last reading failed; None if it did not."""
         self._read = read
         self._every_s = every_s
-        self._patience_s = patience_s
+        self._max_wait_s = max_wait_s
         self._due_at = 0.0
         self._changes = 1
         self._changes_read = 0
@@ -146,7 +146,7 @@ class Recent(Generic[T]):
 
     async def get(self) -> T | None:
         """The value; None if there is none yet."""
-        until = time.monotonic() + self._patience_s
+        until = time.monotonic() + self._max_wait_s
         if self._task is None and 0 < self._due_at < time.monotonic() - _STALE_S:
             self.outdate()
         while True:
@@ -205,7 +205,7 @@ class Sources:
         """The server's clock, less that of this host."""
         self.ask = Asker(_inspector_of(spec))
         self.queues: Recent[tuple[QueueStats, ...]] = Recent(
-            self._read_queues, every_s=_QUEUES_S, patience_s=_LIMIT_S
+            self._read_queues, every_s=_QUEUES_S, max_wait_s=_LIMIT_S
         )
         self.daemons: Recent[tuple[Daemon, ...]] = Recent(
             lambda _: self.ask(Inspector.daemons), every_s=_DAEMONS_S
@@ -266,14 +266,17 @@ class Sources:
             return None
         if stats.queue not in self._backlogs:
             read = partial(self._read_backlog, stats.queue)
-            self._backlogs[stats.queue] = Recent(read, every_s=_BACKLOG_S, patience_s=_LIMIT_S)
+            self._backlogs[stats.queue] = Recent(read, every_s=_BACKLOG_S, max_wait_s=_LIMIT_S)
         return await self._backlogs[stats.queue].get()
 
     async def common(self) -> dict[str, Any]:
         """What the head and the foot of each page show."""
         stats = await self.queues.get() or ()
         return {
-            "nav": {name: sum(getattr(one, name) for one in stats) for name in ("archived", "active")},
+            "nav": {
+                name: sum(getattr(queue_stats, name) for queue_stats in stats)
+                for name in ("archived", "active")
+            },
             "facts": {
                 "version": self.status().get("version", ""),
                 "server": self.ask.inspector.core.label,
@@ -322,7 +325,11 @@ class Sources:
         stacks_at, known = time.monotonic(), {}
         if previous is not None and stacks_at - previous.stacks_at < _STACKS_S:
             stacks_at = previous.stacks_at
-            known = {(one.queue, one.task_id): one.stack for one in previous.findings if one.stack}
+            known = {
+                (finding.queue, finding.task_id): finding.stack
+                for finding in previous.findings
+                if finding.stack
+            }
         daemons = LocalDaemons.ask(self.config)
         findings = daemons.findings(self._name_entries, known)
         if not daemons.answers and (status := self.status()):  # the control socket may have been deleted

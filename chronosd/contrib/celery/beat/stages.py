@@ -16,7 +16,7 @@ from typing import NamedTuple
 from chronosd.broker.tasks.beat import LEASE_S, BeatLease
 from chronosd.wording import shortened
 
-PATIENCE_S = 2 * LEASE_S
+ERROR_AFTER_S = 2 * LEASE_S
 """The lease of a killed predecessor, which may have had other settings, has expired by then."""
 _MAX_NAME = 60
 
@@ -57,14 +57,14 @@ class StageWatch:
         self._shut_out_at: float | None = None
 
     def error(self, lease: BeatLease, now: float) -> str:
-        """The problem and its remedy, once another stage has led for `PATIENCE_S`; otherwise empty."""
+        """The problem and its remedy, once another stage has led for `ERROR_AFTER_S`; otherwise empty."""
         leader = Stage.decode(lease.stage)
         if leader is None or not self._own.is_shut_out_by(leader):
             self._shut_out_at = None
             return ""
         if self._shut_out_at is None:
             self._shut_out_at = now
-        if now - self._shut_out_at < PATIENCE_S:
+        if now - self._shut_out_at < ERROR_AFTER_S:
             return ""
         ours, theirs = (shortened(stage.default, _MAX_NAME) for stage in (self._own, leader))
         return (

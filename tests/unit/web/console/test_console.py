@@ -38,7 +38,7 @@ from chronosd.ipc.control_client import DaemonStatus
 from chronosd.task import State
 from chronosd.web import filters
 from chronosd.web.console import history, render
-from chronosd.web.console.active import _hosts, _place
+from chronosd.web.console.active import _daemon_and_worker, _hosts
 from chronosd.web.console.attention import Item, items
 from chronosd.web.console.dead_letters import DeadLetterGroup
 from chronosd.web.console.history import count_over_time, draw
@@ -333,14 +333,14 @@ def test_the_current_minute_is_not_extrapolated_beside_a_whole_minute(so_far: in
 
 
 @pytest.mark.parametrize(
-    ("consumer", "place"),
+    ("consumer", "expected"),
     [
         ("web-1-3f2a9c10-0.4", ("web-1-3f2a9c10", "0")),
         ("0e4b9f4e-6a3c-4b0e-9d5e-3f1f0a1b2c3d", ("chronos-go", "0e4b9f4e")),
     ],
 )
-def test_consumers_belong_to_a_daemon_or_to_chronos_go(consumer: str, place: tuple[str, str]) -> None:
-    assert _place(consumer) == place
+def test_consumers_belong_to_a_daemon_or_to_chronos_go(consumer: str, expected: tuple[str, str]) -> None:
+    assert _daemon_and_worker(consumer) == expected
 
 
 @pytest.mark.parametrize("has_generations", [True, False], ids=["current", "daemon of 0.3"])
@@ -407,7 +407,7 @@ def test_after_a_time_without_viewers_a_page_waits_for_a_new_value(monkeypatch: 
 
     async def run() -> None:
         nonlocal now
-        value = Recent(read, every_s=1, patience_s=1000)
+        value = Recent(read, every_s=1, max_wait_s=1000)
         assert await value.get() == 1
         now += 900
         assert await value.get() == 2

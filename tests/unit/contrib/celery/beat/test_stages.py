@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd.broker.tasks.beat import LEASE_S, BeatLease
-from chronosd.contrib.celery.beat.stages import PATIENCE_S, Stage, StageWatch
+from chronosd.contrib.celery.beat.stages import ERROR_AFTER_S, Stage, StageWatch
 
 PRODUCTION = Stage("prod", served=["prod", "mail"], targets=["prod", "mail"])
 STAGING = Stage("staging", served=["staging", "mail"], targets=["staging", "mail"])
@@ -16,7 +16,7 @@ def led_by(stage):
 def lasting_error(own, stored):
     watch = StageWatch(own)
     watch.error(led_by(stored), 0)
-    return watch.error(led_by(stored), PATIENCE_S)
+    return watch.error(led_by(stored), ERROR_AFTER_S)
 
 
 def test_the_error_names_both_queues_and_the_remedy():
@@ -44,5 +44,10 @@ def test_a_leader_of_an_unknown_stage_is_no_error(stored):
 
 def test_the_lease_of_a_killed_predecessor_is_no_error():
     watch, killed = StageWatch(STAGING), led_by(PRODUCTION.encode())
-    seen = [(killed, 0), (killed, LEASE_S), (led_by(STAGING.encode()), PATIENCE_S), (killed, 2 * PATIENCE_S)]
+    seen = [
+        (killed, 0),
+        (killed, LEASE_S),
+        (led_by(STAGING.encode()), ERROR_AFTER_S),
+        (killed, 2 * ERROR_AFTER_S),
+    ]
     assert [watch.error(lease, now) for lease, now in seen] == [""] * 4
