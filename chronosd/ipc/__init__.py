@@ -9,7 +9,7 @@
     reservations       the memory that each worker has set aside for its tasks
     shortage           whether a worker has long held tasks back for memory
     last_attempt_lock  which worker of a pool may run a last attempt after timeouts
-    row_locks          how a worker owns the turn, and its row of the loads and the reservations
+    row_locks          how a worker owns that lock, and its row of the loads and the reservations
     link               the connection between the supervisor and a worker
     messages           the orders and reports that it carries
     companion          its other end in a process that runs no tasks
@@ -19,7 +19,7 @@
     metrics            names, types and labels of all metrics
     control_client     how commands talk to a running daemon
 
-A worker records each task that it fetches in a slot of its board, records there how the task ended, and frees
-the slot when Redis has acknowledged the task. If the worker dies, the board tells the supervisor which tasks
+A worker records each task that it fetches in a row of its board, records there how the task ended, and frees
+the row when Redis has acknowledged the task. If the worker dies, the board tells the supervisor which tasks
 to charge, which to requeue and which to acknowledge. Nothing here uses Redis.
 """

@@ -1,4 +1,4 @@
-"""What the supervisor and the process that looks for alerts tell each other.
+"""What the supervisor and the process that checks for alerts tell each other.
 
 Each pass has a process of its own, so whatever must outlast a pass without Redis travels with these.
 """

@@ -1,7 +1,7 @@
-"""A pool's turn for a last attempt after timeouts: a lock on a file beside the boards.
+"""A pool's last-attempt lock, which a last attempt after timeouts holds: a lock on a file beside the boards.
 
 The kernel releases the lock when its worker dies, and the workers of a reload find the same file. The file
-holds the monotonic nanoseconds at which the turn was taken. So does `Cell.LAST_ATTEMPT_SINCE` on the holder's
+holds the monotonic nanoseconds at which the lock was taken. So does `Cell.LAST_ATTEMPT_SINCE` on the holder's
 board, from which the supervisor learns which worker to replace.
 """
 
@@ -17,14 +17,15 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""Turns of one worker with a shorter pause count as one: many brief ones occupy it like a long one."""
+"""A worker that retakes the lock sooner counts as never having released it: many brief attempts occupy the
+worker like a long one."""
 
 
 class LastAttemptLock:
-    """One worker's access to the turn, open until the process ends. Raises OSError.
+    """One worker's access to the lock, open until the process ends. Raises OSError.
 
     Args:
-        on_taken: tells the supervisor to look at the board.
+        on_taken: tells the supervisor to check the board.
     """
 
     def __init__(self, board: Board, pool: str, on_taken: Callable[[], object]) -> None:
@@ -41,7 +42,7 @@ class LastAttemptLock:
         self._since_ns = self._released_ns = 0
 
     def take(self) -> bool:
-        """Takes the turn; False if another worker has it."""
+        """Takes the lock; False if another worker has it."""
         if not try_lock(self._fd, 0):
             return False
         if (now_ns := time.monotonic_ns()) - self._released_ns > _PAUSE_NS:
@@ -52,12 +53,12 @@ class LastAttemptLock:
         return True
 
     def release(self) -> None:
-        """Frees the turn if this worker has it."""
+        """Releases the lock if this worker has it."""
         if self._cells[Cell.LAST_ATTEMPT_SINCE]:
             self._cells[Cell.LAST_ATTEMPT_SINCE], self._released_ns = 0, time.monotonic_ns()
             unlock(self._fd, 0)
 
     def age_s(self) -> float:
-        """How long ago the turn was last taken. For a moment after `take`, this is the previous turn."""
+        """How long ago the lock was last taken. For a moment after `take`, this is the previous value."""
         since_ns = int.from_bytes(os.pread(self._fd, _BYTES, 0))
         return (time.monotonic_ns() - since_ns) / 1e9 if since_ns else 0.0

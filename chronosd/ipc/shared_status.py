@@ -1,11 +1,11 @@
-"""The page: the state of the daemon, in memory that the supervisor writes and the web process reads.
+"""The shared status: the state of the daemon, in memory that the supervisor writes and the web process reads.
 
 The web process never asks the supervisor: a scrape costs the supervisor nothing, and a web process that hangs
-blocks nothing. The page is a file in memory that the supervisor keeps open, so a restarted web process has
-the same one. Its sequence number is odd while the page is being written, and the reader tries again.
+blocks nothing. The shared status is a file in memory that the supervisor keeps open, so a restarted web
+process has the same one. Its sequence number is odd while it is being written, and the reader tries again.
 
 Layout, in native 64-bit cells: sequence, length in bytes, beat (monotonic nanoseconds of the supervisor's
-last turn), then the document, JSON.
+last iteration), then the document, JSON.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class SharedStatus:
             self.beat(time.monotonic_ns())
 
     def beat(self, now_ns: int) -> None:
-        """The supervisor's loop has turned."""
+        """Records an iteration of the supervisor's loop."""
         self._cells[_BEAT] = now_ns
 
     def beat_age_s(self) -> float:
-        """Seconds since the supervisor's loop last turned."""
+        """Seconds since the supervisor's loop last iterated."""
         return (time.monotonic_ns() - self._cells[_BEAT]) / 1e9
 
     def write(self, document: dict[str, Any]) -> bool:

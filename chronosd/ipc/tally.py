@@ -1,8 +1,8 @@
 """The tally: a worker's counters and histograms, on its board, where they outlive the worker.
 
-A worker counts a task's outcome when Redis has confirmed it, together with freeing the task's slot: a few
-stores into shared memory, and no message. The supervisor reads the tallies of living workers when it needs
-them, adds those of dead ones to its own totals, and counts the outcomes that they did not live to count
+A worker counts a task's outcome when Redis has confirmed it, together with freeing the task's board row: a
+few stores into shared memory, and no message. The supervisor reads the tallies of living workers when it
+needs them, adds those of dead ones to its own totals, and counts the outcomes that they did not live to count
 (:mod:`chronosd.supervisor.maintenance.counters`). So no counter goes down while the daemon runs, and no
 outcome is counted twice.
 
@@ -106,8 +106,7 @@ class Tally:
         return row + _COUNTS + outcome
 
     def count(self, counter: int) -> None:
-        """Redis has confirmed the end of an entry without a slot; those with a slot are counted by the
-        board."""
+        """Redis has confirmed the end of an entry without a board row; the board counts the others."""
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:

@@ -40,7 +40,7 @@ class InProcessSupervisor(Core):
     on_ready: Callable[[], None]
     """Called when the workers begin to fetch."""
     stop_reason: Callable[[], str]
-    """Why to drain; empty while there is no reason. Called in every turn."""
+    """Why to drain; empty while there is no reason. Called in every iteration."""
 
     @classmethod
     def build(

@@ -1,4 +1,4 @@
-"""Tasks that were fetched and cannot start: long tasks have filled the slots, or a budget is spent.
+"""Tasks that were fetched and cannot start: long tasks have filled the slots, or a budget is exhausted.
 
 A requeued task joins the end of its queue. The worker therefore keeps such a task as long as the backlog from
 which it was fetched lasts, since no other worker is idle then. Afterwards it requeues the task for any worker

@@ -175,7 +175,7 @@ class Picker:
                 due = [q for q in due if self._weights[q] >= self._weights[non_empty[0]]]
             free = free - 1 if free > 1 else int(not self._only_probed)
         if non_empty or self.is_polling:
-            # least recently probed first, so that every queue gets a turn even with few slots
+            # least recently probed first, so that every queue is probed even with few slots
             due.sort(key=self._asked_at.__getitem__)
         due = due[:free]
         for queue in due:
@@ -326,7 +326,7 @@ class Picker:
         return [queue for queue, weight in enumerate(self._weights) if weight < heaviest]
 
     def arrived(self, queue: int) -> None:
-        """A task has arrived in a queue with limits of any sort, and may be able to start."""
+        """A task has arrived in a queue with limits of any type, and may be able to start."""
         self.note_non_empty(queue)
         self.offer(queue, 1)
 

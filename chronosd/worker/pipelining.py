@@ -57,7 +57,7 @@ async def work_off_backlog(worker: WorkerState) -> None:
             break
         admit_fetched(worker)
         start_buffered(worker)
-        await asyncio.sleep(0)  # handlers get their turn even if the reply is here already
+        await asyncio.sleep(0)  # lets the handlers run even if the reply is here already
         cycle, replies = under_way.popleft()
         worker.inbox.end_request(cycle.requested)
         try:

@@ -28,7 +28,7 @@ MIN_CPU_S = 0.015
 """A task with less CPU time counts as waiting, and its slot is never left."""
 
 MAX_LEAVE_S = 1.25
-"""Long enough for a daemon on standby, which looks for free slots once a second."""
+"""Long enough for a daemon on standby, which polls for free slots once a second."""
 
 _LEAVE_FACTOR = 10
 """A slot is left for this multiple of its task's CPU time, so that short tasks have short delays."""

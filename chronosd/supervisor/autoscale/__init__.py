@@ -9,5 +9,6 @@ The fleet fills a new place as it fills the place of a crashed worker: from the 
 backoff after a failure. The worker of a removed place drains, so it finishes any task that it has started.
 
 The boards show whether the workers are full, but only Redis knows whether another worker would get a task. So
-a pool keeps its size while Redis is unreachable. Only a daemon whose file has the key imports this package.
+a pool keeps its size while Redis is unreachable. Only a daemon with ``min_workers`` configured imports this
+package.
 """

@@ -1,9 +1,9 @@
 """The daemon's counters and histograms, complete also after workers have died.
 
 A metric's value is the supervisor's own total plus what stands on the boards of the living workers. The board
-of a dead worker is added to the total in the same turn in which the worker leaves the fleet, so no value ever
-goes down. A worker counts an ended task when Redis has confirmed it. Tasks whose confirmation it did not live
-to see are counted here when they are settled.
+of a dead worker is added to the total in the same iteration in which the worker leaves the fleet, so no value
+ever goes down. A worker counts an ended task when Redis has confirmed it. Tasks whose confirmation it did not
+live to see are counted here when they are settled.
 """
 
 from __future__ import annotations

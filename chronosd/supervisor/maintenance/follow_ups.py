@@ -149,7 +149,7 @@ class FollowUps:
         return PassResult(has_progress=bool(pages), next_in_s=wait_s, errors=dict(self._errors))
 
     def _find_others(self, now: float) -> Operation[None]:
-        """Now and then, looks for records in the queues that are not served here."""
+        """Now and then, polls the queues that are not served here for records."""
         if now < self._others_at:
             return
         if now >= self._names_at or not all(map(self._sleeps, self._served)):

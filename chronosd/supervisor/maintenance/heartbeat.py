@@ -109,7 +109,7 @@ class Heartbeat:
         # A queue whose key has the wrong type, or whose node is down, must not hold up recovery elsewhere.
         if renewed or not errors or self._namespace.is_cluster:
             self._grace.renewed(began_at)
-        # An entry may be missing because its task has just been completed, and its slot not yet freed. So it
+        # An entry may be missing because its task has just been completed, and its row not yet freed. So it
         # is lost only if it is still on the board, and missing, in the next pass.
         lost = {lease: fresh for lease, fresh in self._missing.items() if lease in missing}
         self._missing = {lease: is_fresh and lease[1] not in cut_off for lease in missing - lost.keys()}

@@ -1,8 +1,8 @@
 """Maintains the indexes of queues with keys or priorities, and the limits per key or kind in Redis.
 
 Workers keep an index current while they fetch. This loop covers the rest: it indexes a backlog, frees the
-slots of tasks that no worker reported (those of dead workers, say), repairs damage, and offers the tasks that
-may start to idle workers, whose blocking read does not see indexed entries.
+key slots of tasks that no worker reported (those of dead workers, say), repairs damage, and offers the tasks
+that may start to idle workers, whose blocking read does not see indexed entries.
 
 Workers obey the limits in Redis. Among hosts with different files the newest file wins:
 
@@ -138,7 +138,7 @@ class Indexes:
 
     @property
     def needs_head_start(self) -> bool:
-        """Whether workers should not begin yet: priorities and turns apply only to what is indexed."""
+        """Whether workers should not begin yet: only indexed tasks have priorities, or take turns by key."""
         if self._head_start_until is None:
             return any(queue.is_indexed for queue in self._queues.values())
         is_behind = any(queue.is_behind for queue in self._queues.values())

@@ -1,4 +1,4 @@
-"""Work that few queues have. Each chore has a key in the queue that exists only while there is such work.
+"""Maintenance jobs: work that few queues have. A job's key in a queue exists only while there is such work.
 
 The forwarder's poll tests those keys anyway, so this loop sends no command for the other queues.
 """
@@ -28,7 +28,7 @@ _WHILE_PAUSED_S = 1.0
 
 
 class MaintenanceJobs:
-    """One pass does a batch of the chores that have been due longest.
+    """One pass does a batch of the maintenance jobs that have been due longest.
 
     Args:
         wake: makes the loop run soon.
@@ -62,13 +62,13 @@ class MaintenanceJobs:
         if stored is not None:
             self._jobs["due"] = stored.fire
         self._due_at: dict[tuple[QueueKeys, str], float] = {}
-        """By queue and chore; monotonic."""
+        """By queue and job; monotonic."""
         self._noted: set[tuple[QueueKeys, str]] = set()
         """Those that were noted since their last batch began, which may have missed the new work."""
         self._errors: dict[tuple[QueueKeys, str], BrokerError] = {}
 
     def note(self, queue: QueueKeys, job: str) -> None:
-        """The forwarder has found the key of a chore, or a worker has written it."""
+        """The forwarder has found the key of a maintenance job, or a worker has written it."""
         if job not in self._jobs:
             return
         self._noted.add((queue, job))
@@ -104,6 +104,6 @@ class MaintenanceJobs:
         return 0.0 if (yield from send(enqueue_notices(queue))) else None
 
     def _wanted(self) -> dict[tuple[QueueKeys, str], float]:
-        """When the chores of queues that are awake are due, and those whose errors are still reported."""
+        """When the jobs of queues that are awake are due, and those whose errors are still reported."""
         jobs = self._due_at.items()
         return {job: at for job, at in jobs if job in self._errors or not self._sleeps(job[0].name)}

@@ -27,7 +27,7 @@ _CHECK_AGAIN_S = 0.02
 
 
 class RedisConnection:
-    """Holds the connection while there is one, and looks for Redis while there is none. Instants are
+    """Holds the connection while there is one, and tries to reach Redis while there is none. Instants are
     monotonic.
 
     Args:

@@ -34,7 +34,7 @@ _PIPE_BYTES = 1 << 16
 
 
 class Alerts:
-    """Runs one pass at a time, while the daemon runs and has the key. Instants are monotonic.
+    """Runs one pass at a time, while the daemon runs and ``alerts`` is configured. Instants are monotonic.
 
     Args:
         measures: returns the daemon's answer to the command ``measures``.

@@ -181,7 +181,7 @@ class ReleaseWatcher:
         self.restore(config)
 
     def restore(self, config: Config) -> None:
-        """Has the next tick link to the places that the files have now."""
+        """Recomputes the symlinks' targets, and makes the next `tick` create the symlinks again."""
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
@@ -197,7 +197,7 @@ class ReleaseWatcher:
         return not all(map(os.path.lexists, self._linked)) and os.path.realpath(self._base) == self._seen
 
     def tick(self, now: float) -> None:
-        """Looks whether the link has changed."""
+        """Creates the symlinks in the current release, unless an earlier tick has handled that release."""
         self.due_at = align_to_tick(now + _POLL_S, now)
         release = os.path.realpath(self._base)
         if release == self._seen or not os.path.isdir(release):

@@ -8,12 +8,12 @@ one to the other while tasks run::
     reading     sampler                         memory_gauge
     monitor     cpu_monitor                     memory_monitor
 
-    governor    combines both monitors; ``build`` builds it
+    governor    combines both monitors; ``build`` creates it
     stages      tells the attempts of a handler that waits apart
     allocator   makes glibc return freed memory to the system
     startup     lets a new process wait for the memory to start the application
     overload    with a fixed ``concurrency``, only reports that too many tasks compute
     proc, alarm access to /proc, and the monitors' timer
 
-``cycle`` and ``start`` ask the governor, and ``held_tasks`` looks after the tasks that it holds back.
+``cycle`` and ``start`` ask the governor, and ``held_tasks`` manages the tasks that it holds back.
 """

@@ -38,7 +38,7 @@ _MAX_EXCESS = 3.0
 
 _UNKNOWN_S = 0.5
 """The cost of a kind that has not run. A task that waits looks like one that will compute after its wait, so
-a lower value would start both sorts faster."""
+a lower value would start both types of task faster."""
 
 _SPREAD_S = 0.5
 """A lower cost is spread over up to this time, so that cheap tasks are fetched and started in batches."""

@@ -30,7 +30,7 @@ class CpuMonitor:
         self._was_idle = True
 
     def report_to(self, on_sampled: Callable[[bool], None]) -> None:
-        """Sets what is called after each sample, with whether the budget was spent before."""
+        """Sets what is called after each sample, with whether the budget was exhausted before."""
         self._on_sampled = on_sampled
 
     def start(self, run: Run, kind: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from chronosd.worker.execution.run import Run
 
 _LAST_STAGE = 8
-"""All later ones count as this one: they are probably the turns of a loop."""
+"""All later ones count as this one: they are probably the iterations of a loop."""
 
 
 def stage_of(run: Run) -> str:

@@ -1,7 +1,7 @@
 """Collects the last lines that each attempt logs, to be stored with its task if it does not succeed.
 
 A line is stored only as a log has shown it, so it is taken where it is written, after all levels, filters,
-formatters and processors. There are three such places: chronosd's own log, ``logging.StreamHandler.emit``
+formatters and processors. There are three such call sites: chronosd's own log, ``logging.StreamHandler.emit``
 (also for files), and the loggers with which structlog prints. What goes anywhere else is not collected.
 
 A line belongs to the task in whose context it is logged and written. The hooks are never removed, because

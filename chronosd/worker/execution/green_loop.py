@@ -2,7 +2,7 @@
 
 The other greenlets normally run between any two iterations of the loop. But a fetch takes many iterations,
 and a task may block the thread each time, as with a database driver that does not yield. So after a pause the
-loop gets its *own turn*: it keeps the thread for a small share of the pause's length.
+loop gets its *own time slice*: it keeps the thread for a small share of the pause's length.
 
 Import this module only after gevent's patch.
 """
@@ -38,7 +38,7 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         super().__init__()
         self._on_pause = on_pause
         self.pause_s = 0.0
-        """The length of the pause before the loop's own turn; 0 outside such a turn."""
+        """The length of the pause before the loop's own time slice; 0 outside such a slice."""
         self.successor: gevent.Greenlet | None = None
         """A greenlet that has not entered its handler, and gets the thread from the loop before any other."""
         self._waiting: deque[gevent.Greenlet] = deque()

@@ -39,7 +39,8 @@ def note_signal() -> None:
 
 
 def watch(loop: asyncio.AbstractEventLoop) -> None:
-    """Extends the SIGTERM handler of a loop in the main thread, whose callback runs only at its next turn."""
+    """Extends the SIGTERM handler of a loop in the main thread, whose callback runs only at its next
+    iteration."""
     global _main_loop
     _main_loop, of_loop = loop, signal.getsignal(signal.SIGTERM)
 

@@ -1,7 +1,7 @@
 """A worker in the application's process: on the application's event loop, or on its own loop in a thread.
 
 No exit cleans up after it, and nothing can be killed. So it ends its own tasks, threads and connections. A
-handler that outlasts its timeout or the drain keeps its slot on the board until it returns: its lease is
+handler that outlasts its timeout or the drain keeps its row on the board until it returns: its lease is
 renewed, and no retry runs beside it.
 """
 
@@ -152,7 +152,7 @@ class InProcessWorker(Lifecycle):
             await asyncio.sleep(_POLL_S)
         await self._disconnect()
         await self._client.core.aclose()
-        await asyncio.sleep(0)  # transports close their sockets in the next turn
+        await asyncio.sleep(0)  # transports close their sockets in the next iteration
 
     def _end(self, code: int) -> None:
         """Marks the worker as ended. From then on the supervisor may close the board."""

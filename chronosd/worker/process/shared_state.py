@@ -65,7 +65,7 @@ def _identity() -> tuple[int, int] | None:
 
 
 class _PyplotCheck:
-    """Looks for a new open figure while sync handlers run.
+    """Checks for a new open figure while sync handlers run.
 
     An import proves nothing: pandas and seaborn import pyplot even if they draw on the caller's own figure.
     """

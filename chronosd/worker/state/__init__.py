@@ -5,7 +5,7 @@ one exception is ``buffer.is_starting``, for speed. No part does I/O, and all ru
 A task passes through the first five in this order::
 
     inbox       delivered by Redis, and not yet decoded
-    entries     has a slot on the board, from here until Redis has acknowledged it
+    entries     has a row on the board, from here until Redis has acknowledged it
     buffer      waits to be started
     capacity    counts as running
     writes      has ended, and its transition waits for the next cycle

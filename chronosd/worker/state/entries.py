@@ -1,7 +1,7 @@
-"""The stream entries that a worker holds, and their slots on the board.
+"""The stream entries that a worker holds, and their rows on the board.
 
 The supervisor renews the lease of every entry on the board, and settles it if the worker dies. An entry
-therefore takes a slot before it can run, and keeps it until Redis has acknowledged the entry.
+therefore takes a row before it can run, and keeps it until Redis has acknowledged the entry.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class UnrunnableEntry:
 
 
 class Entries:
-    """Assigns and frees the slots of a board. Freeing a slot counts the entry's outcome."""
+    """Assigns and frees the rows of a board. Freeing a row counts the entry's outcome."""
 
     def __init__(self, board: Board, tally: Tally) -> None:
         self._board = board
@@ -39,16 +39,16 @@ class Entries:
         self.runs: dict[EntryKey, Run] = {}
         """Every run, whether it is buffered, running or awaits its acknowledgement."""
         self.add = self.runs.__setitem__
-        """Holds a run whose slot has been claimed, under its entry's key."""
+        """Holds a run whose row has been claimed, under its entry's key."""
         self.unrunnable: dict[EntryKey, UnrunnableEntry] = {}
 
     @property
     def free_count(self) -> int:
-        """How many slots are free."""
+        """How many rows are free."""
         return len(self._free_rows)
 
     def claim(self, key: EntryKey, now_ns: int) -> int:
-        """Puts an entry on the board and returns its slot; -1 if none is free, and the entry must not run."""
+        """Puts an entry on the board and returns its row; -1 if none is free, and the entry must not run."""
         if not self._free_rows:
             return -1
         row = self._free_rows.pop()
@@ -70,7 +70,7 @@ class Entries:
     def add_unrunnable(self, key: EntryKey, kind: str, counted: CountedOutcome) -> None:
         """Holds an entry that ends without a run.
 
-        It takes a slot like a run, so that the supervisor can count it if the worker dies. If no slot is
+        It takes a row like a run, so that the supervisor can count it if the worker dies. If no row is
         free, such a death leaves it uncounted.
         """
         counter = self._tally.counter(key[0], kind, counted)
@@ -92,7 +92,7 @@ class Entries:
                     self._board.finish(holder.board_row, self._tally.instead(counter, counted))
 
     def acknowledged(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Redis has ended these entries: counts their outcomes and frees their slots."""
+        """Redis has ended these entries: counts their outcomes and frees their rows."""
         pop, free, free_rows = self.runs.pop, self._board.free, self._free_rows
         for entry in entries:
             run = pop((queue, entry), None)
@@ -110,7 +110,7 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Redis has refused to acknowledge these entries. Entries without a run give up their slots.
+        """Redis has refused to acknowledge these entries. Entries without a run give up their rows.
 
         Otherwise a queue that is full of undecodable messages, and whose dead letters Redis refuses, would
         fill the board and keep all other tasks from running.

@@ -1,7 +1,8 @@
 """A task that has crashed workers runs alone, so that no other task is charged for its next crash.
 
 If its worker was killed for the task's timeout, the next attempt will probably take as long. It then needs
-its pool's turn, and the worker is replaced: see :mod:`chronosd.supervisor.processes.last_attempts`.
+its pool's last-attempt lock, and the worker is replaced: see
+:mod:`chronosd.supervisor.processes.last_attempts`.
 """
 
 from __future__ import annotations
@@ -94,7 +95,8 @@ class Isolation:
             leave()
 
     def should_warn(self, now: float) -> bool:
-        """Whether a wait for the turn is to be logged as a warning. A whole backlog may be waiting."""
+        """Whether a wait for the last-attempt lock is to be logged as a warning. A whole backlog may be
+        waiting."""
         if is_due := now >= self._warn_at:
             self._warn_at = now + WARN_EVERY_S
         return is_due
@@ -122,6 +124,6 @@ class Isolation:
             return
         self.run = None
         if self._leave is not None:
-            self._leave()  # the turn lasts until the process exits
+            self._leave()  # the last-attempt lock is held until the process exits
         elif self.last_attempt_lock is not None:
             self.last_attempt_lock.release()
