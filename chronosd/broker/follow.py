@@ -170,4 +170,4 @@ Follow = NextTask | MemberDone | GroupBegins | GroupWaits | GroupEnds
 
 def follow_words(follow: Sequence[Follow]) -> list[Any]:
     """As follow.lua takes them: their number, then each."""
-    return [len(follow), *(word for one in follow for word in one.words)]
+    return [len(follow), *(word for follow_up in follow for word in follow_up.words)]

@@ -36,34 +36,34 @@ def together(operations: Iterable[Operation[T]]) -> Operation[list[T]]:
     results: dict[int, T] = {}
     waiting: dict[int, _Step] = {}
 
-    def resume(place: int, replies: list[Any] | None) -> None:
+    def resume(index: int, replies: list[Any] | None) -> None:
         try:
-            commands = running[place].send(replies)  # type: ignore[arg-type] # None begins it
-            waiting[place] = commands, sum(command.load for command in commands)
+            commands = running[index].send(replies)  # type: ignore[arg-type] # None begins it
+            waiting[index] = commands, sum(command.load for command in commands)
         except StopIteration as end:
-            results[place] = end.value
-            waiting.pop(place, None)
+            results[index] = end.value
+            waiting.pop(index, None)
 
     try:
-        for place in range(len(running)):
-            resume(place, None)
+        for index in range(len(running)):
+            resume(index, None)
         while waiting:
             batch = _next_batch(waiting)
             asked = [command for commands in batch.values() for command in commands]
             replies = iter((yield from _send_distinct(asked)))
-            for place, commands in batch.items():
-                resume(place, [next(replies) for _ in commands])
+            for index, commands in batch.items():
+                resume(index, [next(replies) for _ in commands])
     finally:
         for operation in running:
             operation.close()
-    return [results[place] for place in range(len(running))]
+    return [results[index] for index in range(len(running))]
 
 
 def _next_batch(waiting: Mapping[int, _Step]) -> dict[int, list[Command[Any]]]:
     batch, total = {}, 0
-    for place, (commands, load) in waiting.items():
+    for index, (commands, load) in waiting.items():
         if not total or not load or total + load <= MAX_LOAD:
-            batch[place] = commands
+            batch[index] = commands
             total += load
     return batch
 

@@ -90,9 +90,9 @@ class Every:
         """Always empty: an interval has none."""
         return ""
 
-    def next_after(self, trigger: float) -> int:
-        """The time after ``trigger``."""
-        return math.floor(trigger) + self.seconds
+    def next_after(self, occurrence: float) -> int:
+        """The time after ``occurrence``."""
+        return math.floor(occurrence) + self.seconds
 
     def first_after(self, last: int, instant: int) -> int:
         """The first time after ``instant``, counted from the earlier time ``last``."""

@@ -67,7 +67,9 @@ def _as_word(value: Any) -> Any:
 def spellings(word: str) -> list[str]:
     """The usual spellings of a word that a setting accepts, for editors."""
     words = [word, *(other for other, same in _SYNONYMS.items() if same == word)]
-    return list(dict.fromkeys(form for one in words for form in (one, one.capitalize(), one.upper())))
+    return list(
+        dict.fromkeys(form for synonym in words for form in (synonym, synonym.capitalize(), synonym.upper()))
+    )
 
 
 Whole = Annotated[int, Strict(), BeforeValidator(as_number)]

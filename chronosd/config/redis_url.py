@@ -236,16 +236,16 @@ def _canonical(url: str) -> str:
 def _join_sentinels(rest: str) -> str:
     """Celery's ``:pw@a/1;sentinel://:pw@b/1?master_name=m`` as ``:pw@a,b/m/1``."""
     urls = [url.partition("?") for url in re.split(r";\s*sentinel://", rest.rstrip(";"))]
-    options = list(dict.fromkeys(one for _, _, query in urls for one in query.split("&") if one))
-    names = [one for one in options if one.startswith("master_name=")]
+    options = list(dict.fromkeys(option for _, _, query in urls for option in query.split("&") if option))
+    names = [option for option in options if option.startswith("master_name=")]
     if not names:
         raise ValueError(
             "must include the master name (master_name in Celery's broker_transport_options);"
             " add ?master_name=mymaster"
         )
     first, slash, database = urls[0][0].partition("/")
-    others = [place.partition("/")[0].rpartition("@")[2] for place, _, _ in urls[1:]]
-    query = "&".join(one for one in options if one not in names)
+    others = [base_url.partition("/")[0].rpartition("@")[2] for base_url, _, _ in urls[1:]]
+    query = "&".join(option for option in options if option not in names)
     path = f"{names[0].partition('=')[2]}{slash}{database}"
     return f"{','.join([first, *others])}/{path}{query and '?'}{query}"
 
@@ -320,8 +320,8 @@ def split_service(url: str) -> tuple[str, int, str]:
 
     Raises ValueError.
     """
-    place, mark, query = url.partition("?")
-    scheme, _, rest = place.partition("://")
+    base_url, mark, query = url.partition("?")
+    scheme, _, rest = base_url.partition("://")
     servers, _, path = rest.partition("/")
     found = re.fullmatch(r"([^/]*[^/0-9][^/]*)(?:/([0-9]{1,5}))?/?", path)
     if found is None:

@@ -39,7 +39,7 @@ def through_link(base: Path) -> Path:
 
 def release_link(directory: Path) -> Path | None:
     """The innermost link on the way to *directory*; None if there is none."""
-    return next((one for one in (directory, *directory.parents) if os.path.islink(one)), None)
+    return next((path for path in (directory, *directory.parents) if os.path.islink(path)), None)
 
 
 def links_to(directories: Iterable[Path]) -> dict[str, Path]:

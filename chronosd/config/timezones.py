@@ -58,8 +58,10 @@ def _is_meant(name: str, known: str) -> bool:
     if region in ("", "etc") or len(city) < 5:
         return False
     swapped = (name[:i] + name[i + 1] + name[i] + name[i + 2 :] for i in range(len(name) - 1))
-    return name == city or known in swapped or _lacks_one(name, known) or _lacks_one(known, name)
+    return (
+        name == city or known in swapped or _lacks_one_letter(name, known) or _lacks_one_letter(known, name)
+    )
 
 
-def _lacks_one(short: str, long: str) -> bool:
+def _lacks_one_letter(short: str, long: str) -> bool:
     return len(short) + 1 == len(long) and any(long[:i] + long[i + 1 :] == short for i in range(len(long)))

@@ -26,8 +26,8 @@ MAX_LINE = 4096
 MAX_TEXT = MAX_LINE - 4
 """The same without its priority and newline."""
 
-_PATIENT_TEXT = 65_536
-_PATIENCE_S = 1.0
+_MAX_TEXT_IF_WAITING = 65_536
+_MAX_WAIT_S = 1.0
 _poll: Any = getattr(select, "poll", None)  # now: eventlet removes it from the module
 
 _sinks: weakref.WeakSet[Sink] = weakref.WeakSet()
@@ -69,9 +69,9 @@ class Sink:
     def __init__(
         self, fd: int, notice: Callable[[int], bytes] = _plain_notice, *, wait_every_s: float | None = None
     ) -> None:
-        self.max_text = MAX_TEXT if wait_every_s is None else _PATIENT_TEXT
+        self.max_text = MAX_TEXT if wait_every_s is None else _MAX_TEXT_IF_WAITING
         self._wait_every_s = wait_every_s
-        self._patience_s = self._renew_at = 0.0
+        self._wait_left_s = self._renew_at = 0.0
         self._is_flowing = True
         self.dropped = 0
         """Lines dropped so far."""
@@ -138,7 +138,7 @@ class Sink:
         if self._socket is not None:
             return self._socket.send(data, socket.MSG_DONTWAIT | getattr(socket, "MSG_NOSIGNAL", 0))
         if self._own_fd is not None and self._wait_every_s is not None:
-            return self._send_patiently(self._own_fd, data, self._wait_every_s)
+            return self._send_with_wait(self._own_fd, data, self._wait_every_s)
         if self._own_fd is not None:
             return os.write(self._own_fd, data)
         if self._poll:
@@ -148,16 +148,16 @@ class Sink:
                 raise BlockingIOError
         return os.write(self._fd, data)
 
-    def _send_patiently(self, fd: int, data: bytes, every_s: float) -> int:
+    def _send_with_wait(self, fd: int, data: bytes, every_s: float) -> int:
         now = time.monotonic()
         if self._is_flowing and now >= self._renew_at:
-            self._patience_s, self._renew_at = _PATIENCE_S, now + every_s
-        poller, sent, until = _poll(), 0, now + self._patience_s
+            self._wait_left_s, self._renew_at = _MAX_WAIT_S, now + every_s
+        poller, sent, until = _poll(), 0, now + self._wait_left_s
         poller.register(fd, select.POLLOUT)
         while sent < len(data) and poller.poll(1000 * max(until - time.monotonic(), 0)):
             with suppress(BlockingIOError):  # another process has taken the room
                 sent += os.write(fd, data[sent:])
-        self._patience_s, self._is_flowing = max(until - time.monotonic(), 0), sent == len(data)
+        self._wait_left_s, self._is_flowing = max(until - time.monotonic(), 0), sent == len(data)
         return sent
 
     def close(self) -> None:

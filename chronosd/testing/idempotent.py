@@ -80,7 +80,7 @@ class _Life:
     @property
     def enqueued(self) -> Counter[str]:
         """How often each task was enqueued."""
-        return Counter(f"{one.kind} {_shown(one.args)}" for one in self.client.enqueued)
+        return Counter(f"{record.kind} {_shown(record.args)}" for record in self.client.enqueued)
 
 
 class _WatchedSteps(Steps):

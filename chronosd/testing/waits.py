@@ -86,7 +86,7 @@ class RecordedWaits(Waits):
         record._fields |= {**notes, CANCELLED_NOTE: FORGOTTEN}
         record._fields.pop(Field.AWAITS, None)
         record._fields.pop(Field.AWAITS_ANY, None)
-        if not any(one is record for one in self._woken):
+        if not any(woken is record for woken in self._woken):
             self._woken.append(record)
         return True
 

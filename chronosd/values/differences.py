@@ -68,7 +68,7 @@ class _Position(NamedTuple):
     """The name of the whole value."""
 
     def child(self, key: Any, hints: list[Any]) -> _Position:
-        found = [one for hint in hints for one in _alternatives(hint)] or [Any]
+        found = [alternative for hint in hints for alternative in _alternatives(hint)] or [Any]
         is_input = self.is_input or (typing.Annotated in found and not self.is_validated)
         return self._replace(path=child_path(self.path, key), hints=found, is_input=is_input)
 
@@ -105,11 +105,11 @@ def differences(
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
         return iter(())  # the usual conversion
     hints = list(_alternatives(declared))
-    place = _Position("", hints, typing.Annotated in hints, is_exact=exact, root=name)
-    return _compare(sent, arrived, place, exact_keys)
+    position = _Position("", hints, typing.Annotated in hints, is_exact=exact, root=name)
+    return _compare(sent, arrived, position, exact_keys)
 
 
-def _compare(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
+def _compare(sent: Any, arrived: Any, position: _Position, exact_keys: bool) -> Iterator[Difference]:
     if is_equal(sent, arrived):
         return
     is_same_type = type(sent) is type(arrived) or (
@@ -117,71 +117,79 @@ def _compare(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Ite
     )
     if isinstance(sent, float) and not math.isfinite(sent):
         if not (isinstance(arrived, float) and math.isnan(sent) and math.isnan(arrived)):
-            yield Difference(place.path, f"{sent} cannot be stored as JSON")
+            yield Difference(position.path, f"{sent} cannot be stored as JSON")
     elif isinstance(sent, Mapping) and isinstance(arrived, Mapping):
-        yield from _compare_entries(sent, arrived, place, exact_keys)
+        yield from _compare_entries(sent, arrived, position, exact_keys)
     elif is_same_type and has_fields(sent):
-        place = place._replace(is_validated=place.is_validated or hasattr(sent, "__pydantic_validator__"))
-        yield from _compare_fields(field_values(sent), arrived, place, exact_keys, _supplied_fields(sent))
-    elif has_fields(arrived) and isinstance(sent, type(arrived)) and not place.is_input:
-        yield from _compare_subclass(sent, arrived, place, exact_keys)
-    elif isinstance(sent, dict) and has_fields(arrived) and not _is_declared(sent, place.hints):
-        if place.is_exact:
-            yield from _compare_types(sent, arrived, place)
+        position = position._replace(
+            is_validated=position.is_validated or hasattr(sent, "__pydantic_validator__")
+        )
+        yield from _compare_fields(field_values(sent), arrived, position, exact_keys, _supplied_fields(sent))
+    elif has_fields(arrived) and isinstance(sent, type(arrived)) and not position.is_input:
+        yield from _compare_subclass(sent, arrived, position, exact_keys)
+    elif isinstance(sent, dict) and has_fields(arrived) and not _is_declared(sent, position.hints):
+        if position.is_exact:
+            yield from _compare_types(sent, arrived, position)
         elif exact_keys:
-            yield from _compare_fields(sent, arrived, place._replace(is_input=True), exact_keys)
+            yield from _compare_fields(sent, arrived, position._replace(is_input=True), exact_keys)
     else:
         if not is_same_type:
-            yield from _compare_types(sent, arrived, place)
+            yield from _compare_types(sent, arrived, position)
         if isinstance(sent, COLLECTIONS) and isinstance(arrived, COLLECTIONS):
-            yield from _compare_items(sent, arrived, place, exact_keys)
-        elif is_same_type and not place.is_input and not _is_equivalent(sent, arrived):
+            yield from _compare_items(sent, arrived, position, exact_keys)
+        elif is_same_type and not position.is_input and not _is_equivalent(sent, arrived):
             reason = "would arrive with a different value: serialization or validation changes it"
             is_secret = hasattr(sent, "get_secret_value")
-            yield Difference(place.path, reason, Severity.REPLACED if is_secret else Severity.CHANGED)
+            yield Difference(position.path, reason, Severity.REPLACED if is_secret else Severity.CHANGED)
 
 
-def _compare_types(sent: Any, arrived: Any, place: _Position) -> Iterator[Difference]:
-    reason = _type_change(sent, arrived, place)
-    if Any in place.hints and arrived is not None:
-        yield Difference(place.path, reason, Severity.CHANGED if place.is_exact else Severity.HARMLESS)
-    elif isinstance(sent, Enum) and is_equal(sent.value, arrived) and not _is_declared(arrived, place.hints):
-        return  # the model has use_enum_values, and this is a default, which was never validated
-    elif (not place.is_input and (arrived is None or _is_declared(sent, place.hints))) or (
-        place.is_exact and not place.is_input and not all(isinstance(x, COLLECTIONS) for x in (sent, arrived))
+def _compare_types(sent: Any, arrived: Any, position: _Position) -> Iterator[Difference]:
+    reason = _type_change(sent, arrived, position)
+    if Any in position.hints and arrived is not None:
+        yield Difference(position.path, reason, Severity.CHANGED if position.is_exact else Severity.HARMLESS)
+    elif (
+        isinstance(sent, Enum) and is_equal(sent.value, arrived) and not _is_declared(arrived, position.hints)
     ):
-        yield Difference(place.path, reason)
+        return  # the model has use_enum_values, and this is a default, which was never validated
+    elif (not position.is_input and (arrived is None or _is_declared(sent, position.hints))) or (
+        position.is_exact
+        and not position.is_input
+        and not all(isinstance(x, COLLECTIONS) for x in (sent, arrived))
+    ):
+        yield Difference(position.path, reason)
 
 
-def _type_change(sent: Any, arrived: Any, place: _Position) -> str:
+def _type_change(sent: Any, arrived: Any, position: _Position) -> str:
     old, new = type(sent).__name__, type(arrived).__name__
-    if not place.is_exact or arrived is None or _is_declared(sent, place.hints):
-        is_bytes_first = isinstance(sent, str) and isinstance(arrived, bytes) and str in place.hints
+    if not position.is_exact or arrived is None or _is_declared(sent, position.hints):
+        is_bytes_first = isinstance(sent, str) and isinstance(arrived, bytes) and str in position.hints
         advice = "; put str first in the union: str | bytes" if is_bytes_first else ""
         return f"{old} would arrive as {new}{advice}"
-    if Any in place.hints:
+    if Any in position.hints:
         advice = "; pass a list" if isinstance(sent, COLLECTIONS) else ""
         return f"expected a JSON value, got {old}, which would arrive as {new}{advice}"
     advice = f"; pass {new}(**data)" if isinstance(sent, dict) and has_fields(arrived) else ""
-    return mismatch(new, sent, place.root + place.path) + advice
+    return mismatch(new, sent, position.root + position.path) + advice
 
 
-def _compare_subclass(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
+def _compare_subclass(sent: Any, arrived: Any, position: _Position, exact_keys: bool) -> Iterator[Difference]:
     reason = f"{type(sent).__name__} would arrive as {type(arrived).__name__}"
     values, kept = field_values(sent), field_values(arrived)
     if dropped := [name for name in values if name not in kept]:
-        yield Difference(place.path, f"{reason}, without {', '.join(dropped)[:200]}", Severity.DROPPED)
+        yield Difference(position.path, f"{reason}, without {', '.join(dropped)[:200]}", Severity.DROPPED)
     else:
-        yield Difference(place.path, reason, Severity.HARMLESS)
+        yield Difference(position.path, reason, Severity.HARMLESS)
     inherited = {name: value for name, value in values.items() if name in kept}
-    place = place._replace(is_validated=place.is_validated or hasattr(sent, "__pydantic_validator__"))
-    yield from _compare_fields(inherited, arrived, place, exact_keys, _supplied_fields(sent), type(sent))
+    position = position._replace(
+        is_validated=position.is_validated or hasattr(sent, "__pydantic_validator__")
+    )
+    yield from _compare_fields(inherited, arrived, position, exact_keys, _supplied_fields(sent), type(sent))
 
 
 def _compare_fields(
     sent: dict[str, Any],
     arrived: Any,
-    place: _Position,
+    position: _Position,
     exact_keys: bool,
     supplied: Container[str] = (),
     subclass: Any = None,
@@ -190,10 +198,10 @@ def _compare_fields(
     writer = subclass or owner
     hints, values = field_hints(owner), field_values(arrived)
     for name, value in sent.items():
-        if is_equal(value, values.get(name)) or (name not in values and place.is_input):
+        if is_equal(value, values.get(name)) or (name not in values and position.is_input):
             continue
-        child = place.child(name, [hints.get(name, Any)])
-        child = child._replace(is_serialized=place.is_serialized or has_serializer(writer, name))
+        child = position.child(name, [hints.get(name, Any)])
+        child = child._replace(is_serialized=position.is_serialized or has_serializer(writer, name))
         for found in _compare(value, values.get(name), child, exact_keys):
             if is_excluded(writer, name):
                 found = Difference(child.path, "is excluded, so its default would arrive", Severity.REPLACED)
@@ -208,7 +216,7 @@ def _compare_fields(
 def _supplied_fields(sent: Any) -> set[str]:
     """The fields that the class fills in itself, here as in the receiver."""
     if not is_model(sent):
-        return {one.name for one in dataclasses.fields(sent) if not one.init}
+        return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {
         name
         for name, field in type(sent).model_fields.items()
@@ -218,9 +226,9 @@ def _supplied_fields(sent: Any) -> set[str]:
 
 
 def _compare_entries(
-    sent: Mapping[Any, Any], arrived: Mapping[Any, Any], place: _Position, exact_keys: bool
+    sent: Mapping[Any, Any], arrived: Mapping[Any, Any], position: _Position, exact_keys: bool
 ) -> Iterator[Difference]:
-    hints = [hint for hint in place.hints if hint is not Any]
+    hints = [hint for hint in position.hints if hint is not Any]
     typed_dicts = [field_hints(_class_of(hint)) for hint in hints if hasattr(_class_of(hint), "__total__")]
     pairs = [pair for hint in hints if len(pair := typing.get_args(hint)) == 2]
     is_aligned = len(sent) == len(arrived) and not typed_dicts
@@ -228,8 +236,10 @@ def _compare_entries(
     for key, value in sent.items():
         if key in arrived and is_equal(value, arrived[key]):
             continue
-        child = place.child(
-            key, [pair[1] for pair in pairs] + [one[key] for one in typed_dicts if key in one]
+        child = position.child(
+            key,
+            [pair[1] for pair in pairs]
+            + [field_types[key] for field_types in typed_dicts if key in field_types],
         )
         new_key = key if key in arrived else new_keys.get(key, key)
         if exact_keys and not isinstance(key, str) and key not in arrived:
@@ -237,12 +247,12 @@ def _compare_entries(
             yield Difference(child.path, reason if pairs else _untyped_key(key), Severity.UNSTORABLE)
         elif new_key in arrived:
             if new_key is not key:
-                of_key = place.child(key, [pair[0] for pair in pairs])
+                of_key = position.child(key, [pair[0] for pair in pairs])
                 for found in _compare(key, new_key, of_key, exact_keys):
                     yield found._replace(reason=_untyped_key(key)) if Any in of_key.hints else found
             yield from _compare(value, arrived[new_key], child, exact_keys)
-        elif not place.is_input:
-            severity = Severity.HARMLESS if typed_dicts and not place.is_exact else Severity.CHANGED
+        elif not position.is_input:
+            severity = Severity.HARMLESS if typed_dicts and not position.is_exact else Severity.CHANGED
             yield Difference(child.path, "the key would not arrive", severity)
 
 
@@ -251,21 +261,21 @@ def _untyped_key(key: Any) -> str:
     return f"the key must be a string, got {name} {ascii(key)[:100]}; to keep it, declare dict[{name}, ...]"
 
 
-def _compare_items(sent: Any, arrived: Any, place: _Position, exact_keys: bool) -> Iterator[Difference]:
+def _compare_items(sent: Any, arrived: Any, position: _Position, exact_keys: bool) -> Iterator[Difference]:
     if isinstance(sent, set | frozenset) or isinstance(arrived, set | frozenset):
         if type(sent) is not type(arrived):
-            if place.is_exact and not place.is_input and not _has_same_items(sent, arrived):
-                yield Difference(place.path, "its items would not arrive equal")
+            if position.is_exact and not position.is_input and not _has_same_items(sent, arrived):
+                yield Difference(position.path, "its items would not arrive equal")
             return
         sent, arrived = sorted(sent - arrived, key=str), sorted(arrived - sent, key=str)
     if len(sent) != len(arrived):
-        if not place.is_input:
-            yield Difference(place.path, f"{len(arrived)} items would arrive instead of {len(sent)}")
+        if not position.is_input:
+            yield Difference(position.path, f"{len(arrived)} items would arrive instead of {len(sent)}")
         return
-    by_position = [_item_hints(hint) for hint in place.hints]
+    by_position = [_item_hints(hint) for hint in position.hints]
     for index, (item, new_item) in enumerate(zip(sent, arrived, strict=True)):
         hints = [some[min(index, len(some) - 1)] for some in by_position if some]
-        yield from _compare(item, new_item, place.child(index, hints), exact_keys)
+        yield from _compare(item, new_item, position.child(index, hints), exact_keys)
 
 
 def _has_same_items(sent: Any, arrived: Any) -> bool:
@@ -306,8 +316,8 @@ def _alternatives(hint: Any) -> Iterator[Any]:
         yield origin
         yield from _alternatives(arguments[0])
     elif origin in (typing.Union, types.UnionType, typing.Required, typing.NotRequired):
-        for one in arguments:
-            yield from _alternatives(one)
+        for argument in arguments:
+            yield from _alternatives(argument)
     elif inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
         yield from _alternatives(inner)
     elif (
@@ -322,4 +332,4 @@ def _item_hints(hint: Any) -> list[Any]:
     """The types of a collection's items, by position; the last one repeats."""
     if hasattr(hint, "_fields"):  # a NamedTuple
         return list(field_hints(hint).values())
-    return [one for one in typing.get_args(hint) if one is not ...]
+    return [argument for argument in typing.get_args(hint) if argument is not ...]

@@ -62,7 +62,10 @@ def _completed(value: Any, shape: Shape | None) -> Any:
 
 def shape_of(hint: Any, depth: int = 0) -> Shape:
     """Empty for a type without defaults and sets, and for a union of several types other than None."""
-    origin, arguments = get_origin(hint) or hint, [one for one in get_args(hint) if one is not NoneType]
+    origin, arguments = (
+        get_origin(hint) or hint,
+        [argument for argument in get_args(hint) if argument is not NoneType],
+    )
     if origin is Annotated or (origin in (Union, UnionType) and len(arguments) == 1):
         return shape_of(arguments[0], depth)
     if origin in (set, frozenset, abc.Set):

@@ -307,7 +307,7 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
         }
     if isinstance(dumped, list):
         if isinstance(original, (list, tuple)) and len(original) == len(dumped):
-            return [_arranged(one, dumped[n], sort_keys=sort_keys) for n, one in enumerate(original)]
+            return [_arranged(element, dumped[n], sort_keys=sort_keys) for n, element in enumerate(original)]
         if isinstance(original, (set, frozenset)):
             return sorted(dumped, key=repr)  # the order of a set differs between processes
     return dumped

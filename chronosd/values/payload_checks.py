@@ -44,7 +44,9 @@ def field_values(value: Any) -> dict[str, Any]:
     if not is_model(value):
         return {field.name: getattr(value, field.name, None) for field in fields(value)}
     declared = type(value).__pydantic_fields__
-    return {name: one for name, one in value.__dict__.items() if name in declared} | (value.model_extra or {})
+    return {name: field_value for name, field_value in value.__dict__.items() if name in declared} | (
+        value.model_extra or {}
+    )
 
 
 def child_path(path: str, key: Any) -> str:
@@ -73,7 +75,7 @@ def walk(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, Any]]:
 
 def path_of(part: Any, value: Any, name: str) -> str:
     """The path of an object within ``value``, which is called ``name``."""
-    return next((path for path, one in walk(value, name) if one is part), name)
+    return next((path for path, candidate in walk(value, name) if candidate is part), name)
 
 
 def has_non_finite(values: Iterable[Any]) -> bool:
@@ -95,22 +97,22 @@ def has_non_finite(values: Iterable[Any]) -> bool:
 
 def check_scalars(value: Any, name: str) -> None:
     """Raises InvalidTask for the first number or text in a value that JSON cannot hold."""
-    for path, one in walk(value, name):
-        if isinstance(one, float) and not math.isfinite(one):
-            raise InvalidTask(f"{path}: {one} cannot be stored as JSON")
-        if isinstance(one, int) and not INT_MIN <= one <= INT_MAX:
+    for path, part in walk(value, name):
+        if isinstance(part, float) and not math.isfinite(part):
+            raise InvalidTask(f"{path}: {part} cannot be stored as JSON")
+        if isinstance(part, int) and not INT_MIN <= part <= INT_MAX:
             raise InvalidTask(f"{path}: the integer exceeds 64 bits; store it as a string")
-        if isinstance(one, str) and _has_surrogate(one):
+        if isinstance(part, str) and _has_surrogate(part):
             raise InvalidTask(f"{path}: a lone surrogate cannot be stored as UTF-8")
-        for key in one if isinstance(one, dict) else ():
+        for key in part if isinstance(part, dict) else ():
             if isinstance(key, str) and _has_surrogate(key):
                 raise InvalidTask(f"{path}: the key {ascii(key)[:100]} contains a lone surrogate")
 
 
 def check_keys(value: Any, name: str, advice: str = "") -> None:
     """Raises InvalidTask for the first key in a value that is not a string."""
-    for path, one in walk(value, name):
-        for key in one if isinstance(one, dict) else ():
+    for path, part in walk(value, name):
+        for key in part if isinstance(part, dict) else ():
             if type(key) is not str and not is_lazy_text(key):
                 raise InvalidTask(f"{path}: the key {ascii(key)[:100]} must be a string{advice}")
 
@@ -118,11 +120,11 @@ def check_keys(value: Any, name: str, advice: str = "") -> None:
 def check_secrets(value: Any, name: str, raw: bytes) -> None:
     """Raises InvalidTask if a secret in a value is masked in its JSON. A serializer may have revealed it."""
     masks, secrets = raw.count(f'"{MASK}"'.encode()), []
-    for path, one in walk(value, name):
-        if isinstance(one, str):
-            masks -= one == MASK
-        elif hasattr(one, "get_secret_value"):
-            seems_revealed = str(one.get_secret_value()).encode(errors="replace") in raw
+    for path, part in walk(value, name):
+        if isinstance(part, str):
+            masks -= part == MASK
+        elif hasattr(part, "get_secret_value"):
+            seems_revealed = str(part.get_secret_value()).encode(errors="replace") in raw
             secrets.append((seems_revealed, path))
     if masks > 0 and secrets:
         raise InvalidTask(

@@ -56,9 +56,13 @@ def plain_type(hint: Any) -> PlainType | None:
     if hint is Any:
         return _JSON
     is_union = typing.get_origin(hint) in (typing.Union, UnionType)
-    members = [NoneType if one is None else one for one in (typing.get_args(hint) if is_union else (hint,))]
-    scalars: frozenset[type] = frozenset(one for one in members if type(one) is type and one in _SCALARS)
-    others = [one for one in members if type(one) is not type or one not in scalars]
+    members = [
+        NoneType if member is None else member for member in (typing.get_args(hint) if is_union else (hint,))
+    ]
+    scalars: frozenset[type] = frozenset(
+        member for member in members if type(member) is type and member in _SCALARS
+    )
+    others = [member for member in members if type(member) is not type or member not in scalars]
     if not others:
         return PlainType(scalars, {})
     container, arguments = typing.get_origin(others[0]) or others[0], typing.get_args(others[0])

@@ -232,7 +232,7 @@ def _depends_on_the_process(error: Exception) -> bool:
 
     if not isinstance(error, ValidationError):
         return True
-    return all(_STATEFUL.fullmatch(one["type"]) for one in error.errors(include_input=False))
+    return all(_STATEFUL.fullmatch(problem["type"]) for problem in error.errors(include_input=False))
 
 
 def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) -> str:
@@ -241,7 +241,7 @@ def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) 
     problems = error.errors(include_input=False) if isinstance(error, ValidationError) else []
     is_scalar = not (isinstance(value, (dict, *COLLECTIONS)) or has_fields(value))  # a location is in a union
     if problems and all(
-        _WRONG_TYPE.fullmatch(one["type"]) and (is_scalar or not one["loc"]) for one in problems
+        _WRONG_TYPE.fullmatch(problem["type"]) and (is_scalar or not problem["loc"]) for problem in problems
     ):
         return f": {mismatch(short_type_name(declared), value, name)}"
     return _rejection(error)

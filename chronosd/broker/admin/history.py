@@ -199,16 +199,16 @@ def add_history(
     commands: list[Command[None]] = []
     position = minute if until is None else until / MINUTE_S
     for seconds, (span, kept_s) in _HASHES.items():
-        begin, place = _place(minute * MINUTE_S, seconds)
-        args: list[Any] = [span + kept_s, f"by {daemon}", position, f"{place} reports", 1]
+        begin, index = _locate_point(minute * MINUTE_S, seconds)
+        args: list[Any] = [span + kept_s, f"by {daemon}", position, f"{index} reports", 1]
         if began_at is not None:
-            args += (f"{place} began {began_at:.1f}", 1)
+            args += (f"{index} began {began_at:.1f}", 1)
         if counts.reloads:
-            args += (f"{place} reloads", counts.reloads)
+            args += (f"{index} reloads", counts.reloads)
         for what, count in _fields(counts):
-            args += (f"{place} {what}", count)
+            args += (f"{index} {what}", count)
         for kind, of_kind in _busiest(counts.kinds).items():
-            args += (f"kind {place} {kind}", " ".join(map(str, of_kind.numbers)))
+            args += (f"kind {index} {kind}", " ".join(map(str, of_kind.numbers)))
         key = namespace.history(seconds, begin)
         commands.append(call("add_history", (key,), args, lambda _: None))
     return commands
@@ -222,7 +222,7 @@ def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
     return {**named, "": KindCounts.total(kinds[kind] for kind in kinds.keys() - named.keys())}
 
 
-def _place(at: int, seconds: int) -> tuple[int, int]:
+def _locate_point(at: int, seconds: int) -> tuple[int, int]:
     """When the hash begins that has this instant, and the number of the point there."""
     span, _ = _HASHES[seconds]
     begin = at // span * span
@@ -314,13 +314,13 @@ def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, Hi
     found: defaultdict[int, defaultdict[str, Counter[str]]] = defaultdict(lambda: defaultdict(Counter))
     kinds: defaultdict[int, dict[str, KindCounts]] = defaultdict(dict)
     for name, value in fields.items():
-        place, _, rest = name.partition(" ")
-        if place.isdecimal():
+        head, _, rest = name.partition(" ")
+        if head.isdecimal():
             what, _, of = rest.partition(" ")
-            found[begin + int(place) * seconds][what][of] = number(value)
-        elif place == "kind":
-            place, _, kind = rest.partition(" ")
-            kinds[begin + number(place) * seconds][kind] = KindCounts.of(map(number, text(value).split()))
+            found[begin + int(head) * seconds][what][of] = number(value)
+        elif head == "kind":
+            head, _, kind = rest.partition(" ")
+            kinds[begin + number(head) * seconds][kind] = KindCounts.of(map(number, text(value).split()))
     return {
         at: HistoryPoint(
             parts["ended"],

@@ -42,10 +42,10 @@ def with_loads(operation: Operation[T]) -> Operation[T]:
             commands = next(operation)
             while True:
                 results = yield [_estimated(command, longest) for command in commands]
-                for place, page in _pages(commands, results):
+                for index, page in _pages(commands, results):
                     longest = max([longest, *(size for _, _, size in page.rows)])
-                    if load := _load_if_cut(commands[place], page):
-                        (results[place],) = yield [replace(commands[place], load=load)]
+                    if load := _load_if_cut(commands[index], page):
+                        (results[index],) = yield [replace(commands[index], load=load)]
                 commands = operation.send(results)
         except StopIteration as end:
             result: T = end.value
@@ -72,8 +72,8 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
     """The pages that were read with less room than their commands asked for, and their places."""
     return [
-        (place, result)
-        for place, (command, result) in enumerate(zip(commands, results, strict=True))
+        (index, result)
+        for index, (command, result) in enumerate(zip(commands, results, strict=True))
         if isinstance(result, RowPage) and not command.load and _name(command) in _BUDGET_AT
     ]
 

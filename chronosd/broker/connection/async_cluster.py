@@ -24,14 +24,14 @@ _TICKS = 20
 
 
 @asynccontextmanager
-async def _timeout_in_ticks(patience_s: float, until: float) -> AsyncIterator[None]:
-    """Like ``asyncio.timeout(patience_s)``, but a pause of the event loop counts only as one short tick.
+async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterator[None]:
+    """Like ``asyncio.timeout(stall_timeout_s)``, but a pause of the event loop counts only as one short tick.
 
     Otherwise a task that blocks the thread would make a healthy node seem stalled. The pauses may take half
     of the time up to the loop's instant ``until``; the other nodes of the call need the rest.
     """
     loop = asyncio.get_running_loop()
-    last_tick_at = (loop.time() + until) / 2 + patience_s
+    last_tick_at = (loop.time() + until) / 2 + stall_timeout_s
     timer: asyncio.TimerHandle
 
     def tick(left: int) -> None:
@@ -40,10 +40,10 @@ async def _timeout_in_ticks(patience_s: float, until: float) -> AsyncIterator[No
             limit.reschedule(loop.time())
         else:
             is_last = loop.time() >= last_tick_at
-            timer = loop.call_later(patience_s / _TICKS, tick, 0 if is_last else left - 1)
+            timer = loop.call_later(stall_timeout_s / _TICKS, tick, 0 if is_last else left - 1)
 
     async with asyncio.timeout(None) as limit:
-        timer = loop.call_later(patience_s / _TICKS, tick, _TICKS - 1)
+        timer = loop.call_later(stall_timeout_s / _TICKS, tick, _TICKS - 1)
         try:
             yield
         finally:
@@ -149,8 +149,8 @@ class AsyncClusterRunner(AsyncRunner):
                 connection = await runner.connected(until)
             else:
                 await self._hold_login(until)
-                async with _timeout_in_ticks(self._nodes.patience_s, until):
-                    connection = await runner.connected(until, self._nodes.patience_s)
+                async with _timeout_in_ticks(self._nodes.stall_timeout_s, until):
+                    connection = await runner.connected(until, self._nodes.stall_timeout_s)
         except OSError as error:
             raise no_answer(error, runner.target) from error
         self._connection = connection  # whose client_id is asked for
@@ -163,7 +163,7 @@ class AsyncClusterRunner(AsyncRunner):
         connection, asked = call
         try:
             while not asked.done() and not is_blocking(commands):
-                await asyncio.wait((asked,), timeout=self._nodes.patience_s)
+                await asyncio.wait((asked,), timeout=self._nodes.stall_timeout_s)
                 if asked.done() or await self._keeps_waiting(node, commands, until, waits):
                     continue
                 if not asked.done():
@@ -187,17 +187,17 @@ class AsyncClusterRunner(AsyncRunner):
             if not waits:
                 return False
             decision = self._nodes.keeps_waiting(node, commands, error)
-            return await self._drive_nodes(decision, monotonic() + self._nodes.patience_s)
+            return await self._drive_nodes(decision, monotonic() + self._nodes.stall_timeout_s)
 
     async def _ping(self, node: str, until: float) -> None:
         """Raises BrokerError unless a node answers soon over a new connection."""
-        other, patience_s = self._runner_for_node(self._runner(node).target), self._nodes.patience_s
+        other, stall_timeout_s = self._runner_for_node(self._runner(node).target), self._nodes.stall_timeout_s
         await self._hold_login(until)
         loop = asyncio.get_running_loop()
-        until = max(until, loop.time() + patience_s)
+        until = max(until, loop.time() + stall_timeout_s)
         try:
-            async with _timeout_in_ticks(patience_s, until):
-                await other.connected(until, patience_s)
+            async with _timeout_in_ticks(stall_timeout_s, until):
+                await other.connected(until, stall_timeout_s)
                 await other.run(redis_command("PING"), timeout_s=until - loop.time())
         except OSError as error:
             raise no_answer(error, other.target) from error

@@ -109,7 +109,7 @@ _ANSWERS = _SilentNode(0.0, "")
 class _Part(NamedTuple):
     """What one node is asked."""
 
-    places: list[int]
+    indexes: list[int]
     """Where the results go."""
     commands: list[Command[Any]]
 
@@ -143,7 +143,7 @@ class Nodes:
         """Highest for the node that, or whose map, last led to CLUSTERDOWN: it may be cut off."""
         self._is_stale = True
         self.slots = SlotMap()
-        self.patience_s = min(FIRST_S, timeout_s / (len(self._known) + 1))
+        self.stall_timeout_s = min(FIRST_S, timeout_s / (len(self._known) + 1))
         """How long to wait for a reply before the node is asked whether it is there."""
 
     def run(
@@ -257,9 +257,9 @@ class Nodes:
         is_replaced = node not in self.slots.owners
         is_safe = not was_sent or (is_replaced and all(command.repeatable for command in part.commands))
         if is_safe and self._is_awaited(silence, part.commands):
-            return part.places
-        placed = zip(part.places, part.commands, strict=True)
-        return [place for place, command in placed if command.words[0] in _FOR_ANY_NODE]
+            return part.indexes
+        indexed = zip(part.indexes, part.commands, strict=True)
+        return [index for index, command in indexed if command.words[0] in _FOR_ANY_NODE]
 
     def has_stalled(self, node: str) -> bool:
         """Whether a node timed out when it was last asked."""
@@ -267,12 +267,12 @@ class Nodes:
 
     def round_trip_deadline(self, until: float) -> float:
         """For a patient call. After one node has used up its time, the others must not seem stalled too."""
-        return max(until, monotonic() + min(self.patience_s, self._timeout_s))
+        return max(until, monotonic() + min(self.stall_timeout_s, self._timeout_s))
 
     def _learn(self, slots: SlotMap, took_s: float) -> None:
         if not self.slots.owners:
             # It took several round trips, and perhaps pauses of this process, which must not count for ever.
-            self.patience_s = SILENT_S + min(took_s, FIRST_S)
+            self.stall_timeout_s = SILENT_S + min(took_s, FIRST_S)
         self.slots, self._is_stale = slots, False
         # those of the URL later: they may have left the cluster
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))
@@ -329,7 +329,9 @@ class Nodes:
     ) -> Routing[tuple[list[Any], list[int]]]:
         """The results of one round trip, and the places of the commands that a patient call sends again."""
         parts = self._split(commands)
-        in_backoff = {node: one for node, one in self._silent.copy().items() if one.until > monotonic()}
+        in_backoff = {
+            node: silent for node, silent in self._silent.copy().items() if silent.until > monotonic()
+        }
         answers = yield {
             node: part.commands if confirm is None else confirm.appended(part.commands, timeout_s)
             for node, part in parts.items()
@@ -348,8 +350,8 @@ class Nodes:
                 answer = _failed(part.commands, answer)
             elif confirm is not None:
                 answer = confirm.results(part.commands, answer)
-            for place, result in zip(part.places, answer, strict=True):
-                results[place] = result
+            for index, result in zip(part.indexes, answer, strict=True):
+                results[index] = result
                 if isinstance(result, BrokerUnavailable) and str(result).startswith("CLUSTERDOWN"):
                     self._suspect(node)
         return results, sorted(left)
@@ -375,18 +377,18 @@ class Nodes:
 
     def _split(self, commands: Sequence[Command[Any]]) -> dict[str, _Part]:
         """The commands by node, in order. One without a key goes with the first that has one."""
-        placed = [_placed(command) for command in commands]
-        first = next((slot for slot, _ in placed if slot is not None), None)
+        routed = [_with_slot(command) for command in commands]
+        first = next((slot for slot, _ in routed if slot is not None), None)
         anchor = self._any_primary() if first is None else self.slots.owner(first)
         parts: dict[str, _Part] = {}
-        for i, (slot, command) in enumerate(placed):
+        for i, (slot, command) in enumerate(routed):
             node = anchor if slot is None else self.slots.owner(slot)
             if command.words[0] == "SCAN":
                 node, command = self._scan(command)
             part = parts.get(node)
             if part is None:
                 part = parts[node] = _Part([], [])
-            part.places.append(i)
+            part.indexes.append(i)
             part.commands.append(command)
         return parts
 
@@ -424,10 +426,10 @@ def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]
 
 def slot_of(key: str) -> int:
     """The slot that a key is in."""
-    return _place(_tagged(key))[0]
+    return _slot_and_missing_key(_tagged(key))[0]
 
 
-def _placed(command: Command[Any]) -> tuple[int | None, Command[Any]]:
+def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
     """A command's slot, None for any; and the command with the key that never exists, if it runs a script."""
     words = command.words
     name = words[0]
@@ -435,7 +437,7 @@ def _placed(command: Command[Any]) -> tuple[int | None, Command[Any]]:
         count = words[2]
         if not count:
             return None, command
-        slot, missing = _place(_tagged(words[3]))
+        slot, missing = _slot_and_missing_key(_tagged(words[3]))
         end = 3 + count - bool(command.caller)  # once.lua takes the last key for the caller's
         return slot, replace(command, words=(name, words[1], count + 1, *words[3:end], missing, *words[end:]))
     if name in _WITHOUT_KEY or name == "SCAN":
@@ -452,7 +454,7 @@ def _tagged(key: str) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _place(tagged: str) -> tuple[int, str]:
+def _slot_and_missing_key(tagged: str) -> tuple[int, str]:
     """The slot, and a key in it that never exists."""
     if tagged.endswith("}"):
         return key_slot(tagged), f"{tagged}:!"

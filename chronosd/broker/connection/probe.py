@@ -27,26 +27,27 @@ def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | N
         cluster.run(redis_command("PING"))
         cluster.close()
         return None
-    places: list[ResolvedAddress | None] = [None]
+    addresses: list[ResolvedAddress | None] = [None]
     if not target.path:
         host, port = target.host, target.port
         if target.service is not None:
             with closing(PrimaryTracker(target.service)) as tracker:
                 host, port = tracker.primary(until)
         try:
-            places = [
-                ResolvedAddress(host, port, one) for one in look_up(host, port, until - time.monotonic())
+            addresses = [
+                ResolvedAddress(host, port, numeric)
+                for numeric in look_up(host, port, until - time.monotonic())
             ]
         except OSError as error:
             raise no_answer(error, target) from None
     failure: BrokerError = no_answer(OSError("no address"), target)
-    for left in range(len(places), 0, -1):
-        place = places[-left]
+    for left in range(len(addresses), 0, -1):
+        address = addresses[-left]
         timeout_s = (until - time.monotonic()) / left  # a silent address leaves the others their share
-        runner = SyncRunner(url, password, timeout_s=timeout_s, place=place)
+        runner = SyncRunner(url, password, timeout_s=timeout_s, place=address)
         try:
             runner.run(redis_command("PING"))
-            return place
+            return address
         except BrokerError as error:
             failure = error
         finally:
@@ -54,11 +55,11 @@ def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | N
     raise failure
 
 
-def wait_for_failover(service: Service, place: ResolvedAddress, timeout_s: float) -> None:
+def wait_for_failover(service: Service, address: ResolvedAddress, timeout_s: float) -> None:
     """Returns when the sentinels name another server. The timeout is for asking them once."""
     with closing(PrimaryTracker(service)) as tracker:
         while True:
             with suppress(BrokerError):
-                if tracker.primary(time.monotonic() + timeout_s) != (place.host, place.port):
+                if tracker.primary(time.monotonic() + timeout_s) != (address.host, address.port):
                     return
             time.sleep(FRESH_S)

@@ -78,7 +78,7 @@ class _Sentinel:
         if not is_settled:
             reply = self._ask("SENTINEL", "REPLICAS", service)
             replicas = [] if isinstance(reply, Exception) else map(by_name, reply)
-            server = next((one for one in replicas if b"promoted" in one["flags"]), primary)
+            server = next((replica for replica in replicas if b"promoted" in replica["flags"]), primary)
         address, is_up = (text(server["ip"]), int(server["port"])), b"_down" not in server["flags"]
         return _SentinelView(int(primary["config-epoch"]), server is not primary, is_settled, is_up, address)
 
@@ -147,13 +147,13 @@ class PrimaryTracker:
 
     def _refresh(self, until: float) -> Address:
         known = self._known
-        asked = [one for one in self._sentinels if known is None or not one.is_silent]
-        opinions, problem = self._collect(sorted(asked, key=lambda one: one.is_silent), until)
+        asked = [sentinel for sentinel in self._sentinels if known is None or not sentinel.is_silent]
+        views, problem = self._collect(sorted(asked, key=lambda sentinel: sentinel.is_silent), until)
         for sentinel in self._sentinels:
             if sentinel.is_silent:
                 sentinel.probe(self._service.name)
-        best = max(opinions, default=None)
-        if best is not None and self._is_stale(best, len(opinions)):
+        best = max(views, default=None)
+        if best is not None and self._is_stale(best, len(views)):
             problem = f"only sentinels with an outdated view of {self._service.name!r} responded; {problem}"
         elif best is not None:
             if best.is_up:
@@ -180,21 +180,21 @@ class PrimaryTracker:
 
     def _collect(self, sentinels: list[_Sentinel], until: float) -> tuple[list[_SentinelView], str]:
         """The opinions, and why some are missing."""
-        opinions: list[_SentinelView] = []
+        views: list[_SentinelView] = []
         silent = refused = ""
         for i, sentinel in enumerate(sentinels):
-            now, has_majority = monotonic(), 2 * len(opinions) > len(self._sentinels)
+            now, has_majority = monotonic(), 2 * len(views) > len(self._sentinels)
             is_brief = has_majority and (sentinel.is_silent or not sentinel.connection.is_closed())
             # a silent one leaves the others, and the server itself, their share of the time
             share_s = min((until - now) / (len(sentinels) - i + 1), _OTHERS_S if is_brief else _ANSWER_S)
             try:
-                opinions.append(sentinel.view(self._service.name, now + share_s))
+                views.append(sentinel.view(self._service.name, now + share_s))
             except OSError as error:
                 silent = error.strerror or str(error)
             except BrokerError as error:
                 refused = _explain(str(error), sentinel.label, self._service.name)
         hosts = ", ".join(sentinel.label for sentinel in sentinels)
-        return opinions, refused or f"no answer from the sentinels {hosts}: {silent}"
+        return views, refused or f"no answer from the sentinels {hosts}: {silent}"
 
 
 def _explain(error: str, sentinel: str, service: str) -> str:

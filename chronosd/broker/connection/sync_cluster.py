@@ -108,7 +108,7 @@ class SyncClusterRunner(SyncRunner):
         is_stalled = waits and self._nodes.has_stalled(node)
         try:
             with self._semaphore.released_while_waiting(until) if is_stalled else nullcontext():
-                if connection.has_reply(self._nodes.patience_s):
+                if connection.has_reply(self._nodes.stall_timeout_s):
                     return True
                 try:
                     self._check(runner, until)
@@ -134,4 +134,4 @@ class SyncClusterRunner(SyncRunner):
         """Raises BrokerError if a node does not answer soon."""
         credentials = self.target.credentials
         credentials.hold(credentials.get(until - time.monotonic()))
-        runner.ping(self._nodes.patience_s, until)
+        runner.ping(self._nodes.stall_timeout_s, until)

@@ -7,8 +7,8 @@
 local key, age, size, cost = KEYS[1], tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 local MAX_DELETED = 200 -- after the size was lowered, later calls delete the rest
 
-local function count(entry, place) -- an entry that another program has added counts as the oldest
-  return entry and tonumber(entry[2][place]) or 0
+local function count(entry, index) -- an entry that another program has added counts as the oldest
+  return entry and tonumber(entry[2][index]) or 0
 end
 
 local from = count(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1], 4)

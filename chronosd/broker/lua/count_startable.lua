@@ -11,8 +11,8 @@ local most, interval, burst = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARG
 local free, last, tat, now = allowance(stream, group, rate, most, interval, burst)
 if free < 1 or not last then return 0 end
 if ARGV[5] == '1' and keeps_up_with_rate(tat, burst, now) then return 0 end
-local next_one = redis.pcall('XRANGE', stream, '(' .. last, '+', 'COUNT', 1)
+local next_entry = redis.pcall('XRANGE', stream, '(' .. last, '+', 'COUNT', 1)
 -- An error: there is no id after that one. Indexed entries wait before it.
-if #next_one == 0 and redis.call('EXISTS', KEYS[3]) == 0 then return 0 end
+if #next_entry == 0 and redis.call('EXISTS', KEYS[3]) == 0 then return 0 end
 local waiting = redis.call('XLEN', stream) - redis.call('XPENDING', stream, group)[1]
 return math.min(free, math.max(waiting, 1))

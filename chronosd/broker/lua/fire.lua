@@ -13,7 +13,7 @@
 --          | 'skipped' (the schedule is unique, and the task `holder` has not ended) | 'paused'
 --#include occurrence
 local last, fired, own, index, held = unpack(KEYS, 6, 10)
-local trigger, known = tonumber(ARGV[1]), tonumber(ARGV[2])
+local occurrence, known = tonumber(ARGV[1]), tonumber(ARGV[2])
 local queue, own_ms, names, prefix, id_prefix = unpack(ARGV, 3, 7)
 local TASK = 8
 
@@ -25,8 +25,8 @@ end
 mark = math.max(mark or known, known)
 local function answer(word, holder) return { now_ms, string.format('%d', mark), word, holder or '' } end
 
-if trigger <= mark then return answer('old') end
-if trigger > now then return answer('early') end
+if occurrence <= mark then return answer('old') end
+if occurrence > now then return answer('early') end
 local word, holder = 'passed', nil
 local marks = redis.call('EXISTS', own, held, held) -- counts held twice
 if marks >= 2 then
@@ -40,8 +40,8 @@ elseif ARGV[TASK + 2] ~= '' then
     redis.call('SET', own, '1', 'PX', own_ms)
     redis.pcall('SADD', names, queue)
   end
-  if not holder then redis.call('SET', fired, string.format('%d', trigger)) end
+  if not holder then redis.call('SET', fired, string.format('%d', occurrence)) end
 end
-mark = trigger
+mark = occurrence
 redis.call('SET', last, string.format('%d', mark))
 return answer(word, holder)

@@ -4,9 +4,9 @@
 -- Returns  per queue: 1 or 0
 --#include has_index
 local replies = {}
-for place = 1, tonumber(ARGV[1]) do
-  local flow = KEYS[place]
+for index = 1, tonumber(ARGV[1]) do
+  local flow = KEYS[index]
   local is_indexed, has_overrides = has_index(flow)
-  replies[place] = (has_overrides or is_indexed and redis.pcall('HEXISTS', flow, 'limits') == 1) and 1 or 0
+  replies[index] = (has_overrides or is_indexed and redis.pcall('HEXISTS', flow, 'limits') == 1) and 1 or 0
 end
 return replies

@@ -2,9 +2,9 @@
 -- KEYS     1 held (string)  2 last (string: the mark, unix seconds)
 -- ARGV     1 the newest trigger that has come, in unix seconds
 -- Returns  nothing
-local held, last, trigger = KEYS[1], KEYS[2], ARGV[1]
+local held, last, occurrence = KEYS[1], KEYS[2], ARGV[1]
 local mark = tonumber(redis.call('GET', last))
-if mark and mark < tonumber(trigger) and redis.call('EXISTS', held) == 1 then
+if mark and mark < tonumber(occurrence) and redis.call('EXISTS', held) == 1 then
   redis.call('DEL', last) -- first: after it, a server at its memory limit accepts SET
-  redis.call('SET', last, trigger)
+  redis.call('SET', last, occurrence)
 end

@@ -21,7 +21,7 @@ end
 local about, is_indexed = facts_of_group(stream, group), redis.call('EXISTS', KEYS[6]) == 1
 local delivered_ms, delivered_seq = split(about and value_of(about, 'last-delivered-id') or '0-0')
 
-local function look(task_entries, id, entry, is_sid)
+local function check_entry(task_entries, id, entry, is_sid)
   local ms, seq = split(entry)
   if not ms then return end
   local n, found, owner = #task_entries, redis.pcall('XRANGE', stream, entry, entry), nil
@@ -72,7 +72,7 @@ while i <= #ARGV do
   for e = i + 2, i + 1 + n do entries[#entries + 1] = ARGV[e] end
   if task[2] then entries[#entries + 1] = task[2] end
   for _, entry in ipairs(entries) do
-    if not seen[entry] then look(task_entries, id, entry, entry == task[2]) end
+    if not seen[entry] then check_entry(task_entries, id, entry, entry == task[2]) end
     seen[entry] = true
   end
   row[11] = task_entries

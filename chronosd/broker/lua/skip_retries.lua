@@ -5,11 +5,11 @@
 --          4 budget (message bytes that it may read)  5 '1' to count sleeping tasks, '' to count failed ones
 -- Returns  their number; it stops at any task whose message is missing, unusual or beyond the budget
 local first, most, prefix, budget = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
-local counts_sleepers = ARGV[5] == '1'
+local counts_sleeping = ARGV[5] == '1'
 
 local function is_counted(msg)
-  if string.find(msg, ',"last_err":"[^"]') then return not counts_sleepers end -- in a string, quotes are escaped
-  return counts_sleepers and string.find(msg, ',"max_retry":', 1, true) and not string.find(msg, '"last_err"', 1, true)
+  if string.find(msg, ',"last_err":"[^"]') then return not counts_sleeping end -- in a string, quotes are escaped
+  return counts_sleeping and string.find(msg, ',"max_retry":', 1, true) and not string.find(msg, '"last_err"', 1, true)
 end
 
 local ids = redis.call('ZRANGE', KEYS[1], first, first + most - 1)

@@ -192,14 +192,14 @@ def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[
 def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
     """Applies `extend_revocation` to the delayed tasks among ``task_ids``: see `find_running`. Raises
     BrokerError."""
-    places = [
+    lookups = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
     ]
     replies: list[Any] = yield from send_all(
-        [redis_command("ZMSCORE", queue.set_of(state), *task_ids[id_]) for id_, queue, state in places]
+        [redis_command("ZMSCORE", queue.set_of(state), *task_ids[id_]) for id_, queue, state in lookups]
     )
     latest: dict[str, float] = {}
-    for (id_, _, _), scores in zip(places, replies, strict=True):
+    for (id_, _, _), scores in zip(lookups, replies, strict=True):
         for due_at in map(float, filter(None, scores)):
             latest[id_] = max(due_at, latest.get(id_, time()))
     yield from send_all(
@@ -216,13 +216,13 @@ def find_running(
     queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]
 ) -> Operation[list[RunningTask]]:
     """The running tasks among ``task_ids``, which has the possible ones for each revoked id."""
-    places = [(id_, queue, task_id) for queue in queues for id_ in task_ids for task_id in task_ids[id_]]
+    lookups = [(id_, queue, task_id) for queue in queues for id_ in task_ids for task_id in task_ids[id_]]
     fields = Field.STATE, Field.SID, Field.STARTED_BY
     replies: list[Any] = yield from send_all(
-        [redis_command("HMGET", queue.task(task_id), *fields) for _, queue, task_id in places]
+        [redis_command("HMGET", queue.task(task_id), *fields) for _, queue, task_id in lookups]
     )
     return [
         RunningTask(id_, queue.name, task_id)
-        for (id_, queue, task_id), (state, entry, started_by) in zip(places, replies, strict=True)
+        for (id_, queue, task_id), (state, entry, started_by) in zip(lookups, replies, strict=True)
         if text(state) == str(State.ACTIVE.value) and entry == started_by
     ]

@@ -119,7 +119,7 @@ def trim(
     args = [queue.task_prefix, int(state), age, keep, limit]
 
     def parse(reply: Any) -> Trimmed:
-        old, many = (tuple(text(one) for one in ids) for ids in reply[2:4])
+        old, many = (tuple(text(task_id) for task_id in ids) for ids in reply[2:4])
         return Trimmed(int(reply[0]), int(reply[1]), old, many, bool(reply[4]))
 
     return call("trim", (queue.set_of(state),), args, parse)

@@ -33,8 +33,8 @@ def planned_flow(plan: str, task_id: str) -> Flow:
 
 def allows_failures(plan: str, task_id: str) -> bool:
     """Whether a task is a member of a group whose callback runs even if the task fails."""
-    group_id, slot = group_of(task_id)
-    return bool(slot) and _options_text(plan, f"{group_id}:cb").startswith('{"allow_failures"')
+    group_id, member_id = group_of(task_id)
+    return bool(member_id) and _options_text(plan, f"{group_id}:cb").startswith('{"allow_failures"')
 
 
 def _options_text(plan: str, task_id: str) -> str:

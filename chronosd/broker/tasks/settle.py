@@ -197,7 +197,7 @@ def settle_rows(
             decision = decide(queue, row, action, death, policy)
             decided[queue.name, row.entry] = row, decision
             (ours if row.sid == row.entry else others).add(decision.move)
-        made += [(queue.name, *one) for one in (*ours.take(), *others.take())]
+        made += [(queue.name, *end_command) for end_command in (*ours.take(), *others.take())]
     if not made:
         return
     results = yield [command for _, command, _ in made]

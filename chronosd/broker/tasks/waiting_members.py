@@ -44,7 +44,7 @@ def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Com
         return Waiting(ids, f"({text(reply[-1][0])}" if len(reply) == BATCH else "")
 
     def of_set(reply: Any) -> Waiting:
-        return Waiting([text(one) for one in reply[1][::2]], text(reply[0]) if int(reply[0]) else "")
+        return Waiting([text(task_id) for task_id in reply[1][::2]], text(reply[0]) if int(reply[0]) else "")
 
     if state is State.PENDING:
         until_ms = round((now - _LONG_S) * 1000)
@@ -56,12 +56,12 @@ def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Com
 
 def hold_groups(queue: QueueKeys, ids: Sequence[str]) -> Operation[int]:
     """Renews the groups of those tasks that are members; returns how many groups. Raises BrokerError."""
-    one_of_each = {group: id_ for id_ in ids for group, slot in [group_of(id_)] if slot}
+    task_of_group = {group: id_ for id_ in ids for group, member_id in [group_of(id_)] if member_id}
     holds: list[GroupWaits] = []
-    for task in (yield from read_tasks(queue, list(one_of_each.values()))).values():
+    for task in (yield from read_tasks(queue, list(task_of_group.values()))).values():
         with suppress(MessageError):  # the next worker archives it
             holds += keep_group_open(queue.namespace, decode(task.raw or b""), GROUP_S)
-    yield from send_all([hold_group(one) for one in holds])
+    yield from send_all([hold_group(hold) for hold in holds])
     return len(holds)
 
 

@@ -101,7 +101,10 @@ def _with_reports(
     found = yield from read_tasks(queue, [task.task_id for task in tasks])
     reports = {id_: letters.withdrawn(queue, id_, CANCELLED, stored.raw) for id_, stored in found.items()}
     follow = [reports.get(task.task_id, ()) for task in tasks]
-    return [task._replace(follow=one, if_archived=one) for task, one in zip(tasks, follow, strict=True)]
+    return [
+        task._replace(follow=follow_ups, if_archived=follow_ups)
+        for task, follow_ups in zip(tasks, follow, strict=True)
+    ]
 
 
 def _cancel_tasks(

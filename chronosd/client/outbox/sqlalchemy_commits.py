@@ -98,8 +98,8 @@ def _read_back(
     try:
         try:
             with closing(connection.cursor()) as cursor:
-                numbers = ", ".join(f"{seq:d}" for seq in by_seq)
-                cursor.execute(f"SELECT task_id, options FROM {TABLE} WHERE seq IN ({numbers})")
+                seqs = ", ".join(f"{seq:d}" for seq in by_seq)
+                cursor.execute(f"SELECT task_id, options FROM {TABLE} WHERE seq IN ({seqs})")
                 found = set(map(tuple, cursor.fetchall()))
         finally:
             dialect.do_rollback(connection)

@@ -85,52 +85,52 @@ class Waits:
     def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
         """See `chronosd.broker.workflows.waiting.read_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(send(read_signal(queue, task.id, name, is_last=is_last)))
+        return self._with_resends(send(read_signal(queue, task.id, name, is_last=is_last)))
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
         """See `chronosd.broker.workflows.waiting.read_next_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(send(read_next_signal(queue, task.id, name, position)))
+        return self._with_resends(send(read_next_signal(queue, task.id, name, position)))
 
     def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
         """See `chronosd.broker.workflows.waiting.drop_signal`."""
         queue = self._namespace.queue(task.queue)
-        return self._patiently(send(drop_signal(queue, task.id, name, value, position)))
+        return self._with_resends(send(drop_signal(queue, task.id, name, value, position)))
 
     def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
         """Deletes the waits of a decided race's options."""
-        return self._patiently(
+        return self._with_resends(
             send(redis_command("HDEL", self._namespace.queue(task.queue).task(task.id), *fields))
         )
 
     def server_time(self) -> Procedure[float]:
-        return self._patiently(send(server.time()))
+        return self._with_resends(send(server.time()))
 
     def read_end(self, record: Record) -> Procedure[float | None]:
-        return self._patiently(read_end(self._namespace, record))
+        return self._with_resends(read_end(self._namespace, record))
 
     def find_record(self, any_id: str, near: Sequence[str]) -> Procedure[Record | None]:
-        return self._patiently(find_record(self._namespace, any_id, near))
+        return self._with_resends(find_record(self._namespace, any_id, near))
 
     def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
         """See `chronosd.broker.workflows.waiting.read_single_result`."""
-        return self._patiently(send(read_single_result(self._namespace.queue(task.queue), root)))
+        return self._with_resends(send(read_single_result(self._namespace.queue(task.queue), root)))
 
     def read_child(self, record: Record) -> Procedure[Reading]:
-        return self._patiently(read_record(self._namespace, record, is_brief=True))
+        return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
         """See `chronosd.broker.workflows.waiting.read_left_children`."""
-        return self._patiently(read_left_children(self._namespace, child))
+        return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:
-        return self._patiently(read_result(self._namespace, child, MAX_RESULTS))
+        return self._with_resends(read_result(self._namespace, child, MAX_RESULTS))
 
     def holds_ordered_key(self, task: Task[Any]) -> Procedure[bool]:
         key = self._namespace.queue(task.queue).task(task.id)
-        return self._patiently(send(redis_command("HEXISTS", key, Field.SLOT, parse=bool)))
+        return self._with_resends(send(redis_command("HEXISTS", key, Field.SLOT, parse=bool)))
 
-    def _patiently(self, reads: Operation[T]) -> Attempts[T]:
+    def _with_resends(self, reads: Operation[T]) -> Attempts[T]:
         return Poller(time.monotonic() + self._settings.timeout_s).run(reads)
 
 

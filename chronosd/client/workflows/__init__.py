@@ -421,9 +421,9 @@ def _check_member(where: str, member: WorkflowTask | Chain) -> None:
     tasks = list(tasks_of(member))
     for number, task in enumerate(tasks, 1):
         if task.message.no_archive:
-            place = f"{where}, task {number}" if isinstance(member, Chain) else where
+            location = f"{where}, task {number}" if isinstance(member, Chain) else where
             raise InvalidTask(
-                f"{place}: discard: not allowed, because the group would wait for this task forever;"
+                f"{location}: discard: not allowed, because the group would wait for this task forever;"
                 " if the kind sets it, pass discard=False"
             )
     wait_s = sum(task.wait_ms for task in tasks) / 1000

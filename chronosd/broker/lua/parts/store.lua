@@ -3,22 +3,22 @@
 --#include trace
 
 -- `call` is redis.call, or redis.pcall: then an error is returned, and nothing is stored.
--- `place` is the stream, or with a `score` in unix seconds the set for the task's state.
+-- `location` is the stream, or with a `score` in unix seconds the set for the task's state.
 -- `sets` are the queue's sets if the id may have been used before, and have left something. It and `trace` may be nil.
-local function store(call, key, id, msg, state, place, score, trace, sets)
+local function store(call, key, id, msg, state, location, score, trace, sets)
   -- The place first: if its key is of another type, no message must stay that blocks the id, nor an earlier task of
   -- that id be deleted.
-  local placed
+  local added
   if score then
-    placed = call('ZADD', place, string.format('%.6f', score), id)
+    added = call('ZADD', location, string.format('%.6f', score), id)
   else
-    placed = call('XADD', place, '*', 'task_id', id)
+    added = call('XADD', location, '*', 'task_id', id)
   end
-  if type(placed) == 'table' then return placed end
+  if type(added) == 'table' then return added end
   if sets then
     call('DEL', key)
     for _, set in ipairs(sets) do
-      if set ~= place then redis.pcall('ZREM', set, id) end
+      if set ~= location then redis.pcall('ZREM', set, id) end
     end
   end
   call('HSET', key, 'msg', msg, 'state', state, 'enqueued_at', now_ms)

@@ -1,7 +1,7 @@
 -- Part of other scripts.
 
 -- Adds to the attempts of a task, a JSON array of which the newest ten are kept.
-local function add_attempt(key, one)
+local function add_attempt(key, attempt)
   local known, starts, list = redis.call('HGET', key, 'attempts') or '', {}, '['
   if #known > 100000 then known = '' end -- another program has written it
   -- inside a string the quote would be escaped, so this is found only where an attempt begins
@@ -13,7 +13,7 @@ local function add_attempt(key, one)
   if #starts > 0 and string.sub(known, -2) == '}]' then
     list = '[' .. string.sub(known, starts[math.max(#starts - 8, 1)], -2) .. ','
   end
-  redis.call('HSET', key, 'attempts', list .. one .. ']')
+  redis.call('HSET', key, 'attempts', list .. attempt .. ']')
 end
 
 -- Replaces the stack, and keeps one earlier stack that differs from it. The oldest is preferred: it often has the

@@ -101,7 +101,7 @@ def test_a_silent_address_gets_only_its_share_of_the_callers_patience(
     async def main() -> None:
         runner = AsyncRunner(proxy.url.replace("127.0.0.1", names.name), timeout_s=LONG_S)
         async with asyncio.timeout(PROMPT_S):
-            await runner.connected(asyncio.get_running_loop().time() + 3600, patience_s=0.1)
+            await runner.connected(asyncio.get_running_loop().time() + 3600, stall_timeout_s=0.1)
         assert runner.is_connected
         await runner.aclose()
 

@@ -56,7 +56,7 @@ def test_a_slow_first_reply_extends_the_patience_up_to_a_limit(
     monkeypatch.setattr("chronosd.broker.connection.cluster.monotonic", lambda: 1000.0 + took_s)
     with pytest.raises(StopIteration):
         steps.send({A: [[[0, 16383, [b"c", 3, b"id"]]]]})
-    assert nodes.patience_s == SILENT_S + added_s
+    assert nodes.stall_timeout_s == SILENT_S + added_s
 
 
 def test_a_node_that_does_not_know_its_host_is_the_one_that_was_asked() -> None:
