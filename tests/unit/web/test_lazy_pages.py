@@ -63,11 +63,11 @@ def test_a_web_process_begins_without_the_console_and_its_libraries():
     script = """
 import pathlib, sys
 from chronosd.config.load import parse
-from chronosd.web.app import ConsoleSpec, Page, Rates, build
+from chronosd.web.app import ConsoleSpec, Rates, SharedStatus, build
 text = "{queues: [q], handlers: {k: 'm:f'}, http: {listen: '127.0.0.1:0', console: true}}"
 config = parse(text, source="chronos.yaml", base=pathlib.Path())
 for console in (None, ConsoleSpec(config, "redis://localhost", b"", b"")):
-    build(Page(), Rates(), console)
+    build(SharedStatus(), Rates(), console)
 print(*sys.modules)
 """
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=LONG_S).split()
