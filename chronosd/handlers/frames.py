@@ -28,7 +28,7 @@ def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
     The lines are remembered: a process that outlives changes of the code clears this cache.
 
     Args:
-        source_folder: the kept source of the process that made the call, if that is another process.
+        source_folder: the source copy of the process that made the call, if that is another process.
     """
     source = _read_line(path, line, source_folder)[:_MAX_LINE]
     return clean(f'  File "{path}", line {line}, in {function}' + (f"\n    {source}" if source else ""))

@@ -2,13 +2,16 @@
 
 So a worker can be replaced while the files on disk are broken, or belong to the next deployment. An import
 hook copies each module's source into the release's folder, and later workers import the copy. Libraries are
-not kept: their Python files have to match their native code and data.
+not copied: their Python files have to match their native code and data.
 
-An import searches as Python does, and then gets the kept bytes of the file that it has found. A kept file
-that has been deleted is still found, in its place on the search path.
+An import searches as Python does, and then gets the copy of the file that it has found. A copied file that
+has been deleted is still found, at its position on the search path.
 
 The folder has an entry for each file, under a digest of its path, and one for each search of the disk. The
 first file of each module name is also under that name. An entry is complete or absent, and never changes.
+
+This module must keep its path, because the ``multiprocessing`` children of a worker of an earlier release
+import it after an upgrade (see ``pool_children.py``).
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
 
 
 def source_of(path: str, folder: str = "") -> bytes | None:
-    """The kept source of a file, if any. ``folder`` defaults to the folder that this process serves."""
+    """The copied source of a file, if any. ``folder`` defaults to the folder that this process serves."""
     folder = folder or (_finder.folder if _finder else "")
     stored = _read(folder, _digest(path)) if folder else None
     return None if stored is None else _Module(*stored).source
@@ -117,7 +120,7 @@ class _Finder:
     """Names and paths. A second import of a file is meant to see an edit."""
     _missing: set[str] = field(default_factory=set)
     _newer: list[tuple[str, _Module]] = field(default_factory=list)
-    """Modules that were written after the release began. They are kept only if the application loads."""
+    """Modules that were written after the release began. They are copied only if the application loads."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if name.rpartition(".")[0] not in self._parents or name in self._searching or target is not None:
@@ -140,11 +143,11 @@ class _Finder:
         return spec
 
     def _find_copied(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
-        """The kept file that Python would find if the disk were unchanged, where it has ``found`` now."""
+        """The copied file that Python would find if the disk were unchanged, where it has ``found`` now."""
         if not (entry := _read(self.folder, name)):
             return None
         if found and self.is_loading and self._is_newer(found) and source_of(found) is None:
-            found = None  # it belongs to the next deployment, and must not hide a kept file
+            found = None  # it belongs to the next deployment, and must not hide a copied file
         tail, last_folder = name.rpartition(".")[2], found and _ancestor(_absolute(found), 1)
         for folder in _folders(search_path):
             for path in (f"{folder}/{tail}/__init__.py", f"{folder}/{tail}.py"):
@@ -201,7 +204,7 @@ class _Finder:
         return is_import and (loader.name, loader.path) not in self._imported
 
     def get_code(self, loader: SourceFileLoader) -> CodeType:
-        """Uses the cached bytecode of an unchanged file, and otherwise compiles the kept source."""
+        """Uses the cached bytecode of an unchanged file, and otherwise compiles the copied source."""
         name, path = loader.name, loader.path
         source_copy = source_of(path)
         source = loader.get_data(path) if source_copy is None else source_copy

@@ -1,4 +1,4 @@
-"""Gives the children of ``multiprocessing`` the kept source of their worker.
+"""Gives the children of ``multiprocessing`` the source copy of their worker.
 
 With the start methods ``spawn`` and ``forkserver``, which is the default since Python 3.14, a child imports
 the application itself. Before that, it unpickles the data with which its parent prepares it.

@@ -20,7 +20,7 @@ _MAX_PAYLOAD = 50_000
 
 
 def can_copy(task: TaskDetails) -> bool:
-    """Whether a task has ended, and a new task with its arguments and key can take its place."""
+    """Whether a task has ended, and a new task with its arguments and key can replace it."""
     message = task.message
     if message is None or task.problem or task.state not in FINAL_SETS:
         return False

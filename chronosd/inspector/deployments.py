@@ -96,7 +96,7 @@ def _stabilized_share(counts: KindCounts) -> float:
 
 @dataclass(frozen=True)
 class Deployment:
-    """Neighbouring starts and reloads, with the points on both sides. Instants are unix seconds."""
+    """Starts and reloads close in time, with the points on both sides. Instants are unix seconds."""
 
     began_at: int
     ended_at: int

@@ -45,7 +45,7 @@ Words = Sequence[str | None]
 """The words of an error; None where they differ."""
 
 _ANY_KIND = "\n"
-"""Takes the place of the kind in the name of a pattern that applies to every kind."""
+"""Replaces the kind in the name of a pattern that applies to every kind."""
 
 _MAX_VARYING = 0.4
 """The share of the words in which errors of one reason may differ, apart from identifiers."""
@@ -76,7 +76,7 @@ _MAX_REASONS = 50
 """Of one kind in one queue. Further ones are counted together."""
 
 _MAX_DIFFERENT = 20
-"""Different words that are counted at one place of an error. Further ones are counted together."""
+"""Different words that are counted at one position of an error. Further ones are counted together."""
 SAMPLES = 5
 _MAX_ARGS = 200
 
@@ -238,7 +238,7 @@ class Reason:
     samples: deque[Sample] = field(default_factory=lambda: deque(maxlen=SAMPLES), repr=False)
     """The newest five; the newest last."""
     differences: dict[int, Counter[str]] = field(default_factory=dict, repr=False)
-    """How often each word was found at a place where the errors differ; "" for further ones."""
+    """How often each word was found at a position where the errors differ; "" for further ones."""
     statuses: tuple[tuple[int, str], ...] = field(default=(), repr=False)
     """The HTTP statuses in the error, each after the position of its word."""
     varying: set[int] = field(default_factory=set, repr=False)

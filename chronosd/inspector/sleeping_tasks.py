@@ -1,6 +1,6 @@
 """Says what a sleeping task waits for, since when and until when.
 
-The score of such a task is only when a worker next looks at it: a day later for a child, and within seconds
+The score of such a task is only when a worker next checks it: a day later for a child, and within seconds
 after a provisional sleep. The time at which a wait ends is in its step.
 """
 

@@ -169,7 +169,7 @@ def _service_password(config: Config) -> str | None:
 
 
 def read_config(config_file: str | None, *needs: str) -> Config:
-    """The configuration that ``-c`` names, else that of the usual places.
+    """The configuration that ``-c`` names, or else the one at a default path.
 
     Raises ConfigError for a mistake in a key that clients use, or in one of *needs*; warns of other mistakes.
     """

@@ -1,4 +1,4 @@
-"""What a project needs while a `chronosd.Worker` with the key ``django`` runs in its process."""
+"""What a project needs while a `chronosd.Worker` with ``django`` configured runs in its process."""
 
 from __future__ import annotations
 

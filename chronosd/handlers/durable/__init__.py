@@ -32,13 +32,13 @@ same *turns*.
     taken_signals       gives each value of a signal to one step
 
     suspension          ends an attempt at a wait, and freezes it
-    parking             parks waits until all ``branches`` are at rest
+    parking             parks waits until all ``branches`` are idle
     early_wakes         ends a sleep early if it may have cut a branch off
     endings             decides the outcome of an attempt that has raised, or was stopped
     clean_up            lets a cancelled task run the steps of its ``finally`` blocks
     abandoned_children  stops the children of cancelled waits before the handler goes on
 
-    step_types          reports a name that has become another sort of step
+    step_types          reports a name that has become another type of step
     unawaited           reports a missing ``await``
     transactions        warns of a wait within a database transaction
 """

@@ -19,7 +19,7 @@ from chronosd.handlers.durable.calls import Calls, drive_async
 from chronosd.handlers.durable.parking import POLL_S
 
 _LOOP_ITERATIONS: Final = 8
-"""Turns of the event loop in which a cancellation reaches the branches of nested groups."""
+"""Iterations of the event loop in which a cancellation reaches the branches of nested groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
 """Cancels the children of one wait. Returns the sleeps until the end of those that still run."""

@@ -154,7 +154,7 @@ class Snapshot:
         """The branches that end with the handler.
 
         They lead to a wait, a variable holds them, or one of these awaits them. A branch that only a
-        collection holds must also be at rest: libraries keep their own tasks in collections.
+        collection holds must also be idle: libraries keep their own tasks in collections.
         """
         named = {*map(id, self._variables)}
         held = [

@@ -4,15 +4,16 @@ A sleep unwinds the handler, so such a step is attempted and refused. A note wit
 holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
 that have no outcome, is cancelled there like a running task, and may then take several attempts to clean up.
 The note names the refused calls, so that a replay which takes another path still makes them, or warns.
-Any other sleeper is archived at once. lua/parts/clean_up.lua reads the notes.
+Any other sleeping task is archived at once. lua/parts/clean_up.lua reads the notes.
 
 A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
-note. So the clean-up always begins at the right place, and survives the death of its worker. An attempt that
+note. So the clean-up always begins at the right point, and survives the death of its worker. An attempt that
 fails or is stopped in a step leaves the note too, if it has shown a clean-up. So does an attempt that
 chronosd postpones, for example because a wait cannot reach Redis.
 
 A handler that is cancelled in new work cleans up *in place*, with its local variables. If that was in a step,
-the first call of its clean-up stores the notes of a woken sleeper, so that later attempts can continue it.
+the first call of its clean-up stores the notes of a task woken from a sleep, so that later attempts can
+continue it.
 
 An attempt that is killed can leave no note. So a handler that *names* the cancellation, as in ``except
 CancelledError``, stores the note before each step's function is called, and empties it together with the
@@ -223,7 +224,7 @@ class CleanUp:
         self._stopped_around.update(around)
 
     def begin_in_place(self) -> dict[str, bytes]:
-        """Makes this the attempt of a woken sleeper that has got its cancellation. Returns the notes of one.
+        """Makes this the attempt of a task woken from a sleep and cancelled. Returns such a task's notes.
 
         There are none after a cancellation in plain code, which a replay would run again, to its end.
         """

@@ -237,10 +237,10 @@ class Ledger:
             store.continue_as_clean_up()
 
     def begin(self, name: str, step_type: StepType, call_site: Hashable = None) -> Call:
-        """Checks the name of a step: it is the first of that name in this attempt, and of the same sort.
+        """Checks the name of a step: it is the first of that name in this attempt, and of the same type.
 
         Args:
-            place: see `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
+            call_site: see `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
         """
         self.suspension.refuse_if_stopped(name)
         self.suspension.detect_clean_up()

@@ -30,16 +30,17 @@ endless heartbeat."""
 
 EVENT_POLL_S: Final = 1.0
 _POLLS_PER_S: Final = 100
-"""While other branches are busy, parked waits look for their events again, but no more often than this."""
+"""While other branches are busy, parked waits poll for their events again, but no more often than this."""
 
 _LOOP_ITERATIONS: Final = 5
-"""Turns of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
+"""Iterations of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
 
 _LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
 """The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
 
 _CANCEL_ITERATIONS: Final = 20
-"""Turns in which a cancellation passes down nested task groups. A second one would interrupt a clean-up."""
+"""Iterations of the event loop in which a cancellation passes down nested task groups. A second cancellation
+would interrupt a clean-up."""
 
 POLL_S: Final = (0.001, 0.05)
 """The first and the longest interval at which busy branches are checked."""
@@ -173,7 +174,7 @@ class Parking:
         return [sleep for future, sleep in list(self._parked.values()) if not future.done()]
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Returns when the wait is to look again. If the attempt ends first, raises what ends it."""
+        """Returns when the wait is to poll again. If the attempt ends first, raises what ends it."""
         branch = asyncio.current_task()
         assert branch is not None
         future: asyncio.Future[None] = self.loop.create_future()
@@ -214,7 +215,7 @@ class Parking:
             callback(*args)
 
     def _check(self, earlier: Snapshot | None = None) -> None:
-        """Ends the attempt if it is at rest in two equal snapshots, or if the grace period is over."""
+        """Ends the attempt if it is idle in two equal snapshots, or if the grace period is over."""
         if not self._parked or self._is_closed:
             return
         now = time.monotonic()

@@ -1,4 +1,4 @@
-"""Stand-ins for the objects and long strings that a stored error has lost."""
+"""Placeholders for the objects and long strings that a stored error has lost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final, NoReturn
 
 DYNAMIC: Final = "__getattr__"
 TEXT: Final = "__str__"
-"""Among the names of a remnant's other attributes, where version 0.5 ignores them: its class makes up
+"""Among the names of a placeholder's other attributes, where version 0.5 ignores them: its class makes up
 attributes, and it is text."""
 
 

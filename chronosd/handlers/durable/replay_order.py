@@ -8,8 +8,8 @@ A replay may not reach a turn, because the code has changed or a retry takes ano
 go on, or after a grace period, a new outcome goes ahead, since the missing call may follow it. If there is
 none, the turn is passed over. A warning says so if it is reached later.
 
-A wait whose child was running has a place among the turns too. Otherwise a failure could cancel its branch
-before the replay has reached that wait, and nothing would stop the child.
+A wait whose child was running has a turn too. Otherwise a failure could cancel its branch before the replay
+has reached that wait, and nothing would stop the child.
 
 The handler's time limits keep running while an outcome waits for a missing turn. If one cancels the call, the
 handler must not take that for the outcome: the attempt ends, and later ones wait for no missing turn.
@@ -59,7 +59,7 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The place of one call in the order. As a context manager, it surrounds that call."""
+    """The position of one call in the order. As a context manager, it surrounds that call."""
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
 
@@ -186,7 +186,7 @@ class ReplayOrder:
         return self._unfinished.get(name)
 
     def _is_concurrent(self, turn: Turn) -> bool:
-        if turn.branch is None or turn.past in ("ended", "repeated"):  # those keep their place in a sequence
+        if turn.branch is None or turn.past in ("ended", "repeated"):  # those keep their sequential order
             return False
         if turn.past == "open" and self._pending:  # the other branches may have yet to begin
             return True

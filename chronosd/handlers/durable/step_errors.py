@@ -53,7 +53,7 @@ _MAX_LINKS: Final = 5000
 """Causes and members of groups that are searched for the errors of steps."""
 
 _MAX_LINES: Final = 6
-"""Callers that tell places apart, since an application may make all its steps through one helper."""
+"""Callers that tell call sites apart, since an application may make all its steps through one helper."""
 
 
 class Call(NamedTuple):
@@ -142,7 +142,7 @@ class StepErrors:
         """Raises the error that an earlier attempt got from this call, if there is one.
 
         Args:
-            place: the `call_site_of` the step.
+            call_site: the `call_site_of` the step.
             repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
         """
         form = self._form(call.field)
@@ -219,7 +219,7 @@ class StepErrors:
         """Notes what a step has raised, and returns the value to store for it, if any.
 
         Args:
-            place: the `call_site_of` the step.
+            call_site: the `call_site_of` the step.
             turn: its number among concurrent outcomes, or 0.
             called: the `fingerprint` of the call.
         """
@@ -397,14 +397,14 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """The collected errors that have the place of a collected one among ``fatal``."""
+        """The collected errors that have the call site of a collected one among ``fatal``."""
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
         call_sites = {raised.call_site for raised in fatal & collected}
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether a child or a step of another place has begun since, which may have been a reaction."""
+        """Whether a child or a step at another call site has begun since, which may have been a reaction."""
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 

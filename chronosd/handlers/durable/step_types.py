@@ -1,4 +1,4 @@
-"""Reports a name that a deployment has given to another sort of step."""
+"""Reports a name that a deployment has given to another type of step."""
 
 from __future__ import annotations
 

@@ -164,7 +164,7 @@ def rebuild_http(
 
 
 class _Headers(Placeholder):
-    """A remnant of headers that can look up their names, and the values that are stored."""
+    """A placeholder for headers that can look up their names, and the values that are stored."""
 
     def __init__(self, placeholder: Placeholder, form: _Form) -> None:
         vars(self).update(vars(placeholder))
@@ -192,7 +192,7 @@ class _Headers(Placeholder):
 
 
 class _Response(Placeholder):
-    """A remnant of a response that has its headers, and its body if that is stored."""
+    """A placeholder for a response that has its headers, and its body if that is stored."""
 
     def __init__(self, placeholder: Placeholder, form: _Form, rebuild_error: _RebuildError) -> None:
         vars(self).update(vars(placeholder))

@@ -119,7 +119,7 @@ class Suspension:
         raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
-        """Holds the wait of a thread while other threads may go on, and returns when it is to look again.
+        """Holds the wait of a thread while other threads may go on, and returns when it is to poll again.
 
         Otherwise it ends the attempt.
         """
@@ -329,7 +329,7 @@ class Suspension:
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
 
     def poll_again(self) -> None:
-        """Has the parked waits look for their events at once."""
+        """Makes the parked waits poll for their events at once."""
         if self._parking is not None and self._parking.loop is asyncio.get_running_loop():
             self._parking.poll_again()
 
@@ -367,7 +367,7 @@ class Suspension:
         wait = self._first_wait if self._is_provisional else None
         sleep, fields = self.wakes.shortened(self.outcome, wait)
         notes = self.clean_up.sleep_note(sleep.name if sleep.wait is None else "", self._around)
-        # a wait in the clean-up of a task that was stopped in new work is no place to resume from
+        # a wait in the clean-up of a task that was stopped in new work is not a point to resume from
         self.outcome = sleep if self.was_stopped else replace(sleep, notes=notes)
         return fields
 

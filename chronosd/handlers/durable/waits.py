@@ -1,7 +1,7 @@
 """Steps that may take several attempts: `Task.sleep`, and what all waits for events have in common.
 
-A wait looks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
-attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` look
+A wait checks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
+attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` poll
 for is in :mod:`chronosd.client.waits.waiter`.
 """
 

@@ -5,8 +5,8 @@ stores the problems that only its own host can see. One daemon, the *sender*, ho
 examines Redis, compares all problems with the *ledger* of those that were reported, and sends the difference.
 
 While Redis is away, the daemon that was the sender keeps a ledger in memory for that one problem. It may have
-died with the server, so another daemon, the *deputy*, reports an outage that lasts long. A pass that fails
-for another reason is reported likewise. Its daemon also publishes the failure, which voids its lease.
+died with the server, so another daemon, the *backup sender*, reports an outage that lasts long. A pass that
+fails for another reason is reported likewise. Its daemon also publishes the failure, which voids its lease.
 
 ::
 
@@ -15,6 +15,6 @@ for another reason is reported likewise. Its daemon also publishes the failure, 
     ledger           decides which problems have begun, grown or ended, and which URLs have yet to be told
     store            the hash in Redis that the daemons share
     message          words a message
-    delivery         hands a message to the courier, for each URL
+    delivery         hands a message to the Apprise process, for each URL
     apprise_process  sends with Apprise, in an interpreter that no tracer reaches
 """

@@ -35,7 +35,7 @@ _INCIDENT_SERVICES = ("Jira", "Opsgenie", "Pager Duty")
 """Apprise's names of the services in which a message opens an incident."""
 
 _reasons: ContextVar[list[str]] = ContextVar("reasons")
-"""The failures that were observed while the current thread's parcel was sent."""
+"""The failures that were observed while the current thread's notification was sent."""
 
 
 class Notification(TypedDict):
@@ -51,7 +51,7 @@ class Notification(TypedDict):
 def main(
     notifications: Sequence[Notification], limit_s: float, certificate_hooks: Sequence[str] = ()
 ) -> NoReturn:
-    """Sends all parcels at once, prints a JSON list with the result of `send` for each, and exits."""
+    """Sends all notifications at once, prints a JSON list with the result of `send` for each, and exits."""
     deadline = time.monotonic() + limit_s
     answer = os.dup(1)
     os.dup2(2, 1)  # a plug-in may print

@@ -26,7 +26,7 @@ MAX_LINES = 20
 _SEND_S = PASS_S / 3
 """A pass may send two messages, one of them about an outage."""
 _GRACE_S = 3.0
-"""The courier keeps its time limit itself, and is killed if it has not exited this much later."""
+"""The Apprise process keeps its time limit itself, and is killed if it has not exited this much later."""
 
 _SYSTEM_CERTS = "pip_system_certs.wrapt_requests"
 """Before version 5, importing it patches requests. Later versions use truststore."""
@@ -76,7 +76,7 @@ def notification_for(config: Config, position: int, message: Message) -> Notific
 
 
 def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | None]:
-    """The result of `apprise_process.send` for each parcel."""
+    """The result of `apprise_process.send` for each notification."""
     folders = [folder for folder in sys.path if isinstance(folder, str)]
     arguments = [notifications, _SEND_S, _certificate_hooks()]
     try:
@@ -98,7 +98,10 @@ def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | No
 
 
 def _certificate_hooks() -> list[str]:
-    """The modules that make this process trust the system's certificates. The courier must repeat them."""
+    """The modules that make this process trust the system's certificates.
+
+    The Apprise process must import them too.
+    """
     package = ssl.SSLContext.__module__.rpartition(".")[0]
     if package.endswith("truststore"):  # it may be pip's copy
         return [package]
@@ -106,9 +109,10 @@ def _certificate_hooks() -> list[str]:
 
 
 def _apprise_process_code() -> CodeType:
-    """The courier's code, even if another version of chronosd is on disk by now: see `chronosd.snapshot`.
+    """The code of the Apprise process, even if another version of chronosd is on disk by now.
 
-    The snapshot has the code only until the module is imported, so no module imports it.
+    See `chronosd.snapshot`. The snapshot has the code only until the module is imported, so no module imports
+    it.
     """
     spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.apprise_process")
     code: CodeType = spec.loader.get_code(spec.name)

@@ -85,7 +85,7 @@ class Sighting(NamedTuple):
     delay_s: float = 0.0
     """For how long passes must find it before it is reported. If infinite, it only keeps a problem open."""
     is_certain: bool = False
-    """Whether it needs no second look."""
+    """Whether it needs no second check."""
 
 
 @dataclass(slots=True)
@@ -255,7 +255,7 @@ def _news(entry: Entry, sighting: Sighting) -> News | None:
     entry.alert, entry.missed, entry.last_seen_at = sighting.alert, 0, sighting.at
     if sighting.delay_s == math.inf:
         return None
-    if entry.news is None:  # much of what a single look finds, as during a reload, resolves by itself
+    if entry.news is None:  # much of what a single pass finds, as during a reload, resolves by itself
         is_confirmed = sighting.is_certain or sighting.at != entry.at
         return "New" if is_confirmed and abs(sighting.at - entry.at) >= sighting.delay_s else None
     has_grown = entry.estimate >= _GROWTH * entry.count > 0

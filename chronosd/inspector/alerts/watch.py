@@ -33,7 +33,7 @@ from chronosd.ipc.alerts import PASS_S, PassReport, PassSpec
 from chronosd.ipc.control_client import DaemonStatus
 
 BACKUP_DELAY_S = 900.0
-"""How long an outage of Redis lasts before the deputy reports it too."""
+"""How long an outage of Redis lasts before the backup sender reports it too."""
 _FAILURE_DELAYS_S = {"sender": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
 """When a daemon itself reports that its passes fail. The sender, on which it relies, may be gone."""
 
@@ -62,7 +62,7 @@ class _Memory:
 
 
 class _PassFailure(NamedTuple):
-    """Why a pass could not look for problems."""
+    """Why a pass could not check for problems."""
 
     alert: Alert
     error: str = ""
@@ -71,7 +71,7 @@ class _PassFailure(NamedTuple):
 
 
 def run_pass(spec: PassSpec) -> PassReport:
-    """Looks for problems, and sends the messages that are due. Raises ConfigError without Apprise."""
+    """Checks for problems, and sends the messages that are due. Raises ConfigError without Apprise."""
     assert spec.config.alerts is not None
     return _Pass(spec, spec.config.alerts).run()
 

@@ -1,13 +1,13 @@
-"""Reads every task and checks that it is in exactly one place, while daemons keep working.
+"""Reads every task and checks that it is in exactly one location, while daemons keep working.
 
-An accepted task is in one place, its state says in which, and the worker that runs it owns the entry that its
-hash names. The keys are read in pages (SCAN and its like, never KEYS or a whole set), and tasks move
+An accepted task is in one location, its state says in which, and the worker that runs it owns the entry that
+its hash names. The keys are read in pages (SCAN and its like, never KEYS or a whole set), and tasks move
 meanwhile: one that moves from a part still to be read to a part already read is seen nowhere. So the first
-reading only finds suspects. Each is looked at again by one script, during which nothing moves, and reported
+reading only finds suspects. Each is checked again by one script, during which nothing moves, and reported
 only if it is wrong there.
 
 A stream cannot be searched by task, so "nowhere" takes another reading: the stream is read once more, and the
-last look also searches the entries that were added behind the end of that reading. Entries are only ever
+last check also searches the entries that were added behind the end of that reading. Entries are only ever
 added at the end, so one of the two meets the task's entry if there is one.
 """
 
@@ -100,7 +100,7 @@ class Facts:
 
     @property
     def location_count(self) -> int:
-        """The number of places that it is in: 1 is right."""
+        """The number of locations that it is in: 1 is right."""
         return len(self.sets) + len(self.live_entries)
 
 
@@ -114,7 +114,7 @@ def read_facts(
     """What is stored of up to 500 tasks, all at one instant.
 
     Args:
-        ids: for each task, stream entries that may name it; the one in its hash is looked at anyway.
+        ids: for each task, stream entries that may name it; the one in its hash is checked anyway.
         after: also search the stream for the tasks, from behind this entry.
     """
     args: list[Any] = [GROUP, queue.task_prefix, BATCH_BYTES if with_messages else 0, after]
@@ -146,7 +146,7 @@ def _facts(task_id: bytes, row: Sequence[Any]) -> Facts:
 
 
 def misplaced(queue: QueueKeys, facts: Facts) -> list[Finding]:
-    """What is wrong with a task's place; empty if it is in exactly one, and its hash agrees."""
+    """What is wrong with a task's location; empty if it is in exactly one, and its hash agrees."""
     return [replace(finding, queue=queue.name, task_id=facts.name) for finding in _misplaced(queue, facts)]
 
 
@@ -327,7 +327,7 @@ class ConsistencyCheck:
         return self._found + deleted + unknown
 
     def walk(self) -> Operation[None]:
-        """Reads every place and every hash, a page at a time. Raises BrokerError."""
+        """Reads every location and every hash, a page at a time. Raises BrokerError."""
         for queue in list(self._queues.values()):
             yield from self._walk_stream(queue)
             yield from self._walk_pending(queue)
@@ -338,7 +338,7 @@ class ConsistencyCheck:
                 yield from self._walk_set(queue, state)
 
     def verify(self) -> Operation[None]:
-        """Looks at every suspect again, and keeps what is wrong. Raises BrokerError."""
+        """Checks every suspect again, and keeps what is wrong. Raises BrokerError."""
         suspects, self._suspects = self._suspects, {}
         for name, entries in suspects.items():
             queue = self._queues[name]
@@ -443,7 +443,7 @@ class ConsistencyCheck:
         return facts
 
     def _read_message(self, queue: QueueKeys, facts: Facts) -> Operation[None]:
-        """Checks the message. It stays the same while the task moves, so this needs no second look."""
+        """Checks the message. It stays the same while the task moves, so this needs no second check."""
         if facts.state in (State.ARCHIVED, State.COMPLETED):
             return  # no worker will read it
         raw = yield from read_if_long(queue, facts.name, facts.msg, facts.size)

@@ -30,7 +30,7 @@ class DeadLetterGroup:
     samples: tuple[Sample, ...] = ()
     """The newest first."""
     differences: tuple[tuple[tuple[str, int], ...], ...] = ()
-    """For each place where the errors differ, the words found there and how often."""
+    """For each position where the errors differ, the words found there and how often."""
     by_kind: tuple[tuple[str, int], ...] = ()
     """For a cause with several reasons: the number of dead letters of each kind, the highest first."""
     by_queue: tuple[tuple[str, int], ...] = ()

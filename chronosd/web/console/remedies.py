@@ -1,4 +1,4 @@
-"""The buttons that take the place of commands in the remedies of findings and of waiting tasks."""
+"""The buttons that replace commands in the remedies of findings and of waiting tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``chronosd check`` says of the scheduler. Without the key ``beat``, no scheduler is imported."""
+"""What ``chronosd check`` says of the scheduler, which is imported only if ``beat`` is configured."""
 
 from __future__ import annotations
 
