@@ -3,9 +3,9 @@
 import pytest
 
 from chronosd.config.diff import difference
-from chronosd.config.levels import levels_of
 from chronosd.config.pitfalls import pitfalls
 from chronosd.config.pools import pool_of, pools_of, select_pools, worker_config
+from chronosd.config.priority_queues import levels_of
 from chronosd.errors import ConfigError
 from chronosd.supervisor.processes.places import Layout
 from tests.support.rigs.config_text import problems, read
