@@ -71,7 +71,7 @@ class Code:
     """The code of which this is another stage. A change between the two causes no message."""
     family: Family | None = None
     is_event: bool = False
-    """It has happened, rather than lasts: it is reported at the first look, and no message says "Ended"."""
+    """It has happened, rather than lasts: it is reported at the first check, and no message says "Ended"."""
     counted_in: State | None = None
     """The set of which ``doctor`` reads only a sample to count the tasks."""
     harm: Harm = Harm.BY_COUNT

@@ -111,7 +111,7 @@ class GroupBegins:
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """In order, each with its message up to the workflow fields; its id is its slot."""
+    """In order, each with its message up to the workflow fields; its task id is its member id."""
     before_index: bytes
     """The workflow fields up to the value of ``group_index``."""
     after_index: bytes

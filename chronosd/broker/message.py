@@ -1,7 +1,7 @@
 """The text under a task's hash field ``msg``: chronos-go's fields, in its order, with its omissions.
 
 Go producers and workers read what is written here and the other way round, so nothing of ours is added
-(further hash fields are the place for that) and nothing of Go's is dropped. The fields of chains and groups
+(further hash fields are meant for that) and nothing of Go's is dropped. The fields of chains and groups
 are only carried here, in `Message.workflow`; :mod:`chronosd.broker.tasks.workflow` knows what they mean.
 Golden tests hold this module to dumps of a real chronos-go 1.2.
 """

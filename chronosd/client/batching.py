@@ -104,7 +104,7 @@ class Batcher:
         await call.future
 
     def _expire_soon(self) -> None:
-        # After the loop was blocked, replies may have arrived that the sender reads in this very turn.
+        # After the loop was blocked, replies may have arrived that the sender reads in this iteration.
         self._timer = asyncio.get_running_loop().call_soon(self._expire)
 
     def _expire(self) -> None:

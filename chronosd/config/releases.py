@@ -57,7 +57,7 @@ def follow_release(file: str, links: Mapping[str, Path]) -> str:
 
 
 def shared_dir(directory: Path) -> Path | None:
-    """The place beside the link that stands for ``.chronosd`` in *directory*.
+    """The path beside the link that stands for ``.chronosd`` in *directory*.
 
     None without a link, for links of the system such as ``/home``, and where any user could create it.
     """

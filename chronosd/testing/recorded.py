@@ -114,7 +114,7 @@ def state_of(record: Recorded) -> State | None:
 
 
 def is_unfinished(record: Recorded) -> bool:
-    """Whether a task still holds its id, its unique lock and its place in a workflow."""
+    """Whether a task still holds its id, its unique lock and its position in a workflow."""
     return (state := state_of(record)) is not None and state not in FINAL_SETS
 
 

@@ -22,7 +22,7 @@ _SEE_ALL_KEYS = ("any", "chain", "function-before", "function-plain", "function-
 
 
 class KnownKeys:
-    """The keys that a type reads at one place of its JSON, and below that place."""
+    """The keys that a type reads at one position in its JSON, and below that position."""
 
     __slots__ = ("fields", "items", "keys", "values")
 

@@ -85,7 +85,7 @@ def encode_small(value: Any, name: str, max_bytes: int) -> bytes | None:
         return None
     if len(raw) > max_bytes:
         raise too_large(name, len(raw), max_bytes)
-    # NaN and infinity come out as null, so only a text with a null in it is worth a second look
+    # NaN and infinity come out as null, so only a text with a null in it is worth a second check
     # (find, because `in` first tries its operand as an integer, which takes longer than the search)
     if raw.find(b"null") >= 0 and has_non_finite((value,)):
         check_scalars(value, name)

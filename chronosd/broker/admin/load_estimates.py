@@ -70,7 +70,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 
 
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
-    """The pages that were read with less room than their commands asked for, and their places."""
+    """The pages that were read with less room than their commands asked for, and their indexes."""
     return [
         (index, result)
         for index, (command, result) in enumerate(zip(commands, results, strict=True))

@@ -179,7 +179,7 @@ class AsyncClusterRunner(AsyncRunner):
     async def _keeps_waiting(
         self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
-        """Whether a node answers soon over another connection, or a patient call waits all the same."""
+        """Whether a node answers soon over another connection, or the call waits for the stalled node."""
         try:
             await self._ping(node, until)
             return True

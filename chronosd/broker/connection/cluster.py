@@ -1,13 +1,13 @@
 """Which node of a Redis Cluster has which keys, and which nodes do not answer. Makes no calls itself.
 
-A slot that moves to another node does so key by key. A script would find some of its keys gone, and take
+A hash slot that moves to another node does so key by key. A script would find some of its keys gone, and take
 tasks for deleted. So every script is given one more key, which never exists: because a key is missing, the
-server refuses the script for as long as the slot is on its way.
+server refuses the script for as long as the hash slot is on its way.
 
 A node that does not answer PING in time has stalled. The daemon then fails its commands, and serves the other
-nodes. A client is patient instead: it waits until its deadline, as it would for a single server. A request
-that it has sent stays open meanwhile, because the node will execute it when it continues, and a second copy
-would get a wrong answer, such as "no such task" for a cancellation.
+nodes. A client instead waits for the stalled node until its deadline, as it would for a single server. A
+request that it has sent stays open meanwhile, because the node will execute it when it continues, and a
+second copy would get a wrong answer, such as "no such task" for a cancellation.
 
 The runners measure that time so that a task which blocks their thread does not use it up.
 """
@@ -59,7 +59,7 @@ class SlotMap:
     """The reply to CLUSTER SLOTS. Nodes are named by their URLs."""
 
     starts: list[int] = field(default_factory=list)
-    """The first slots of all ranges, ascending."""
+    """The first hash slots of all ranges, ascending."""
     owners: list[str] = field(default_factory=list)
     """The primary of each range."""
     replicas: list[str] = field(default_factory=list)
@@ -83,12 +83,12 @@ class SlotMap:
         return slots
 
     def owner(self, slot: int) -> str:
-        """The primary that has a slot. For one that has none it is another node, which says so."""
+        """The primary that has a hash slot. For one that has none it is another node, which says so."""
         return self.owners[bisect_right(self.starts, slot) - 1]
 
     @property
     def primaries(self) -> list[str]:
-        """Every node that has slots."""
+        """Every node that has hash slots."""
         return sorted(set(self.owners))
 
 
@@ -156,11 +156,11 @@ class Nodes:
     ) -> Routing[list[Any]]:
         """Finds out what to ask of which node; returns for each command its result or its BrokerError.
 
-        What a node refuses because the slot has moved is sent to the other node. So is a command
+        What a node refuses because the hash slot has moved is sent to the other node. So is a command
         that any node can answer, if its node does not.
 
         Args:
-            wait_until: the monotonic time until which a patient call waits for stalled nodes.
+            wait_until: the monotonic time until which the call waits for stalled nodes.
             resend: False if the caller sends unanswered commands again itself; only the map is awaited then.
 
         Raises BrokerError if no node answers.
@@ -227,7 +227,7 @@ class Nodes:
         raise error
 
     def keeps_waiting(self, node: str, commands: Sequence[Command[Any]], error: BrokerError) -> Routing[bool]:
-        """Whether a patient call leaves its request to a stalled node open: not after a failover."""
+        """Whether a call that waits for a stalled node leaves its request open: not after a failover."""
         if not self._is_awaited(self._lost(node, error), commands):
             return False
         yield from self._poll_for_failover()
@@ -240,7 +240,7 @@ class Nodes:
                 yield from self._ask_for_slots(until=0.0)
 
     def _is_awaited(self, silence: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
-        """Whether a node has stalled, and a patient call needs replies that no other node can give."""
+        """Whether a node has stalled, and a waiting call needs replies that no other node can give."""
         if silence.stalled_at is None:
             return False
         needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
@@ -248,7 +248,7 @@ class Nodes:
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
 
     def _to_resend(self, node: str, part: _Part, silence: _SilentNode, *, was_sent: bool) -> list[int]:
-        """The places of the unanswered commands that a patient call sends again.
+        """The indexes of the unanswered commands that a call resends if it waits for a stalled node.
 
         The node may yet execute those that it was sent, so they go only to a node that has replaced it.
         """
@@ -266,7 +266,10 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).stalled_at is not None
 
     def round_trip_deadline(self, until: float) -> float:
-        """For a patient call. After one node has used up its time, the others must not seem stalled too."""
+        """The deadline of the next round trip, for a call that waits for a stalled node.
+
+        After one node has used up its time, the others must not seem stalled too.
+        """
         return max(until, monotonic() + min(self.stall_timeout_s, self._timeout_s))
 
     def _learn(self, slots: SlotMap, took_s: float) -> None:
@@ -286,7 +289,7 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
     def _lost(self, node: str, error: BrokerError) -> _SilentNode:
-        """Puts a node that does not answer in backoff. Another node may have its slots soon.
+        """Puts a node that does not answer in backoff. Another node may have its hash slots soon.
 
         One that has only closed a connection is asked again at once, over a new one. Callers decide by the
         result, because a concurrent call may find the node answering at any time.
@@ -327,7 +330,7 @@ class Nodes:
     def _ask_once(
         self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float
     ) -> Routing[tuple[list[Any], list[int]]]:
-        """The results of one round trip, and the places of the commands that a patient call sends again."""
+        """The results of one round trip, and the indexes of the commands to resend after a stall."""
         parts = self._split(commands)
         in_backoff = {
             node: silent for node, silent in self._silent.copy().items() if silent.until > monotonic()
@@ -357,7 +360,7 @@ class Nodes:
         return results, sorted(left)
 
     def _review(self, results: list[Any]) -> list[int]:
-        """The places of commands whose slot is at another node by now.
+        """The indexes of commands whose hash slot is at another node by now.
 
         An error of one node leaves the connections to the others as they are.
         """
@@ -425,12 +428,12 @@ def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]
 
 
 def slot_of(key: str) -> int:
-    """The slot that a key is in."""
+    """The hash slot that a key is in."""
     return _slot_and_missing_key(_tagged(key))[0]
 
 
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
-    """A command's slot, None for any; and the command with the key that never exists, if it runs a script."""
+    """A command's hash slot, None for any, and the command. A script gets the key that never exists."""
     words = command.words
     name = words[0]
     if name == "EVALSHA":
@@ -448,21 +451,24 @@ def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
 
 
 def _tagged(key: str) -> str:
-    """The part of a key that decides its slot, with what stands before: the same for all keys of a queue."""
+    """The part of a key that decides its hash slot, with what precedes it.
+
+    It is the same for all keys of a queue.
+    """
     head, brace, _ = key.partition("}")
     return head + brace if brace and "{" in head[:-1] else key
 
 
 @lru_cache(maxsize=4096)
 def _slot_and_missing_key(tagged: str) -> tuple[int, str]:
-    """The slot, and a key in it that never exists."""
+    """The hash slot, and a key in it that never exists."""
     if tagged.endswith("}"):
         return key_slot(tagged), f"{tagged}:!"
     return key_slot(tagged), f"{tagged.rpartition(':')[0]}:{{{tagged}}}:!"
 
 
 def key_slot(key: str) -> int:
-    """The slot of a key, as Redis computes it: from the part in braces, if it has one."""
+    """The hash slot of a key, as Redis computes it: from the part in braces, if it has one."""
     from chronosd.broker.connection import redis_py
 
     return redis_py.key_slot(key.encode())

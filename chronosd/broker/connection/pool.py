@@ -41,12 +41,12 @@ class FairSemaphore:
         self._waiters: dict[int, threading.Lock] = {}
 
     def is_nested(self) -> bool:
-        """Whether the current thread is within a call already, with a turn or waiting for one."""
+        """Whether the current thread is within a call already, with a permit or waiting for one."""
         thread = threading.get_ident()
         return thread in self._holders or thread in self._waiters
 
     def acquire(self, timeout_s: float) -> float:
-        """Waits for a turn. Returns the monotonic time by which the call has to be over.
+        """Waits for a permit. Returns the monotonic time by which the call has to be over.
 
         Waiting behind calls that the server answers does not count towards the timeout, so the limit makes no
         call fail on a healthy server. Call `release` in any case.
@@ -67,7 +67,7 @@ class FairSemaphore:
         raise TimeoutError
 
     def release(self) -> None:
-        """Ends the turn or the wait of the current thread."""
+        """Releases the permit of the current thread, or ends its wait."""
         thread = threading.get_ident()
         with self._mutex:
             self._waiters.pop(thread, None)
@@ -79,7 +79,7 @@ class FairSemaphore:
 
     @contextlib.contextmanager
     def released_while_waiting(self, until: float) -> Iterator[None]:
-        """Gives up the current thread's turn while it waits for a stalled node, for calls to other nodes."""
+        """Frees the current thread's permit for calls to other nodes, while it waits for a stalled node."""
         had_permit = threading.get_ident() in self._holders
         if had_permit:
             self.release()

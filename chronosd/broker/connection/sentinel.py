@@ -179,7 +179,7 @@ class PrimaryTracker:
         return last is not None and best.epoch < last.epoch and not is_new_setup
 
     def _collect(self, sentinels: list[_Sentinel], until: float) -> tuple[list[_SentinelView], str]:
-        """The opinions, and why some are missing."""
+        """The sentinels' views, and why some are missing."""
         views: list[_SentinelView] = []
         silent = refused = ""
         for i, sentinel in enumerate(sentinels):

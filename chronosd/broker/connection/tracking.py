@@ -108,7 +108,7 @@ class TrackingConnection:
         elif now - self._asked_at > _CHECK_S:
             self.send(
                 redis_command("EXISTS", self._probe)
-            )  # unlike PING, it fails on a node that has lost the slot
+            )  # unlike PING, it fails on a node that has lost the hash slot
 
     def exchange(self) -> None:
         """Handles all that has arrived, and sends as much as the socket takes."""

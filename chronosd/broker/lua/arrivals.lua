@@ -5,7 +5,7 @@
 -- KEYS     per queue: 1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
 -- ARGV     1 group  2 consumer  3 budget (message bytes that one reply may carry)
 --          then per queue: task key prefix, the newest entry seen ('' = none)
--- Returns  {unix ms, then three for each queue with an entry: its place (0 = the first), rows and gone, as in
+-- Returns  {unix ms, then three for each queue with an entry: its index (0 = the first), rows and gone, as in
 --          fetch.lua}. A blocking read delivers at most one entry of each queue.
 local group, consumer, budget = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local stream, prefix, sets, rows, gone, n

@@ -1,13 +1,13 @@
--- Purpose  Enqueues the task of one trigger of a schedule, or passes the trigger over, and moves the schedule's
---          high-water mark with it. A trigger that is not later than the mark is refused, so that one
+-- Purpose  Enqueues the task of one occurrence of a schedule, or passes the occurrence over, and moves the schedule's
+--          high-water mark with it. An occurrence that is not later than the mark is refused, so that one
 --          daemon fires it, however many try.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
 --          6 last (string: the mark, unix seconds)  7 fired (string)
---          8 trigger's own mark, which chronos-go keeps (string)  9 flow (hash)  10 held (string: it is paused)
--- ARGV     1 trigger in unix seconds  2 newest trigger that the caller knows of  3 queue name
---          4 milliseconds for which the trigger's own mark is kept  5 set of queue names  6 task key prefix
---          7 the ids of the schedule's tasks up to the trigger
---          then the task, as the long form of enqueue.lua takes it (msg '' = pass the trigger over)
+--          8 occurrence's own mark, which chronos-go keeps (string)  9 flow (hash)  10 held (string: it is paused)
+-- ARGV     1 occurrence in unix seconds  2 newest occurrence that the caller knows of  3 queue name
+--          4 milliseconds for which the occurrence's own mark is kept  5 set of queue names  6 task key prefix
+--          7 the ids of the schedule's tasks up to the occurrence
+--          then the task, as the long form of enqueue.lua takes it (msg '' = pass the occurrence over)
 -- Returns  {now in milliseconds, mark, word, holder}; word: 'fired' | 'passed' | 'early' (by this server's clock)
 --          | 'old' (not later than the mark) | 'taken' (the task exists already: the mark was lost or set back)
 --          | 'skipped' (the schedule is unique, and the task `holder` has not ended) | 'paused'

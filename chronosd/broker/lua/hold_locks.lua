@@ -1,8 +1,8 @@
 -- Purpose  Sets the unique locks of tasks in retry to their full time again. A chronos-go server shortens a lock to a
 --          minute while it runs the task, and leaves it so when it retries the task.
 -- KEYS     1 retry (zset, score = due in unix seconds)
--- ARGV     1 task key prefix  2 how many tasks to pass over, from the last one that is due  3 the most to look at
--- Returns  how many it looked at
+-- ARGV     1 task key prefix  2 how many tasks to pass over, from the last one that is due  3 the most to check
+-- Returns  how many it checked
 -- Note     Tasks without a TTL in their hash were enqueued by chronos-go, or have no lock: they are left alone.
 --#include clock
 --#include unique

@@ -1,12 +1,12 @@
 -- Purpose  Takes or renews the leases of schedules, notes when each was first seen, and lists them for consoles.
 -- KEYS     1 schedules (hash: id -> JSON)
 -- ARGV     1 owner  2 lease in milliseconds  3 '1' to refresh the listing
---          then per schedule: id, key of last (string), key of lease (string), newest trigger the caller
+--          then per schedule: id, key of last (string), key of lease (string), newest occurrence the caller
 --          knows of (at first sight: '', or minus the seconds for which it has had the schedule),
 --          JSON before and after the times
 -- Returns  {now in milliseconds, then per schedule {last, holder of the lease} or {error}}
 -- Note     A key that cannot be read is an error and not an absent one: a schedule that is seen for the first time
---          loses its earlier triggers. Last never shrinks, even if the key was lost or set back.
+--          loses its earlier occurrences. Last never shrinks, even if the key was lost or set back.
 --#include clock
 local listing, owner, lease_ms, refresh = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
 local out = { now_ms }

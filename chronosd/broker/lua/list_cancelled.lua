@@ -1,6 +1,6 @@
 -- Purpose  Lists a page of the running tasks that were cancelled, and deletes the marks of those that have ended.
 -- KEYS     1 stream (stream)  2 cancelled (zset, see mark_cancelled.lua)
--- ARGV     1 group  2 cursor: '0', or what the previous page returned  3 about how many to look at
+-- ARGV     1 group  2 cursor: '0', or what the previous page returned  3 about how many to scan
 -- Returns  {cursor of the next page ('0' = this was the last one), rows flat, four a task: entry, its
 --          consumer, '1' if the worker may be killed for it, id}
 -- Note     A scan returns every mark that is there from its beginning to its end, and may return one twice.

@@ -1,5 +1,5 @@
 -- Purpose  Marks running tasks whose run has outlived the cycle in which it was fetched.
--- KEYS     1 stream (stream; not touched, it names the slot)
+-- KEYS     1 stream (stream; not touched, it names the hash slot)
 -- ARGV     1 task key prefix, then per task: entry, id
 -- Returns  how many were marked
 -- Note     started_at is valid while run is equal to sid. A cycle takes milliseconds, so now is near enough.

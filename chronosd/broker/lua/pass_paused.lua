@@ -1,6 +1,6 @@
--- Purpose  Passes over the triggers of a paused schedule, as a daemon does if one runs during the pause.
+-- Purpose  Passes over the occurrences of a paused schedule, as a daemon does if one runs during the pause.
 -- KEYS     1 held (string)  2 last (string: the mark, unix seconds)
--- ARGV     1 the newest trigger that has come, in unix seconds
+-- ARGV     1 the newest occurrence that has come, in unix seconds
 -- Returns  nothing
 local held, last, occurrence = KEYS[1], KEYS[2], ARGV[1]
 local mark = tonumber(redis.call('GET', last))

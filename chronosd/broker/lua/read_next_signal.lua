@@ -1,6 +1,6 @@
 -- Purpose  Reads the next value of a signal. See tasks/signal_fields.py.
 -- KEYS     1 the task's hash
--- ARGV     1 the field of the signal's first value  2 the position from which to look
+-- ARGV     1 the field of the signal's first value  2 the position from which to scan
 -- Returns  {position, JSON, unix seconds of its arrival or nil, the wait that it is meant for or nil}, or {the position
 --          of the value that arrives next}
 local key, first, from = KEYS[1], ARGV[1], tonumber(ARGV[2])

@@ -2,7 +2,7 @@
 -- KEYS     1 the task's hash
 -- ARGV     1 the one note to read
 -- Returns  fields and values, flat: that note, and each step. Of a result it returns only the end, which has the
---          mark of its sort. Empty if the key is no hash.
+--          mark of its type of step. Empty if the key is no hash.
 local key, note = KEYS[1], ARGV[1]
 local MARK_BYTES = 2
 local fields = {}

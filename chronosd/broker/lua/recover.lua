@@ -2,7 +2,7 @@
 --          then every lease looks that old.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 consumer that gets them  3 milliseconds without a renewal  4 cursor
---          5 about how many to look at  6 the latest that the clock can show without a jump, unix ms ('' = unknown)
+--          5 about how many to scan  6 the latest that the clock can show without a jump, unix ms ('' = unknown)
 -- Returns  'jumped' (nothing was changed), or
 --          {next cursor, the entries, how many others were deleted, 1 if a chronos-go server has the queue too, else 0}
 --#include clock

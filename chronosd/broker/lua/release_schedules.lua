@@ -2,7 +2,7 @@
 -- KEYS     1 schedules (hash: id -> JSON)
 -- ARGV     1 owner, then per schedule: id, key of last, of fired, of lease (strings), '1' to delete it
 -- Returns  how many were deleted
--- Note     Another daemon that still has a deleted schedule knows its last trigger, and stores it again.
+-- Note     Another daemon that still has a deleted schedule knows its last occurrence, and stores it again.
 local listing, owner = KEYS[1], ARGV[1]
 local deleted = 0
 

@@ -1,4 +1,4 @@
--- Purpose  Counts a queue's tasks by state. Looks at one entry, however long the queue is; in an indexed queue
+-- Purpose  Counts a queue's tasks by state. Reads one entry, however long the queue is; in an indexed queue
 --          also at the running ones before it, up to 2,000.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 flow (hash)
 -- ARGV     1 group

@@ -190,8 +190,10 @@ def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[
 
 
 def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
-    """Applies `extend_revocation` to the delayed tasks among ``task_ids``: see `find_running`. Raises
-    BrokerError."""
+    """Applies `extend_revocation` to the delayed tasks among ``task_ids``: see `find_running`.
+
+    Raises BrokerError.
+    """
     lookups = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
     ]

@@ -1,6 +1,6 @@
 """Collects the transitions of one queue's ended runs, and batches them into commands.
 
-Workers and the settlement of dead workers both use it, so that one place decides the order and size of the
+Workers and the settlement of dead workers both use it, so that one module decides the order and size of the
 commands, and the handling of a message that cannot be encoded.
 """
 

@@ -29,8 +29,8 @@ class Forwarded:
     is_indexed: bool = False
     """The queue has an index, which the supervisor has to maintain."""
     due_jobs: tuple[str, ...] = ()
-    """The queue's due chores: ``due``, ``failed`` and ``unreported`` if those keys exist, and ``workflows``
-    if a check is due."""
+    """The queue's due maintenance jobs: ``due``, ``failed`` and ``unreported`` if those keys exist, and
+    ``workflows`` if a check is due."""
 
 
 def forward(queue: QueueKeys, state: State, limit: int = BATCH) -> Command[Forwarded]:
@@ -160,6 +160,6 @@ def weigh_archived(queue: QueueKeys, samples: int) -> Command[Weight]:
 def probe(queue: QueueKeys) -> Command[int]:
     """A write that changes nothing, and fails while the queue's leases cannot be renewed.
 
-    Its key is missing, so a cluster also refuses it while the queue's slot moves.
+    Its key is missing, so a cluster also refuses it while the queue's hash slot moves.
     """
     return redis_command("DEL", queue.missing, parse=int)

@@ -51,7 +51,7 @@ class Receipt(NamedTuple):
     result: bytes
 
     def encode(self) -> bytes:
-        """The caller appends the mark of its sort of step."""
+        """The caller appends the mark of its type of step."""
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod

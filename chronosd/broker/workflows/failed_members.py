@@ -1,6 +1,6 @@
 """Reports dead letters to the groups that have ``allow_failures``.
 
-Tasks are archived in many places, some without a decoded message. All of them add such a member to its
+Tasks are archived by many call sites, some without a decoded message. All of them add such a member to its
 queue's set ``failed``, in lua/parts/archiving.lua, and a daemon reports it from there.
 """
 

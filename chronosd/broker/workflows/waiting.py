@@ -1,7 +1,7 @@
 """Ends the sleep of a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
 
 A task with several open waits wakes at any of their events. An event may happen while the task's attempt
-still runs. lua/retry.lua therefore looks for the signals and children, or requests their checks, in the same
+still runs. lua/retry.lua therefore checks for the signals and children, or requests their checks, in the same
 script that puts the task to sleep.
 """
 

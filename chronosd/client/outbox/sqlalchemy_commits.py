@@ -94,7 +94,7 @@ def _wrap_commit(dialect: Dialect) -> None:
 def _read_back(
     dialect: Dialect, connection: PoolProxiedConnection, by_seq: Mapping[int, _Written]
 ) -> list[_Written]:
-    """The tasks whose rows exist. SQLite gives the number of a row that was rolled back to the next row."""
+    """The tasks whose rows exist. SQLite gives the ``seq`` of a row that was rolled back to the next row."""
     try:
         try:
             with closing(connection.cursor()) as cursor:

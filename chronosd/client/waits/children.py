@@ -44,10 +44,10 @@ from chronosd.task import Task
 _log = logging.getLogger("chronosd.worker")
 
 _SLEEP_S: Final = 24 * 3600.0
-"""A parent looks at its child after this time, in case no daemon could wake it."""
+"""A parent checks its child after this time, in case no daemon could wake it."""
 
 _MAX_POLL_S: Final = 10
-"""The end of a grandchild wakes only its own parent, so a task looks for it, after 1, 2, 3 s and so on."""
+"""The end of a grandchild wakes only its own parent, so a task polls for it, after 1, 2, 3 s and so on."""
 
 _MIN_RETENTION_S: Final = 3600
 

@@ -61,7 +61,7 @@ class Signals:
         signal = wait.signal or name
         while True:
             is_over = time_left(wait) <= 0
-            if is_over and not wait.signal:  # first, so that no value is accepted after the last look
+            if is_over and not wait.signal:  # first, so that no value is accepted after the last poll
                 yield from request(self._core, self._waits.read_signal(self._task, name, is_last=True))
             try:
                 value = yield from self.peek(name, wait, read)
@@ -82,7 +82,7 @@ class Signals:
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:
         """For a wait without ``signal=``, a result without the mark is a timeout, a signal that release 0.4
-        has read, or of another sort."""
+        has read, or the result of another type of step."""
         is_given = self._ledger.store is None or self._core.is_recording  # by a test
         if stored.endswith(SIGNAL_MARK) or is_given:
             return
@@ -129,7 +129,7 @@ class Signals:
                     return value
 
     def _pass_over(self, signal: str, value: SignalValue) -> Calls[int]:
-        """For a value that is meant for another wait. Returns the position from which to look on."""
+        """For a value that is meant for another wait. Returns the position from which to read on."""
         assert value.raw is not None
         if Field.STEP + value.wait in self._ledger.waits:
             return value.position + 1

@@ -1,7 +1,7 @@
 """`Task.run`, `Task.wait_for` and `Task.first`: a task sleeps until a child has ended or a signal arrives.
 
 Each wait is one step, which holds a `Wait` until its result replaces it. This module checks the arguments;
-``children``, ``signals`` and ``races`` look for the events.
+``children``, ``signals`` and ``races`` poll for the events.
 """
 
 from __future__ import annotations

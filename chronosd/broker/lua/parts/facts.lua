@@ -1,7 +1,7 @@
 -- Part of other scripts. Appends to a row what is stored of a task, FACTS values:
 -- msg, bytes of msg, crashes, enqueued_at, error, unknown_since, key, priority, expires_at, its note `!compensated`.
--- msg is false where there is none, where it is longer than `longest`, or where the budget is spent (its length is
--- returned all the same). Returns the budget that is left.
+-- msg is false where there is none, where it is longer than `longest`, or where the budget is exhausted (its length
+-- is returned all the same). Returns the budget that is left.
 --#include clean_up
 --#include has_failed
 --#include states

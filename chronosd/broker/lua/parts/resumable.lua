@@ -42,7 +42,7 @@ local function archive_resumable(prefix, id, msg, archived, due_at)
   end_task(prefix, id, archived, 'cancelled')
 end
 
--- For a task that is pending or in `retry`. It keeps its unique lock, and its place if it is pending.
+-- For a task that is pending or in `retry`. It keeps its unique lock, and its position if it is pending.
 local function wake_for_clean_up(stream, retry, prefix, id, msg)
   local key = prefix .. id
   if is_cleaning_up(key) then return end

@@ -1,4 +1,4 @@
--- Part of other scripts. The one way in which a new task is stored: in its place, and as its hash.
+-- Part of other scripts. The one way in which a new task is stored: in its location, and as its hash.
 --#include clock
 --#include trace
 
@@ -6,8 +6,8 @@
 -- `location` is the stream, or with a `score` in unix seconds the set for the task's state.
 -- `sets` are the queue's sets if the id may have been used before, and have left something. It and `trace` may be nil.
 local function store(call, key, id, msg, state, location, score, trace, sets)
-  -- The place first: if its key is of another type, no message must stay that blocks the id, nor an earlier task of
-  -- that id be deleted.
+  -- The location first: if its key is of another type, no message must stay that blocks the id, nor an earlier task
+  -- of that id be deleted.
   local added
   if score then
     added = call('ZADD', location, string.format('%.6f', score), id)
