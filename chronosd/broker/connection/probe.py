@@ -44,7 +44,7 @@ def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | N
     for left in range(len(addresses), 0, -1):
         address = addresses[-left]
         timeout_s = (until - time.monotonic()) / left  # a silent address leaves the others their share
-        runner = SyncRunner(url, password, timeout_s=timeout_s, place=address)
+        runner = SyncRunner(url, password, timeout_s=timeout_s, resolved_address=address)
         try:
             runner.run(redis_command("PING"))
             return address

@@ -44,7 +44,7 @@ class Inbox:
         self.newest = [b""] * queues
         """By queue, the newest entry that has arrived; empty for none."""
         self.stopped: dict[EntryKey, StoppedTask] = {}
-        """The tasks that the worker was given to report; see `chronosd.worker.handover`."""
+        """The tasks that the worker was given to report; see `chronosd.worker.stopped_tasks`."""
 
     @property
     def arrived_count(self) -> int:

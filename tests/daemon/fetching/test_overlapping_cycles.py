@@ -6,14 +6,14 @@ from chronosd.ipc.board import Cell
 from tests.support.waiting import wait_until
 
 HANDLERS = """
-from chronosd.worker import backlog, prefetch
+from chronosd.worker import pipelining, prefetch
 prefetch.PREFETCH_S = 60  # it prefetches however slow the machine is
 
-async def _send(worker, under_way, send=backlog._send):
+async def _send(worker, under_way, send=pipelining._send):
     await send(worker, under_way)
     if len(under_way) == 2:
         ledger.write("overlap", "-")
-backlog._send = _send
+pipelining._send = _send
 
 async def on_loop(task):
     ledger.write("start", task.id)

@@ -132,7 +132,7 @@ def test_a_stop_ends_the_wait_of_a_greenlet_for_its_confirmation(tmp_path, names
         with hanging_replica(primary, replica):
             shop.start()
             wait_until(lambda: "tasks cannot start" in shop.ask("status")["status"])
-            assert shop.stop(timeout_s=outages.PATIENCE_S / 2) == 0
+            assert shop.stop(timeout_s=outages.MAX_WAIT_S / 2) == 0
         shop.start()
         assert shop.script(f"found = outcome(app.AsyncResult({ids[0]!r}))") == ["SUCCESS", None]
         assert shop.ledger.ends() == dict.fromkeys(ids, 1)

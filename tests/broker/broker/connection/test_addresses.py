@@ -56,9 +56,9 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameService]:
 PING = redis_command("PING")
 
 
-def address_of(place: addresses.ResolvedAddress | None) -> str:
-    assert place is not None
-    return place.address
+def address_of(resolved_address: addresses.ResolvedAddress | None) -> str:
+    assert resolved_address is not None
+    return resolved_address.address
 
 
 @pytest.fixture
@@ -166,13 +166,15 @@ def test_a_name_never_found_is_an_error_in_one_line(names: NameService, proxy: P
 @pytest.mark.parametrize("mode", ["fail", "hang"])
 def test_a_probe_goes_where_the_name_last_led(names: NameService, proxy: Proxy, mode: str) -> None:
     url = proxy.url.replace("127.0.0.1", names.name)
-    place = probe(url, None, 2.0)
-    assert address_of(place) == "127.0.0.1"
-    runner = SyncRunner(url, place=place, timeout_s=LONG_S)  # what the supervisor does with it
+    resolved_address = probe(url, None, 2.0)
+    assert address_of(resolved_address) == "127.0.0.1"
+    runner = SyncRunner(
+        url, resolved_address=resolved_address, timeout_s=LONG_S
+    )  # what the supervisor does with it
     assert runner.run(PING) == b"PONG"
     runner.close()
     names.mode = mode
-    assert probe(url, None, 2.0) == place
+    assert probe(url, None, 2.0) == resolved_address
 
 
 def test_a_name_service_that_hangs_costs_a_blocking_caller_its_timeout(

@@ -146,11 +146,11 @@ def test_a_call_during_a_failover_waits_for_its_end(tmp_path: Path) -> None:
     """Also one of a client that was never connected. The supervisor's runner goes where the probe was."""
     with Sentinels(tmp_path) as sentinels, Client(sentinels.url, timeout=LONG_S) as old:
         old.enqueue("k", {})
-        place = probe(sentinels.url, None, 5)
-        assert place is not None
+        resolved_address = probe(sentinels.url, None, 5)
+        assert resolved_address is not None
         first = sentinels.primary
-        assert place.port == first
-        supervisor = SyncRunner(sentinels.url, place=place, timeout_s=LONG_S)
+        assert resolved_address.port == first
+        supervisor = SyncRunner(sentinels.url, resolved_address=resolved_address, timeout_s=LONG_S)
         assert supervisor.run(redis_command("PING")) == b"PONG"
 
         sentinels.servers[first].kill()
@@ -189,7 +189,7 @@ def test_the_supervisor_does_not_reconnect_to_a_server_that_may_have_been_replac
 ) -> None:
     """After a failover it waited a second for the old server, which was paused. It has to ask where to go."""
     url = f"{sentinels.url}?sentinel_password=s%26nt%2Fnel"
-    supervisor = SyncRunner(url, place=probe(url, None, 5), timeout_s=LONG_S)
+    supervisor = SyncRunner(url, resolved_address=probe(url, None, 5), timeout_s=LONG_S)
     assert supervisor.run(redis_command("PING")) == b"PONG"
     with connect(f"redis://127.0.0.1:{sentinels.primary}") as redis:
         redis.execute_command("CLIENT KILL", "TYPE", "normal")

@@ -36,7 +36,7 @@ def ask(
     url: str,
     *,
     asynchronous: bool,
-    place: ResolvedAddress | None = None,
+    resolved_address: ResolvedAddress | None = None,
     times: int = 1,
     timeout_s: float = LONG_S,
 ) -> bytes:
@@ -51,7 +51,7 @@ def ask(
 
     if asynchronous:
         return asyncio.run(main())
-    runner = SyncRunner(url, timeout_s=timeout_s, place=place)
+    runner = SyncRunner(url, timeout_s=timeout_s, resolved_address=resolved_address)
     try:
         for _ in range(times):
             answer: bytes = runner.run(redis_command("ECHO", "x"))
@@ -100,9 +100,9 @@ def test_a_server_that_wants_a_certificate_of_the_client_gets_it(redis_url: str,
 
 
 def test_a_probed_address_is_connected_to_and_the_name_still_checked(end: TlsEnd) -> None:
-    place = probe(end.url(TRUSTED), None, 5)
-    assert place == ("localhost", end.port, "127.0.0.1")
-    assert ask(end.url(TRUSTED), asynchronous=False, place=place) == b"x"
+    resolved_address = probe(end.url(TRUSTED), None, 5)
+    assert resolved_address == ("localhost", end.port, "127.0.0.1")
+    assert ask(end.url(TRUSTED), asynchronous=False, resolved_address=resolved_address) == b"x"
 
 
 @both
