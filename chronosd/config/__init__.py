@@ -2,14 +2,14 @@
 
 The stages, in order::
 
-    load             reads the file, parses it into YAML ``nodes`` with positions, and runs the other stages
-    tree             converts the nodes to plain data with positions; ``expand`` replaces ${VAR}
-    shorthand        expands short forms: `redis: URL` becomes `redis: {url: URL}`
-    checks           checks the constraints that involve several keys
-    schema           validates all keys with pydantic, using the types in ``fields`` and ``names``
-    report           rewords pydantic's errors
-    tolerance        for clients and commands, removes the wrong values that they do not use
-    priority_queues  adds the queues of Django's priorities
+    load              reads the file, parses it into YAML ``nodes`` with positions, and runs the other stages
+    tree              converts the nodes to plain data with positions; ``expand`` replaces ${VAR}
+    shorthand         expands short forms: `redis: URL` becomes `redis: {url: URL}`
+    checks            checks the constraints that involve several keys
+    schema            validates all keys with pydantic, using the types in ``fields`` and ``names``
+    report            rewords pydantic's errors
+    ignorable_errors  for clients and commands, removes the wrong values that they do not use
+    priority_queues   adds the queues of Django's priorities
 
 All problems are reported together, sorted by line. Each problem has the position of its key, because that is
 what users search for in an editor.

@@ -10,7 +10,7 @@ print. The engine never imports this package.
     priority_queues  Django's .high and .low queues; no other code for operators knows them
     describe         the labelled facts of a task, and the options of a kind
     search           selects tasks by conditions or by a snapshot
-    spellings        the escaped forms of a text that is searched for
+    escaped_forms    the escaped forms of a text that is searched for
     bulk             counts, runs or deletes tasks of a queue
     selection        does the same across queues
     reasons          groups dead letters by their errors

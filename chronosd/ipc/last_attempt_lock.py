@@ -2,7 +2,8 @@
 
 The kernel releases the lock when its worker dies, and the workers of a reload find the same file. The file
 holds the monotonic nanoseconds at which the lock was taken. So does `Cell.LAST_ATTEMPT_SINCE` on the holder's
-board, from which the supervisor learns which worker to replace.
+board, from which the supervisor learns which worker to replace. The log and the manual call it the pool's
+"turn".
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ architecture.md is not needed here, because the former owner has exited.
 
 from __future__ import annotations
 
-from chronosd.broker.tasks.adapted import hand_over
+from chronosd.broker.tasks.adapted import pass_to_reporter
 from chronosd.errors import BrokerError
 from chronosd.worker.state.worker import WorkerState
 
@@ -18,7 +18,10 @@ async def take_over(worker: WorkerState) -> None:
     """Makes their entries this worker's, unless the supervisor has done so already. Raises BrokerError."""
     tasks = worker.inbox.stopped
     replies = await worker.redis.run_many(
-        [hand_over(worker.queues[queue], task, worker.board.consumer) for (queue, _), task in tasks.items()]
+        [
+            pass_to_reporter(worker.queues[queue], task, worker.board.consumer)
+            for (queue, _), task in tasks.items()
+        ]
     )
     # after an error, the fetch finds out whether the entry is this worker's
     worker.inbox.keep_stopped(

@@ -239,24 +239,24 @@ class Nodes:
             with suppress(BrokerError):
                 yield from self._ask_for_slots(until=0.0)
 
-    def _is_awaited(self, silence: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
+    def _is_awaited(self, silent: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
         """Whether a node has stalled, and a waiting call needs replies that no other node can give."""
-        if silence.stalled_at is None:
+        if silent.stalled_at is None:
             return False
         needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
-        is_recent = monotonic() < silence.stalled_at + self._timeout_s
+        is_recent = monotonic() < silent.stalled_at + self._timeout_s
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
 
-    def _to_resend(self, node: str, part: _Part, silence: _SilentNode, *, was_sent: bool) -> list[int]:
+    def _to_resend(self, node: str, part: _Part, silent: _SilentNode, *, was_sent: bool) -> list[int]:
         """The indexes of the unanswered commands that a call resends if it waits for a stalled node.
 
         The node may yet execute those that it was sent, so they go only to a node that has replaced it.
         """
-        if silence.stalled_at is None:
+        if silent.stalled_at is None:
             return []
         is_replaced = node not in self.slots.owners
         is_safe = not was_sent or (is_replaced and all(command.repeatable for command in part.commands))
-        if is_safe and self._is_awaited(silence, part.commands):
+        if is_safe and self._is_awaited(silent, part.commands):
             return part.indexes
         indexed = zip(part.indexes, part.commands, strict=True)
         return [index for index, command in indexed if command.words[0] in _FOR_ANY_NODE]
@@ -302,8 +302,8 @@ class Nodes:
             stalled_at = earlier.stalled_at if is_same_stall else now
         elif isinstance(error, BrokerUnavailable) and error.maybe_enqueued:
             return _ANSWERS
-        silence = self._silent[node] = _SilentNode(now + BACKOFF_S, str(error), stalled_at)
-        return silence
+        silent = self._silent[node] = _SilentNode(now + BACKOFF_S, str(error), stalled_at)
+        return silent
 
     def _ask(
         self,
@@ -348,8 +348,8 @@ class Nodes:
                 self._silent.pop(node, None)
             if not isinstance(answer, list):
                 if isinstance(answer, BrokerUnavailable):
-                    silence = self._lost(node, answer) if node in answers else in_backoff[node]
-                    left += self._to_resend(node, part, silence, was_sent=answer.maybe_enqueued)
+                    silent = self._lost(node, answer) if node in answers else in_backoff[node]
+                    left += self._to_resend(node, part, silent, was_sent=answer.maybe_enqueued)
                 answer = _failed(part.commands, answer)
             elif confirm is not None:
                 answer = confirm.results(part.commands, answer)

@@ -8,7 +8,7 @@
 -- Note     A receipt is '1' for a task that was stored, 'sent  id' for a call that was merged into the debounced task
 --          `id`, else its refusal: 'word state holder'. A refusal is final, as it is for enqueue: the task is not stored
 --          later, when the other one has ended.
---#include place_with_options
+--#include store_with_options
 local out, found = {}, nil
 
 for i = 4, #ARGV, 9 do
@@ -19,7 +19,7 @@ for i = 4, #ARGV, 9 do
     word, state, holder = string.match(tostring(earlier), '^(%a+) (%S*) (.*)$')
     found = receipt
   else
-    word, holder, state = place_with_options(i, ARGV[1], ARGV[3], true)
+    word, holder, state = store_with_options(i, ARGV[1], ARGV[3], true)
     local is_refused = word == 'conflict' or word == 'duplicate'
     local stored = holder == '' and '1' or 'sent  ' .. holder
     redis.call('SET', receipt, is_refused and word .. ' ' .. (state or '') .. ' ' .. holder or stored, 'PX', ARGV[2])

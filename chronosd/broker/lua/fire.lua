@@ -34,7 +34,7 @@ if marks >= 2 then
 elseif ARGV[TASK + 2] ~= '' then
   word = 'taken'
   if marks == 0 then
-    word, holder = place_occurrence(TASK, prefix, index, id_prefix, function() return redis.pcall('GET', fired) end)
+    word, holder = store_occurrence(TASK, prefix, index, id_prefix, function() return redis.pcall('GET', fired) end)
   end
   if word == 'fired' then
     redis.call('SET', own, '1', 'PX', own_ms)

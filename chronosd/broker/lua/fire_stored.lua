@@ -19,7 +19,7 @@ if ARGV[TASK + 2] ~= '' then
   local before = call('HGET', fired, name)
   -- This score recurs: the schedule may have fired, and been set aside again, since it was read.
   if score == 'inf' and (tonumber(before) or 0) >= tonumber(occurrence) then return { 'changed', '' } end
-  word, holder = place_occurrence(TASK, prefix, index, id_prefix, function() return before end)
+  word, holder = store_occurrence(TASK, prefix, index, id_prefix, function() return before end)
   if not holder then call('HSET', fired, name, occurrence) end
 end
 if definition == '' then call('ZREM', due, name) else call('ZADD', due, new_score, name) end

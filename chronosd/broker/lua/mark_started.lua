@@ -3,7 +3,7 @@
 -- ARGV     1 entry  2 '1' = the task must not start twice
 -- Returns  'marked' | 'lost' (the run no longer owns the task) | 'repeated' (the run must report that an earlier one
 --          was lost) | 'redelivered' (marked, and the earlier run's mark was 'died') | what else claim_end.lua or
---          hand_over.lua has made of that mark
+--          pass_to_reporter.lua has made of that mark
 -- Note     A resent call gets the same reply, or 'marked' for 'redelivered'. A rerun deletes the mark: see run_task.lua.
 --#include clock
 --#include start_mark

@@ -121,11 +121,11 @@ def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
     return call("claim_end", (queue.task(task_id),), [entry], bool)
 
 
-def hand_over(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
+def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
     """Marks a task as stopped, and gives it to the consumer ``reporter``, if any. Returns its id, or ""."""
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]
-    return call("hand_over", (queue.stream, queue.cancelled), args, text)
+    return call("pass_to_reporter", (queue.stream, queue.cancelled), args, text)
 
 
 def start(

@@ -23,7 +23,7 @@ from chronosd.broker.tasks.steps import RACE_MARK, SIGNAL_MARK
 NO_VALUE: Final = b"null"
 
 _RECEIPT_MARK: Final = b"\r"
-"""Tells a receipt from a result that is a list. `SIGNAL_MARK` or `RACE_MARK` follows it."""
+"""Tells a `SignalResult` from a result that is a list. `SIGNAL_MARK` or `RACE_MARK` follows it."""
 
 _RECEIPT = re.compile(
     rb'\[("(?:[^"\\]|\\.)*"),(\d+),(.*)\]%b[%b%b]' % (_RECEIPT_MARK, SIGNAL_MARK, RACE_MARK), re.DOTALL
@@ -43,7 +43,7 @@ class SignalValue(NamedTuple):
     """The name of the wait for which the console has sent it; empty if any wait may take it."""
 
 
-class Receipt(NamedTuple):
+class SignalResult(NamedTuple):
     """The result of a step that has taken a value of a signal."""
 
     signal: str
@@ -55,7 +55,7 @@ class Receipt(NamedTuple):
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod
-    def of(cls, stored: bytes) -> Receipt | None:
+    def of(cls, stored: bytes) -> SignalResult | None:
         """From the field of a step; None if that holds anything else."""
         found = _RECEIPT.fullmatch(stored) if stored[-2:-1] == _RECEIPT_MARK else None
         try:
@@ -65,9 +65,9 @@ class Receipt(NamedTuple):
 
 
 def result_of(stored: bytes) -> bytes:
-    """The JSON of a step's result, without a receipt or a mark."""
-    receipt = Receipt.of(stored)
-    return receipt.result if receipt else stored.rstrip()
+    """The JSON of a step's result, without the rest of a `SignalResult` or a mark."""
+    signal_result = SignalResult.of(stored)
+    return signal_result.result if signal_result else stored.rstrip()
 
 
 def label_of(name: str, position: int) -> str:

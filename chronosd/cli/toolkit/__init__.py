@@ -8,7 +8,7 @@
     wrap                 breaks sentences into lines, and keeps shell commands whole
     markdown             renders the manual for a terminal
     failure              turns an exception into one line on stderr and an exit code
-    counterparts         hints for the commands and states of other task queues
+    foreign_commands     hints for the commands and states of other task queues
     private_daemon       the daemon of ``demo`` and ``bench``
     frameworks           plugs in Django
 """

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from chronosd.cli.toolkit.counterparts import state_hint
+from chronosd.cli.toolkit.foreign_commands import state_hint
 from chronosd.cli.toolkit.options import complete_kinds
 from chronosd.cli.toolkit.output import shown
 from chronosd.config.command_line import command

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.signal_fields import Receipt
+from chronosd.broker.tasks.signal_fields import SignalResult
 from chronosd.broker.tasks.steps import RACE_MARK, Wait
 from chronosd.client.core import Core
 from chronosd.client.waits.children import Children, as_workflow, declared_result
@@ -195,7 +195,7 @@ class Race:
             value = yield from self._signals.value_from(decision.signal, decision.position)
             if value.raw is None or value.position != decision.position:
                 raise SkipRetry(f"step {self._name!r}: the value of the winning signal is no longer stored")
-            return Receipt(decision.signal, decision.position, b"[%b,%b]" % (name, value.raw)).encode()
+            return SignalResult(decision.signal, decision.position, b"[%b,%b]" % (name, value.raw)).encode()
         if winner.child is None:
             reject_change(winner.step, "first", "a child")
         try:

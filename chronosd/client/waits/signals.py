@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.signal_fields import NO_VALUE, Receipt, SignalValue, label_of
+from chronosd.broker.tasks.signal_fields import NO_VALUE, SignalResult, SignalValue, label_of
 from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 from chronosd.client.core import Core
 from chronosd.client.waits.requests import is_late, request
@@ -77,7 +77,7 @@ class Signals:
             if may_be_late and (yield from is_late(self._core, value.arrived_at, wait.until)):
                 return NO_VALUE
             if self._ledger.taken.claim(signal, value.position, name):
-                stored = value.raw if is_plain else Receipt(signal, value.position, value.raw).encode()
+                stored = value.raw if is_plain else SignalResult(signal, value.position, value.raw).encode()
                 return stored + SIGNAL_MARK
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:

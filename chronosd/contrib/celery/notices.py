@@ -14,7 +14,7 @@ from kombu.message import Message
 
 from chronosd import log
 from chronosd.contrib.celery.attempt import WorkerContext
-from chronosd.contrib.celery.losses import state_of
+from chronosd.contrib.celery.lost_tasks import state_of
 from chronosd.contrib.celery.messages import message_of, task_ids
 from chronosd.errors import MessageError, SkipRetry
 from chronosd.handlers.outcome import Reported, describe

@@ -170,6 +170,7 @@ def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
     others += [DYNAMIC] if _is_dynamic(value) else []
     others += [TEXT] if isinstance(value, str | bytes | bytearray) else []
+    # "remnant" is the stored tag of a placeholder
     return ["remnant", type(value).__qualname__, _is_true(value), attributes, " ".join(others)]
 
 

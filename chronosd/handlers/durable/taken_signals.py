@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from chronosd.broker.keys import Field
-from chronosd.broker.tasks.signal_fields import Receipt
+from chronosd.broker.tasks.signal_fields import SignalResult
 from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 
 
@@ -26,8 +26,8 @@ class TakenSignals:
         self.releases = 0
         """How often a value has become free again."""
         for field, raw in list(results.items()):
-            if receipt := Receipt.of(raw):
-                self._owners[receipt.signal, receipt.position] = field
+            if signal_result := SignalResult.of(raw):
+                self._owners[signal_result.signal, signal_result.position] = field
         for field, wait in list(waits.items()):
             if wait.is_decided and wait.signal:
                 self._owners[wait.signal, wait.position] = field
@@ -59,6 +59,6 @@ class TakenSignals:
     def _is_taken(self, signal: str, position: int) -> bool:
         if (signal, position) in self._owners:
             return True
-        # `wait_for(NAME)` has the first value, and stores no receipt
+        # `wait_for(NAME)` has the first value, and stores no `SignalResult`
         named = self._results.get(Field.STEP + signal, b"") if position == 1 else b""
-        return named.endswith(SIGNAL_MARK) and not Receipt.of(named)
+        return named.endswith(SIGNAL_MARK) and not SignalResult.of(named)

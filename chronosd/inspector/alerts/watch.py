@@ -91,19 +91,19 @@ class _Pass:
 
     def run(self) -> PassReport:
         memory = self._memory
-        trouble = (
+        pass_failure = (
             _PassFailure(self._failed, self._spec.failure, is_certain=True)
             if self._spec.failure
             else self._check_in_redis()
         )
         now = time.time()
-        memory.outage_since = (memory.outage_since or now) if trouble else None
-        self._report_pass_failure(trouble, now)
+        memory.outage_since = (memory.outage_since or now) if pass_failure else None
+        self._report_pass_failure(pass_failure, now)
         failure = ""
-        if trouble and trouble.error:
+        if pass_failure and pass_failure.error:
             is_told = any(entry.is_open and len(entry.untold) < self._urls for entry in memory.outage.entries)
             failure = "reported" if is_told else "unreported"
-        error = (trouble and trouble.error) or self._url_problem() or self._delivery_problem()
+        error = (pass_failure and pass_failure.error) or self._url_problem() or self._delivery_problem()
         return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error, failure)
 
     def _check_in_redis(self) -> _PassFailure | None:
@@ -183,13 +183,13 @@ class _Pass:
         self._tell(shared.ledger, sightings, shared.now, is_partial=is_partial)
         runner.run(store_ledger(namespace, shared.ledger))
 
-    def _report_pass_failure(self, trouble: _PassFailure | None, now: float) -> None:
+    def _report_pass_failure(self, pass_failure: _PassFailure | None, now: float) -> None:
         """Reports, without Redis, that passes fail or work again."""
         memory, sightings = self._memory, []
         has_lasted = now - (memory.outage_since or now) >= _FAILURE_DELAYS_S[memory.role]
-        if trouble and has_lasted and (memory.role != "other" or trouble.alert.code == _FAILED):
-            sightings.append(Sighting(trouble.alert, now, is_certain=trouble.is_certain))
-        self._tell(memory.outage, sightings, now, is_partial=bool(trouble) and not sightings)
+        if pass_failure and has_lasted and (memory.role != "other" or pass_failure.alert.code == _FAILED):
+            sightings.append(Sighting(pass_failure.alert, now, is_certain=pass_failure.is_certain))
+        self._tell(memory.outage, sightings, now, is_partial=bool(pass_failure) and not sightings)
 
     def _tell(self, ledger: Ledger, sightings: Iterable[Sighting], now: float, *, is_partial: bool) -> None:
         """Advances a ledger, and sends the news that is due."""

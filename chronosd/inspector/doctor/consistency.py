@@ -104,7 +104,7 @@ class Facts:
         return len(self.sets) + len(self.live_entries)
 
 
-def read_facts(
+def read_locations(
     queue: QueueKeys,
     ids: Mapping[bytes, Sequence[bytes]],
     *,
@@ -124,7 +124,7 @@ def read_facts(
     def parse(rows: Any) -> list[Facts]:
         return [_facts(task_id, row) for task_id, row in zip(ids, rows, strict=True)]
 
-    return call("places", (queue.stream, *queue.sets, queue.flow), args, parse)
+    return call("read_locations", (queue.stream, *queue.sets, queue.flow), args, parse)
 
 
 def _facts(task_id: bytes, row: Sequence[Any]) -> Facts:
@@ -439,7 +439,9 @@ class ConsistencyCheck:
     ) -> Operation[list[Facts]]:
         facts: list[Facts] = []
         for part in in_parts(list(ids.items())):
-            facts += yield from send(read_facts(queue, dict(part), with_messages=with_messages, after=after))
+            facts += yield from send(
+                read_locations(queue, dict(part), with_messages=with_messages, after=after)
+            )
         return facts
 
     def _read_message(self, queue: QueueKeys, facts: Facts) -> Operation[None]:

@@ -3,7 +3,7 @@
 On a cluster, a queue is unavailable while its node is down or its hash slot moves, although the supervisor
 stays connected. No daemon can renew the queue's leases meanwhile, so afterwards the leases of live workers
 look expired. The queue then gets a grace period of its own, like that of all queues after an outage of Redis
-as a whole (see :mod:`~chronosd.supervisor.maintenance.grace`).
+as a whole (see :mod:`~chronosd.supervisor.maintenance.grace_period`).
 
 With a single server, the queues are as available as the connection, and no command is sent.
 """

@@ -24,7 +24,7 @@ from chronosd.broker.tasks import maintenance
 from chronosd.errors import BrokerError
 from chronosd.ipc.board import RowState
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.processes.worker import SupervisedWorker
 

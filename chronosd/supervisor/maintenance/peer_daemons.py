@@ -31,7 +31,7 @@ class PeerDaemons:
         on_change: called after `recoverable` or the result of `adapted` has changed.
     """
 
-    name = "neighbours"
+    name = "neighbours"  # the loop's name in the status and the metrics
     action = "read the announcements of daemons"
 
     def __init__(

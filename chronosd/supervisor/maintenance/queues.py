@@ -23,7 +23,7 @@ from chronosd.broker.tasks import consume, enqueue, limits
 from chronosd.errors import BrokerError, ErrorClass
 from chronosd.ipc.board import Board, Cell
 from chronosd.log import get_logger
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.maintenance.loop import MaintenanceLoop, PassResult, succeeded
 from chronosd.supervisor.maintenance.sleep import Sleep, Sleeps, never
 from chronosd.supervisor.processes.fleet import Fleet

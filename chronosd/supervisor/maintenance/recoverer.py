@@ -23,7 +23,7 @@ from chronosd.log import get_logger
 from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import log_outcomes
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 

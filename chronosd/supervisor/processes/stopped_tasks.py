@@ -4,8 +4,9 @@ An interrupted task may leave a transaction open, which an errback or the next t
 worker exits, and a new one, the *reporter*, takes the task's entry over and tells the adapter's library. That
 is the worker's replacement or, if it gets none, a worker forked only for this (`Fleet.fork_reporter`).
 
-Both the supervisor and the reporter send ``hand_over.lua``, so neither waits for the other. The script passes
-over native tasks, which boards do not tell apart. If the reporter dies, the task is settled like any other.
+Both the supervisor and the reporter send ``pass_to_reporter.lua``, so neither waits for the other. The script
+passes over native tasks, which boards do not tell apart. If the reporter dies, the task is settled like any
+other.
 """
 
 from __future__ import annotations

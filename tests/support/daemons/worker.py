@@ -58,7 +58,7 @@ def _board():
     return Board.open(ledger.path.parent / "board")
 
 def has_read_ahead() -> bool:
-    return any(slot.state is RowState.CLAIMED for slot in _board().read())
+    return any(row.state is RowState.CLAIMED for row in _board().read())
 """
 _DEFINED = re.compile(r"^(?:async )?def (\w+)", re.MULTILINE)
 

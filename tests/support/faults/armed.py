@@ -140,17 +140,17 @@ class Cells:
 
     def __init__(self, cells: memoryview, rows_at: int) -> None:
         self._cells = cells
-        self._rows_at = rows_at
+        self._task_rows_at = rows_at
         self.release = cells.release
 
     def __getitem__(self, index: Any) -> Any:
         return self._cells[index]
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        if isinstance(index, slice) or index < self._rows_at:  # header and tally: no task hangs on those
+        if isinstance(index, slice) or index < self._task_rows_at:  # header and tally: no task hangs on those
             self._cells[index] = value
             return
-        store = _store((index - self._rows_at) % ROW_CELLS, value)
+        store = _store((index - self._task_rows_at) % ROW_CELLS, value)
         if plan.is_due(f"board {store} before"):
             die(f"board {store} before")
         self._cells[index] = value
@@ -320,7 +320,7 @@ def _watch_processes() -> None:
     def as_worker(spec: Any) -> int:
         _begin("worker", (*BOARD_POINTS, *WORKER_POINTS), random.choice((0.0, 0.05, 0.1, 0.2, 0.4, 0.8)))
         board: Any = spec.board
-        board.cells = Cells(board.cells, board._rows_at)
+        board.cells = Cells(board.cells, board._task_rows_at)
         return run_worker(spec)
 
     _replace(supervisor, "run", as_supervisor)

@@ -63,7 +63,7 @@ class Boards:
             except (OSError, ValueError):
                 continue  # not made yet, or gone by now
             cells = board.cells
-            board.cells = _Slow(cells, board._rows_at)
+            board.cells = _Slow(cells, board._task_rows_at)
             for row in board.read():
                 self.reads += 1
                 self.seen.add((row.entry, row.queue, row.claimed_ns))

@@ -11,7 +11,7 @@ import pytest
 from chronosd.broker.tasks.decide import Action
 from chronosd.ipc.board import BoardRow, RowState
 from chronosd.supervisor.backoff import Backoff
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.processes.blame import Reason, decide_settlement, load_settlement
 from chronosd.supervisor.processes.process import Exit
 

@@ -1,7 +1,7 @@
 -- Part of other scripts. Merges a debounced call into the task of an earlier call, while no worker has had that task.
 -- The scripts that deliver or delete the task delete its pointer. Workers of chronos-go and of earlier releases do not,
 -- so the sorted set `debounced` lists the pointers by the time of their last check, and each call checks the oldest.
---#include place
+--#include store_new
 --#include pointer
 local POINTER_MS = 31536000000 -- a year after its task is due: for what is left when the calls have ceased
 local ID_BEGINS = #'{"id":"' -- in a message

@@ -1,7 +1,7 @@
 -- Part of other scripts. Stores the record of a new workflow in the queue of `key`. `id` is that of any of its tasks.
 --#include workflow_record
 
--- The record is a child's receipt: a parent that is interrupted enqueues the same child again.
+-- The record serves as a child's receipt: a parent that is interrupted enqueues the same child again.
 local function is_enqueued(key, id)
   return is_in_child(id) and redis.call('HEXISTS', beside(key, 'workflow:' .. string.sub(id, 1, 36)), 'shape') == 1
 end

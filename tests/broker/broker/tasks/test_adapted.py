@@ -82,25 +82,28 @@ def test_a_loss_that_an_older_daemon_has_archived_counts_as_reported(bench):
     assert not claim_end(bench, run)
 
 
-def hand_over(bench, run, stop, reporter="reporter", consumer="c1", detail=""):
+def pass_to_reporter(bench, run, stop, reporter="reporter", consumer="c1", detail=""):
     task = StoppedTask(bench.queue.name, run.entry.decode(), consumer, 1.0, stop, detail, "the stack")
-    return bench.run(adapted.hand_over(bench.queue, task, reporter))
+    return bench.run(adapted.pass_to_reporter(bench.queue, task, reporter))
 
 
 def test_a_stopped_task_goes_to_its_reporter_with_the_same_entry(bench):
     run = bench.take()
     mark(bench, run)
-    assert [hand_over(bench, run, Stop.TERMINATED), hand_over(bench, run, Stop.TERMINATED)] == ["a", "a"]
+    assert [pass_to_reporter(bench, run, Stop.TERMINATED), pass_to_reporter(bench, run, Stop.TERMINATED)] == [
+        "a",
+        "a",
+    ]
     assert bench.look().owned == {run.entry.decode(): ("a", "reporter")}
     assert mark(bench, run, is_once=False) == "terminated"
 
 
 def test_only_a_begun_task_of_the_exited_worker_is_handed_over(bench):
     run = bench.take()
-    assert hand_over(bench, run, Stop.TIMED_OUT) == ""
+    assert pass_to_reporter(bench, run, Stop.TIMED_OUT) == ""
     mark(bench, run)
     before = bench.look()
-    assert hand_over(bench, run, Stop.TIMED_OUT, consumer="another") == ""
+    assert pass_to_reporter(bench, run, Stop.TIMED_OUT, consumer="another") == ""
     assert bench.look() == before
 
 
@@ -117,7 +120,7 @@ def test_only_a_begun_task_of_the_exited_worker_is_handed_over(bench):
 def test_without_a_reporter_the_next_attempt_learns_of_the_stop(bench, stop, is_once, expected):
     run = bench.take()
     mark(bench, run, is_once)
-    assert hand_over(bench, run, stop, reporter="") == "a"
+    assert pass_to_reporter(bench, run, stop, reporter="") == "a"
     assert mark(bench, next_attempt(bench, run), is_once) == expected
 
 
@@ -128,7 +131,7 @@ def test_each_reply_of_the_script_has_a_type(bench):
 
     first = bench.take()
     assert start(first).mark is Mark.MARKED
-    hand_over(bench, first, Stop.DIED, reporter="")
+    pass_to_reporter(bench, first, Stop.DIED, reporter="")
     second = next_attempt(bench, first)
     assert start(first).mark is Mark.NOT_OWNED
     assert start(second, is_once=False).mark is Mark.MARKED_AFTER_DEATH
@@ -142,7 +145,7 @@ def test_each_reply_of_the_script_has_a_type(bench):
 
     exited = bench.take("exited")
     start(exited)
-    hand_over(bench, exited, Stop.EXITED, detail="SystemExit: 3")
+    pass_to_reporter(bench, exited, Stop.EXITED, detail="SystemExit: 3")
     stop, detail, *_ = start(exited)
     assert stop is Stop.EXITED
     assert detail == "SystemExit: 3"

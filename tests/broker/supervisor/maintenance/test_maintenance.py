@@ -30,7 +30,7 @@ from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.dead_workers import DeadWorkers
 from chronosd.supervisor.maintenance.forwarder import Forwarder
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.maintenance.heartbeat import Heartbeat
 from chronosd.supervisor.maintenance.janitor import Janitor
 from chronosd.supervisor.maintenance.loop import PassResult, Work

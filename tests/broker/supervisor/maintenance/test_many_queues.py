@@ -15,7 +15,7 @@ from chronosd.inspector.doctor.queues import PauseLog, check_service
 from chronosd.supervisor.maintenance.availability import Availability
 from chronosd.supervisor.maintenance.counters import Totals
 from chronosd.supervisor.maintenance.forwarder import Forwarder
-from chronosd.supervisor.maintenance.grace import GracePeriod
+from chronosd.supervisor.maintenance.grace_period import GracePeriod
 from chronosd.supervisor.maintenance.janitor import Janitor
 from chronosd.supervisor.maintenance.recoverer import Recoverer, Rounds
 from tests.support.waiting import LONG_S

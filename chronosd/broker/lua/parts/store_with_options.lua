@@ -1,7 +1,7 @@
 -- Part of other scripts. Stores a producer's task that may have a unique lock or options of flow control.
 -- Those options are JSON, with the fields of `Flow` in tasks/options.py that are set.
 --#include unique
---#include place
+--#include store_new
 --#include debounce
 --#include rank
 --#include open_record
@@ -26,7 +26,7 @@ local function behind_equals(ms)
 end
 
 -- Stores the task that is described from ARGV[i] on, in the eight words of enqueue.lua. Returns that script's three.
-local function place_with_options(i, prefix, index, may_be_late)
+local function store_with_options(i, prefix, index, may_be_late)
   local id, custom, msg, mode, ms, lock, lock_ttl, flow = unpack(ARGV, i, i + 7)
   local key, is_custom = prefix .. id, custom ~= ''
   flow = flow == '' and NO_FLOW or cjson.decode(flow)
@@ -55,7 +55,7 @@ local function place_with_options(i, prefix, index, may_be_late)
   elseif flow.key and string.sub(mode, 1, 2) == 'at' and ms / 1000 > now then
     ms = behind_equals(ms)
   end
-  local word, wait = place(key, id, is_custom, msg, mode, ms)
+  local word, wait = store_new(key, id, is_custom, msg, mode, ms)
   if flow.normal then call('HSET', key, 'normal', flow.normal) end
   if lock ~= '' then
     local held_ms = lock_ttl + math.ceil(wait * 1000)

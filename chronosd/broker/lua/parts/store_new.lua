@@ -12,7 +12,7 @@ local function is_used(key, no_reuse)
 end
 
 -- `mode` and `ms` are as in enqueue.lua. Returns 'pending' | 'scheduled', and the seconds until the task is due.
-local function place(key, id, is_custom, msg, mode, ms)
+local function store_new(key, id, is_custom, msg, mode, ms)
   local trace, sets = nil, is_custom and { unpack(KEYS, 2, 5) }
   if #mode > 3 then mode, trace = mode_and_trace(mode) end
   if mode == 'now' or (mode == 'at' and ms / 1000 <= now) then
