@@ -126,7 +126,7 @@ def test_only_the_url_that_has_refused_gets_a_message_again(watched, chat, clien
         assert sender.error == other.error == ""
 
 
-def test_the_sender_reports_an_outage_and_one_deputy_repeats_it_much_later(watched, chat, tmp_path):
+def test_the_sender_reports_an_outage_and_one_backup_sender_repeats_it_much_later(watched, chat, tmp_path):
     daemons = [watched() for _ in range(3)]
     for one in daemons * 2:
         one.run()

@@ -176,7 +176,7 @@ def test_the_variables_for_a_proxy_and_for_certificates_apply(monkeypatch):
 
 
 @pytest.mark.integration
-def test_the_courier_exits_at_its_time_limit_even_if_no_process_kills_it():
+def test_the_apprise_process_exits_at_its_time_limit_even_if_no_process_kills_it():
     with serving(Chat()) as chat:
         chat.mode = "hang"
         parcel = notification_for(config_with(chat.url), 0, FAILING)
