@@ -151,15 +151,15 @@ def rebuild_http(
 ) -> dict[str, Placeholder]:
     """The replacements for those of an error's rebuilt attributes that `encode_http` has described."""
     rebuilt: dict[str, Placeholder] = {}
-    stand_ins: dict[str, Callable[[Placeholder, _Form], Placeholder]] = {
+    classes: dict[str, Callable[[Placeholder, _Form], Placeholder]] = {
         "headers": _Headers,
         "response": partial(_Response, rebuild_error=rebuild_error),
     }
-    for part, stand_in in stand_ins.items():
+    for part, placeholder_class in classes.items():
         if part in form:
             for name in form[part].get("attributes", [part]):  # version 0.6 stores no names
                 if type(attributes.get(name)) is Placeholder:
-                    rebuilt[name] = stand_in(attributes[name], form[part])
+                    rebuilt[name] = placeholder_class(attributes[name], form[part])
     return rebuilt
 
 
