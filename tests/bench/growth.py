@@ -75,9 +75,8 @@ def _rate(harness: Harness, counts: dict[str, int], upto: int) -> float:
     for queue, count in counts.items():
         harness.fill(count, "bench:async", first=first, queue=queue)
         first += count
-    while (
-        harness.info()["aof_rewrite_in_progress"] != "0"
-    ):  # of what was enqueued; that is not what is measured
+    # the rewrite of what was enqueued is not what is measured
+    while harness.info()["aof_rewrite_in_progress"] != "0":
         time.sleep(0.1)
     with harness.daemon(workers=1, concurrency=64, queues=dict.fromkeys(counts, 1)) as daemon:
         began = harness.wait_done(daemon, _WARM, total, _POLL_S)

@@ -8,6 +8,7 @@ and are in :mod:`chronosd.inspector`::
     consumers         the workers of a queue and their active tasks
     adapter_tasks     an adapter's delivered and delayed tasks
     timetable         the last and next occurrences of schedules
+    stored_schedules  the schedules that programs store at run time
     stale_schedules   stored schedules that no longer fit the daemons
     partial_reads     reads the remaining data while a cluster node is down
     load_estimates    estimates what a read asks of the server
@@ -18,6 +19,7 @@ and are in :mod:`chronosd.inspector`::
     daemons           the state of each daemon, for the console
     in_process        tells daemons from the workers in applications' processes
     history           counts per minute, for the console's charts
+    kinds             the kinds and their options, as workers publish them
     on_dead_letter    publishes that setting for programs without a chronos.yaml
     renamed           does the same for the previous kinds of renamed functions
 """

@@ -106,9 +106,8 @@ class TrackingConnection:
         elif now > self._proof_by:
             raise NoTracking("CLIENT TRACKING was accepted, but no notification arrives")
         elif now - self._asked_at > _CHECK_S:
-            self.send(
-                redis_command("EXISTS", self._probe)
-            )  # unlike PING, it fails on a node that has lost the hash slot
+            # unlike PING, this fails on a node that has lost the hash slot
+            self.send(redis_command("EXISTS", self._probe))
 
     def exchange(self) -> None:
         """Handles all that has arrived, and sends as much as the socket takes."""

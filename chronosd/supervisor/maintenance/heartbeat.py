@@ -138,10 +138,8 @@ class Heartbeat:
             queue, last = self._namespace.queue(name), self._failing[name]
             age_s = self._clock() - last.at
             if age_s >= self._grace.length_s and self._node_of(queue) is last.node:
-                _, info = yield [
-                    maintenance.probe(queue),
-                    server.info(),
-                ]  # INFO goes to the node of the probe
+                # INFO goes to the node of the probe
+                _, info = yield [maintenance.probe(queue), server.info()]
                 if isinstance(info, BrokerError) or info.uptime_s is None or info.uptime_s > age_s:
                     found.add(name)
         return found

@@ -137,8 +137,8 @@ class QueueMetrics:
         counting = {
             counts.queue: self._decisions.count(
                 self._namespace.queue(counts.queue),
-                may_have_new=counts.archived > 0
-                and counts is not earlier.get(counts.queue),  # else the queue sleeps
+                # a sleeping queue keeps its earlier counts
+                may_have_new=counts.archived > 0 and counts is not earlier.get(counts.queue),
             )
             for counts in stats
         }

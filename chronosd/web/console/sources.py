@@ -108,9 +108,8 @@ def _inspector_of(spec: ConsoleSpec) -> Inspector:
         timeout=_LIMIT_S,
         on_dead_letter=config.on_dead_letter,
     )
-    inspector.core.sender.runner.waits_for_stalled_node = (
-        False  # a page needs its time to show the other nodes' queues
-    )
+    # a page needs its time to show the other nodes' queues
+    inspector.core.sender.runner.waits_for_stalled_node = False
     return inspector.as_user("", "console").with_queues(config.all_queues)
 
 

@@ -19,9 +19,5 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """A page of waiting tasks, by queue."""
     found = await search_queues(sources, request.query_params, [State.RETRY], sleeping=True)
     sleeping_tasks = await sources.ask(lambda inspector: sleeping_tasks_among(inspector, found["tasks"]))
-    return {
-        **found,
-        "text": found["q"],
-        "q": "",
-        "sleeping_tasks": sleeping_tasks,
-    }  # ``q`` fills the field at the top
+    # ``q`` fills the field at the top
+    return {**found, "text": found["q"], "q": "", "sleeping_tasks": sleeping_tasks}

@@ -168,9 +168,8 @@ def test_a_probe_goes_where_the_name_last_led(names: NameService, proxy: Proxy, 
     url = proxy.url.replace("127.0.0.1", names.name)
     resolved_address = probe(url, None, 2.0)
     assert address_of(resolved_address) == "127.0.0.1"
-    runner = SyncRunner(
-        url, resolved_address=resolved_address, timeout_s=LONG_S
-    )  # what the supervisor does with it
+    # what the supervisor does with it
+    runner = SyncRunner(url, resolved_address=resolved_address, timeout_s=LONG_S)
     assert runner.run(PING) == b"PONG"
     runner.close()
     names.mode = mode
