@@ -1,10 +1,10 @@
 """Writes lines to a descriptor without blocking, except briefly for a developer's terminal.
 
 O_NONBLOCK may not be set on stderr: the flag belongs to the open file, which the shell that started the
-daemon uses too. To ask ``poll`` first is not enough, since another process may fill the same pipe in between.
-So a pipe or terminal is opened once more through /proc, which gives an open file of its own; to a socket goes
-MSG_DONTWAIT; and a regular file, which never blocks, is written as it is (opened again, it would lose
-O_APPEND).
+daemon uses too. Calling ``poll`` first is not enough, since another process may fill the same pipe in
+between. So a pipe or terminal is reopened through /proc, which gives a separate open file. A socket is
+written with MSG_DONTWAIT. A regular file never blocks, and is written directly: reopening it would lose
+O_APPEND.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from contextlib import suppress
 from typing import Any
 
 MAX_LINE = 4096
-"""Longest line in bytes: what POSIX lets a pipe take in one piece."""
+"""The maximum length of a line in bytes, which is the most that Linux writes to a pipe atomically."""
 
 MAX_TEXT = MAX_LINE - 4
-"""The same without its priority and newline."""
+"""The maximum length of a line's text, without the priority prefix and the newline."""
 
 _MAX_TEXT_IF_WAITING = 65_536
 _MAX_WAIT_S = 1.0
-_poll: Any = getattr(select, "poll", None)  # now: eventlet removes it from the module
+_poll: Any = getattr(select, "poll", None)  # looked up at import, because eventlet removes it later
 
 _sinks: weakref.WeakSet[Sink] = weakref.WeakSet()
 
@@ -53,7 +53,7 @@ def is_journal(fd: int) -> bool:
         status = os.fstat(fd)
     except OSError:
         return False
-    # systemd sets it to device and inode of the stream that leads to the journal
+    # systemd sets this variable to the device and inode of the journal's stream
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
@@ -61,9 +61,10 @@ class Sink:
     """Writes whole lines to one descriptor; drops and counts those that cannot be written at once.
 
     Args:
-        wait_every_s: for a developer's terminal, which a burst of tasks fills faster than it scrolls. The
-            sink takes longer texts, and waits for room: at most a second per line, and per this interval.
-            After waiting in vain, it does not wait again until a line has been written whole.
+        wait_every_s: set for a developer's terminal, which a burst of tasks fills faster than it scrolls. The
+            sink then accepts longer lines, and waits for room: at most a second per line, and at most a
+            second per this interval. After a wait has timed out, it does not wait again until a line has been
+            written whole.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class Sink:
         """Lines dropped so far."""
         self._notice = notice  # makes the line that says how many were dropped
         self._reported = 0
-        self._rest = b""  # of a line that was written only in part
+        self._rest = b""  # the unwritten end of a partly written line
         self._lock = threading.RLock()  # re-entrant: a signal handler may log on top of a log call
         self._fd = fd
         self._own_fd: int | None = None
@@ -161,7 +162,7 @@ class Sink:
         return sent
 
     def close(self) -> None:
-        """Closes what was opened here, not the descriptor that was passed in."""
+        """Closes the descriptors that the sink has opened, but not the descriptor that was passed in."""
         with self._lock:
             if self._own_fd is not None:
                 os.close(self._own_fd)
@@ -171,6 +172,6 @@ class Sink:
             self._fd = -1
 
     def forget(self) -> None:
-        """For a forked child: no thread holds the lock there, and the parent completes its own lines."""
+        """Resets the sink in a forked child, which needs a new lock and must not finish its parent's line."""
         self._lock = threading.RLock()
         self._rest = b""

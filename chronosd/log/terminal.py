@@ -1,4 +1,4 @@
-"""The log on a terminal: one short sentence per event.
+"""Renders the log for a terminal, as one short sentence per event.
 
 Only the routine and redundant events that this module names are left out. Any other event, and every line of
 the application, is printed with all its fields. Control characters are escaped: a producer can name any kind.
@@ -42,10 +42,10 @@ _ROUTINE = frozenset(
     }
 )
 _REDUNDANT = "worker could not load"
-"""It always follows ``worker died``, which has the same cause."""
+"""An event that is left out, because it always follows ``worker died``, which gives the same cause."""
 _IN_PROCESS = "running tasks in this process, without a daemon"
 _NO_CRASH = (None, 9, 15)
-"""Signals of a worker that exited by itself, or that the supervisor ended."""
+"""The values of the field ``signal`` for a worker that exited by itself, or that the supervisor ended."""
 _BLOCKS = ("problems", "stack", "exception")
 """Fields that are printed below the line."""
 _DIM, _RED, _GREEN, _YELLOW = 2, 31, 32, 33
@@ -55,7 +55,7 @@ _MAX_FRAMES = 20
 
 
 def render(line: Mapping[str, Any], task: tuple[str, str] | None = None) -> str:
-    """The text of a line of the log; empty if it is left out.
+    """Renders an event as text for the terminal. Returns an empty string if the event is left out.
 
     Args:
         line: ``level``, ``event`` and further fields, without those that every line of a process has.
@@ -127,7 +127,10 @@ def _is_routine(event: str, fields: Fields) -> bool:
 
 
 def _task(outcome: str, fields: Fields) -> str:
-    """``greet failed in 3ms (attempt 2), will retry in 8s: ValueError: no name``."""
+    """Formats a task's outcome as a sentence.
+
+    For example: ``greet failed in 3ms (attempt 2), will retry in 8s: ValueError: no name``.
+    """
     if outcome in ("archived", "discarded"):
         outcome = f"failed, {outcome}"
     outcome, comma, rest = outcome.partition(", ")
@@ -236,7 +239,7 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
 
 
 def _edit(*, clear: bool = False) -> str:
-    """The edited file that no line has named yet; empty if there is none."""
+    """Returns the name of the edited file that no line has reported yet; empty if there is none."""
     with suppress(KeyError, OSError):
         record = Path(os.environ[EDIT_VARIABLE])
         name = os.fsdecode(record.read_bytes())
@@ -247,12 +250,12 @@ def _edit(*, clear: bool = False) -> str:
 
 
 def edited() -> str:
-    """``tasks.py changed: `` for the first line that reports the outcome of an edit, else empty."""
+    """Returns a prefix such as ``tasks.py changed: `` once after each edit, and otherwise an empty string."""
     return f"{edit} changed: " if (edit := _edit(clear=True)) else ""
 
 
 def application_traceback(error: BaseException) -> str:
-    """The traceback of a failed import, indented, without the frames of chronosd and the import system."""
+    """Formats the traceback of a failed import, indented, without the frames of chronosd and importlib."""
     trace = TracebackException.from_exception(error)
     own = [frame for frame in trace.stack if not frame.filename.startswith(_NOT_THE_APPLICATION)]
     trace.stack[:] = own[-_MAX_FRAMES:]
