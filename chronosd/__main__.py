@@ -1,4 +1,4 @@
-"""``python -m chronosd``: the command line, for where the ``chronosd`` script is not on PATH."""
+"""The entry point of ``python -m chronosd``, for when the ``chronosd`` script is not on PATH."""
 
 import sys
 

@@ -28,10 +28,10 @@ class When(Enum):
 
 
 class Family(Enum):
-    """Problems that can turn into each other, as when a queue with a backlog is paused."""
+    """A group of problems that can turn into each other, as when a queue with a backlog is paused."""
 
     BACKLOG = auto()
-    """Tasks wait. ``alerts.wait: false`` declares that they do so on purpose."""
+    """Tasks are waiting to start. ``alerts.wait: false`` declares that such waiting is intended."""
     FAILURES = auto()
     REDIS = auto()
     DAEMON = auto()
@@ -44,39 +44,54 @@ class Harm(Enum):
     """How ``doctor`` and the console rank a finding."""
 
     BY_COUNT = auto()
-    """By the number of its tasks; those of a warning are only delayed, and count for less."""
+    """The finding is ranked by its number of tasks.
+
+    A warning's tasks are only delayed, so they count for less.
+    """
     STOPS_QUEUE = auto()
-    """As an error, it affects every task of a queue or worker, however few were counted."""
+    """If the finding is an error, it affects every task of a queue or worker, however few were counted."""
     NEEDS_OPERATOR = auto()
-    """Even as a warning, it means work that is not done until an operator acts."""
+    """Work is not done until an operator acts, even if the finding is only a warning."""
     STANDING = auto()
     """A warning that is the same every day. The console lists it among the remarks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """A row of `CODES`."""
+    """The properties of one code of ``doctor``: its meaning, its rank, and how alerts report it."""
 
     meaning: str
-    """For the manual, in Markdown."""
+    """The description of the code for the manual, in Markdown."""
     when: When
     sentence: str = ""
-    """What an alert says. It is fixed, because a finding's text may quote the application."""
+    """The text of an alert for this code.
+
+    It is fixed, because a finding's own text may quote the application.
+    """
     _: KW_ONLY
     reason: str = ""
-    """Why alerts never report it."""
+    """Why alerts never report this code; for the manual."""
     min_count: float = 0
-    """A warning is reported only if it counts this many tasks. An error needs no count."""
+    """The minimum number of tasks for which alerts report a warning.
+
+    Errors are reported whatever their count.
+    """
     same_as: str = ""
-    """The code of which this is another stage. A change between the two causes no message."""
+    """Another code that stands for the same problem at another stage.
+
+    A change between the two sends no alert.
+    """
     family: Family | None = None
     is_event: bool = False
-    """It has happened, rather than lasts: it is reported at the first check, and no message says "Ended"."""
+    """Whether the problem is a past event, rather than a lasting state.
+
+    An event is reported at the first check, and no message says that it has ended.
+    """
     counted_in: State | None = None
-    """The set of which ``doctor`` reads only a sample to count the tasks."""
+    """The state whose sorted set ``doctor`` samples to count this code's tasks, if any."""
     harm: Harm = Harm.BY_COUNT
     quotes_errors: bool = False
-    """Its text may quote an error of the application, although it names no task or kind."""
+    """Whether a finding's text may quote an error of the application, although it names no task or kind."""
 
 
 _SETTING = "it describes a setting"
@@ -619,11 +634,11 @@ CODES: dict[str, Code] = {
         reason=_SETTING,
     ),
 }
-"""In the order of the manual."""
+"""The properties of each code, in the order of the manual."""
 
 _UNKNOWN = Code("", When.AT_ONCE, "An error was found")
 
 
 def row_of(code: str) -> Code:
-    """Returns a code's row. A newer daemon may have stored a code that this version does not know."""
+    """Returns a code's row of `CODES`, or a generic row for a code that only a newer daemon knows."""
     return CODES.get(code, _UNKNOWN)

@@ -1,7 +1,7 @@
-"""Names that a release has offered and that have a successor today. Both forms work; the manual uses today's.
+"""Keeps names from earlier releases working beside their successors. The manual uses only the successors.
 
-Each function takes today's form and adds or derives the old one. Three plain aliases are defined in their
-classes instead: ``Cancellation.RESTLESS``, ``Chain.steps`` and ``Group.end``. The module
+Each function takes the current form, and adds or derives the old form. Three plain aliases are defined in
+their classes instead: ``Cancellation.RESTLESS``, ``Chain.steps`` and ``Group.end``. The module
 ``client/inspector`` is an alias too.
 """
 
@@ -13,7 +13,10 @@ from importlib import import_module
 from typing import Any, Final
 
 _SIGKILL: Final = 9
-"""On the daemon's host; a client on Windows has no such signal."""
+"""The number of SIGKILL on the daemon's host.
+
+It is a literal, because a client on Windows lacks this signal.
+"""
 
 OLD_LOOP_NAMES: Final[Mapping[str, str]] = {
     "queue_setup": "groundwork",
@@ -33,32 +36,35 @@ _CLIENT_NAMES: Final[Mapping[str, str]] = {
 
 
 def client_attribute(name: str) -> Any:
-    """Serves ``from chronosd.client import Client``. Raises AttributeError for an unknown name."""
+    """Resolves an old import such as ``from chronosd.client import Client``.
+
+    Raises AttributeError for an unknown name.
+    """
     if name not in _CLIENT_NAMES:
         raise AttributeError(f"module 'chronosd.client' has no attribute {name!r}")
     return getattr(import_module(_CLIENT_NAMES[name]), name)
 
 
 def status_with_old_keys(status: Mapping[str, Any]) -> dict[str, Any]:
-    """The daemon's status, with ``steps`` beside ``loops``."""
+    """Returns the daemon's status with the old key ``steps``, which has ``loops`` under their old names."""
     steps = {OLD_LOOP_NAMES.get(loop, loop): age_s for loop, age_s in status["loops"].items()}
     return {**status, "steps": steps}
 
 
 def doctor_with_old_keys(report: Mapping[str, Any]) -> dict[str, Any]:
-    """The JSON of ``chronosd doctor``, with ``sound`` beside ``ok``."""
+    """Returns the JSON report of ``chronosd doctor`` with the old key ``sound``, an alias of ``ok``."""
     return {**report, "sound": report["ok"]}
 
 
 def meaning_with_old_keys(meaning: Mapping[str, Any]) -> dict[str, Any]:
-    """``meaning`` in the JSON of ``chronosd check``, with ``at once`` beside ``concurrency``."""
+    """Returns ``meaning`` for the JSON of ``chronosd check``, with the old key ``at once`` added."""
     return {**meaning, "at once": meaning["concurrency"]}
 
 
 def crash_evidence(at: float, worker: str, error: str, stack: str) -> dict[str, Any]:
-    """An item of ``TaskDetails.evidence``, from an attempt that ended with the death of its worker.
+    """Builds an item of ``TaskDetails.evidence`` from an attempt that ended with the death of its worker.
 
-    Stored attempts have the signal or exit code only in the text of their error.
+    The signal or exit code is parsed from ``error``, because stored attempts have it only there.
     """
     evidence: dict[str, Any] = {"at": at, "cause": error, "worker": worker}
     if found := re.search(

@@ -1,4 +1,4 @@
-"""Headers: short texts that travel with a task and with the tasks that follow it, such as a tenant's id.
+"""Headers: short strings that travel with a task and with the tasks that follow it, such as a tenant's id.
 
 An enqueue call takes them from four sources. For the same name, a later source overrides an earlier one:
 
@@ -7,7 +7,7 @@ An enqueue call takes them from four sources. For the same name, a later source 
 3. `use`;
 4. its own option ``headers=``.
 
-Redis has them as JSON in the field ``headers`` of the task's hash. On the way there and back they are
+They are stored as JSON in the field ``headers`` of the task's hash. On their way to and from Redis, they are
 appended to the trace context (`attach`), so the scripts that pass on a trace also pass on the headers.
 """
 
@@ -29,10 +29,10 @@ from chronosd.wording import is_lazy_text, resolved
 __all__ = ["current", "on_enqueue", "remove_hook", "use"]
 
 MAX_BYTES: Final = 4096
-"""The limit on the JSON of a task's headers; as in lua/parts/trace.lua."""
+"""The maximum size of a task's headers as JSON. lua/parts/trace.lua has the same limit."""
 
 Headers = Mapping[str, str | None]
-"""As an application gives them. None leaves a header out."""
+"""Headers as an application passes them. A value of None omits that header."""
 
 Hook = Callable[[], Headers | None]
 H = TypeVar("H", bound=Hook)
@@ -42,10 +42,11 @@ _of_block: ContextVar[Headers] = ContextVar("chronosd_block_headers", default=Ma
 
 
 def on_enqueue(hook: H) -> H:
-    """Registers a function that returns headers for each task that this process enqueues. A decorator.
+    """Registers a function that returns headers for each task that this process enqueues.
 
-    The hook is called without arguments, in the context of the enqueue call, which raises its exceptions. A
-    value of None sets nothing, so inside a handler the header of the running task is kept.
+    It can be used as a decorator. The hook is called without arguments, in the context of the enqueue call,
+    and its exceptions propagate from that call. A value of None sets nothing, so inside a handler the header
+    of the running task is kept.
     """
     if hook not in _hooks:
         _hooks.append(hook)
@@ -59,7 +60,7 @@ def remove_hook(hook: Hook) -> None:
 
 @contextmanager
 def use(headers: Headers) -> Iterator[None]:
-    """Tasks enqueued inside the ``with`` block get these headers. Raises InvalidTask."""
+    """Adds these headers to the tasks that are enqueued inside the ``with`` block. Raises InvalidTask."""
     token = _of_block.set({**_of_block.get(), **checked(headers)})
     try:
         yield
@@ -74,7 +75,10 @@ def current() -> Mapping[str, str]:
 
 
 def checked(headers: Any, source: str = "headers") -> Headers:
-    """Returns *headers* if they are valid. Raises InvalidTask, which shows no value: it may be a secret."""
+    """Validates headers, and returns them.
+
+    Raises InvalidTask, whose message shows no header's value, because that may be a secret.
+    """
     if not isinstance(headers, Mapping):
         raise InvalidTask(f"{source}: must be a mapping of names to strings (got {type(headers).__name__})")
     for name, value in headers.items():
@@ -86,7 +90,10 @@ def checked(headers: Any, source: str = "headers") -> Headers:
 
 
 def of_call(given: Headers | None) -> str:
-    """The JSON of the headers for an enqueue call; empty for none. Raises InvalidTask."""
+    """Merges an enqueue call's headers from all sources, and returns their JSON; empty if there are none.
+
+    Raises InvalidTask.
+    """
     if given is None and not (_hooks or running_task.get() or _of_block.get()):
         return ""
     merged: dict[str, str | None] = dict(checked(current()))
@@ -98,11 +105,11 @@ def of_call(given: Headers | None) -> str:
 
 
 def encode(headers: Headers) -> str:
-    """The JSON of checked headers; empty for none. Raises InvalidTask."""
+    """Encodes validated headers as JSON; empty if there are none. Raises InvalidTask."""
     if not (present := _present(headers)):
         return ""
     characters = sum(map(len, present)) + sum(map(len, present.values()))
-    if characters > MAX_BYTES:  # orjson crashes if it does not get the memory for a long string
+    if characters > MAX_BYTES:  # checked first, because orjson crashes if it cannot allocate a long string
         raise InvalidTask(
             f"headers: must be at most {MAX_BYTES} bytes when encoded as JSON (got more than {characters})"
         )
@@ -116,7 +123,10 @@ def encode(headers: Headers) -> str:
 
 
 def decode(raw: bytes | str | None) -> Mapping[str, str]:
-    """Stored headers; empty if they are invalid, since any program may write to Redis."""
+    """Decodes stored headers.
+
+    Invalid headers, which any program may have written to Redis, give an empty mapping.
+    """
     try:
         return _present(checked(orjson.loads(raw))) if raw else {}
     except (ValueError, InvalidTask):
@@ -124,12 +134,12 @@ def decode(raw: bytes | str | None) -> Mapping[str, str]:
 
 
 def attach(context: str, encoded: str) -> str:
-    """A trace context, which may be empty, with encoded headers: the form that lua/parts/trace.lua takes."""
+    """Appends encoded headers to a trace context, which may be empty, as lua/parts/trace.lua expects them."""
     return f"{context}\n{encoded}" if encoded else context
 
 
 def detach(attached: bytes) -> tuple[str, Mapping[str, str]]:
-    """The inverse of `attach`: the trace context and the headers, each empty if it is invalid."""
+    """Splits the result of `attach` into the trace context and the headers, each empty if it is invalid."""
     context, _, encoded = attached.partition(b"\n")
     return trace.stored(context), decode(encoded) if encoded else {}
 

@@ -29,11 +29,11 @@ class OutgoingTask:
     """The arguments as JSON values."""
     headers: Mapping[str, str] = field(repr=False)
     is_successor: bool = False
-    """It follows other tasks of its workflow, and is enqueued only if the workflow gets that far."""
+    """Whether the task follows others in its workflow, and is enqueued only if the workflow gets that far."""
 
     @property
     def uuid(self) -> UUID:
-        """The id for a column of UUIDs: see `chronosd.task_uuid`."""
+        """The task's id as a UUID, for a database column of that type: see `chronosd.task_uuid`."""
         return task_uuid(self.id)
 
 
@@ -45,21 +45,21 @@ registered: list[tuple[Event, Callable[..., Any]]] = []
 
 
 def before_enqueue(hook: Before) -> Before:
-    """Registers ``hook(task)``, which is called before a task is sent or written to an outbox. A decorator.
+    """Registers ``hook(task)``, which is called before a task is sent or written to an outbox.
 
-    If the hook raises, so does the enqueue call, and none of its tasks is sent. Async calls run a sync hook
-    in a thread. With an async hook, sync calls raise TypeError.
+    It can be used as a decorator. If the hook raises, so does the enqueue call, and none of its tasks is
+    sent. Async calls run a sync hook in a thread. With an async hook, sync calls raise TypeError.
     """
     _register("before_enqueue", hook, "task")
     return hook
 
 
 def not_enqueued(hook: After) -> After:
-    """Registers ``hook(task, reason)``, which is called if such a task is not stored after all. A decorator.
+    """Registers ``hook(task, reason)``, which is called if a task that was about to be sent is not stored.
 
-    The reason is ``duplicate`` (``unique``), ``merged`` (``debounce``), ``conflict`` (another task has the
-    id) or ``error``. After an error of the connection, the task may have been stored nevertheless. The hook's
-    exceptions are logged.
+    It can be used as a decorator. The reason is ``duplicate`` (``unique``), ``merged`` (``debounce``),
+    ``conflict`` (another task has the id) or ``error``. After a connection error, the task may have been
+    stored nevertheless. The hook's exceptions are logged.
     """
     _register("not_enqueued", hook, "task", "reason")
     return hook
@@ -78,7 +78,7 @@ def _register(event: Event, hook: Callable[..., Any], *parameters: str) -> None:
         signature_of(hook).bind(*parameters)
     except TypeError:
         raise TypeError(f"{event}: expected a function of ({', '.join(parameters)}), got {hook!r}") from None
-    except ValueError:  # a built-in
+    except ValueError:  # a built-in function without a signature
         pass
     if (event, hook) not in registered:
         registered.append((event, hook))

@@ -32,11 +32,18 @@ def _read(folder: str) -> dict[str, bytes]:
 
 
 _sources: dict[str, bytes | None] = {**_read(_ROOT)} if os.path.isdir(_ROOT) else {}
-"""By path; None once a module has been imported. Empty if the package is imported from an archive."""
+"""The source of each file of the package, keyed by path; None once its module has been imported.
+
+It is empty if the package is imported from an archive.
+"""
 
 
 def checksum() -> str:
-    """Equal in processes that may share boards and pickles. Call it early: imported modules are reread."""
+    """Returns a checksum of the package's source and Python's version.
+
+    Processes with the same checksum can share boards and pickles. Call it early, because the files of
+    imported modules are read from disk again.
+    """
     import zlib
 
     total = 0
@@ -49,7 +56,7 @@ def checksum() -> str:
 
 
 def lua_sources(*folder: str) -> dict[str, bytes]:
-    """The Lua files in a folder of the package, by name without the suffix."""
+    """Returns the contents of the Lua files in a folder of the package, keyed by name without the suffix."""
     if _sources:
         prefix = os.path.join(_ROOT, *folder, "")
         files = {path.removeprefix(prefix): raw for path, raw in _sources.items() if path.startswith(prefix)}
@@ -66,7 +73,7 @@ def lua_sources(*folder: str) -> dict[str, bytes]:
 
 
 class _Loader(SourceFileLoader):
-    """Uses the cached bytecode of an unchanged file, and otherwise compiles the snapshot's source."""
+    """A module loader that uses an unchanged file's cached bytecode, and otherwise compiles the snapshot."""
 
     def get_code(self, fullname: str | None) -> CodeType | None:
         source = _sources[self.path]
@@ -74,10 +81,11 @@ class _Loader(SourceFileLoader):
             return super().get_code(self.name)
         try:
             code = super().get_code(self.name)
-            if self.get_data(self.path) == source:  # afterwards, because it may be replaced at any moment
+            # Compared after loading, because the file may be replaced at any moment.
+            if self.get_data(self.path) == source:
                 return code
         except (OSError, SyntaxError, ValueError, EOFError):
-            pass  # it has been removed, or is half written
+            pass  # the file has been removed, or is half written
         return self.source_to_code(source, self.path)
 
     def exec_module(self, module: ModuleType) -> None:
@@ -103,8 +111,8 @@ class _Finder:
 
 def serve_imports() -> None:
     """Makes all later imports of chronosd's modules use the snapshot, also in forked children."""
-    # a program that has dropped chronosd from sys.modules and imports it again starts afresh
+    # Remove the finder of an earlier import, if a program has dropped chronosd from sys.modules since.
     sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
-    # behind the hooks of tracers and test runners, which may wrap the loader
+    # Insert it after the import hooks of tracers and test runners, which may wrap the loader.
     position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
     sys.meta_path.insert(position, _Finder())

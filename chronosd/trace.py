@@ -2,8 +2,8 @@
 
 An enqueue call takes it from its argument ``trace=``, else from the current OpenTelemetry span, else from
 `use`. A handler runs under the trace of its task, so the tasks that it enqueues belong to the same trace.
-Redis has it in the task's hash beside the message, so it stays the same over retries, crashes and another
-run.
+The context is stored in the task's hash beside the message, so it stays the same across retries, crashes and
+reruns.
 
 Where the application has configured an OpenTelemetry SDK, each enqueue call is a span, and so is each run of
 a handler (see :mod:`chronosd.handlers.spans`). This module does not import OpenTelemetry, but uses it if the
@@ -30,10 +30,11 @@ from chronosd.errors import InvalidTask
 _PARENT = re.compile("[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f]{2}")
 _STATE = re.compile("[!-~ ]{0,512}")
 _NOTHING = ("0" * 32, "0" * 16)
-# For each task of a traced request: a thirtieth of what the regular expression takes.
+# A fast path for `stored`, which runs for each traced task. It takes a thirtieth of the regular expression's
+# time.
 _DIGITS_AS_ZERO = bytes.maketrans(b"123456789abcdef", b"0" * 15)
 _SHAPE = b"00-%b-%b-00" % (b"0" * 32, b"0" * 16)
-_ZEROS = b"-" + b"0" * 16  # how an id that is not valid begins
+_ZEROS = b"-" + b"0" * 16  # the start of an all-zero id, which is invalid
 
 _SEND, _PROCESS = (
     {"messaging.system": "chronosd", "messaging.operation.name": name, "messaging.operation.type": name}
@@ -46,7 +47,10 @@ _current: ContextVar[str] = ContextVar("chronosd_trace", default="")
 
 
 def checked(traceparent: str, tracestate: str = "") -> str:
-    """Both in one string, ``<traceparent>`` or ``<traceparent> <tracestate>``. Raises InvalidTask."""
+    """Validates a trace context, and joins it as ``<traceparent>`` or ``<traceparent> <tracestate>``.
+
+    Raises InvalidTask.
+    """
     match = _PARENT.fullmatch(traceparent) if isinstance(traceparent, str) else None
     if match is None or match[1] == _NOTHING[0] or match[2] == _NOTHING[1]:
         raise InvalidTask(
@@ -60,7 +64,10 @@ def checked(traceparent: str, tracestate: str = "") -> str:
 
 
 def stored(text: bytes | None) -> str:
-    """The trace context in a task's hash; empty if it is invalid, since no task should fail for that."""
+    """Decodes the trace context from a task's hash.
+
+    An invalid one gives an empty string, and fails no task.
+    """
     if not text:
         return ""
     if text.translate(_DIGITS_AS_ZERO) == _SHAPE and _ZEROS not in text:
@@ -73,15 +80,15 @@ def stored(text: bytes | None) -> str:
 
 
 def trace_id(trace: str) -> str:
-    """The trace's id: 32 hexadecimal digits."""
+    """Returns the trace id of a trace context: 32 hexadecimal digits."""
     return trace[3:35]
 
 
 @contextmanager
 def use(traceparent: str, tracestate: str = "") -> Iterator[None]:
-    """Tasks enqueued inside the ``with`` block belong to this trace. Raises InvalidTask.
+    """Makes the tasks that are enqueued inside the ``with`` block part of this trace. Raises InvalidTask.
 
-    It holds for the current thread or asyncio task.
+    It applies to the current thread or asyncio task.
     """
     token = _current.set(checked(traceparent, tracestate))
     try:
@@ -91,12 +98,12 @@ def use(traceparent: str, tracestate: str = "") -> Iterator[None]:
 
 
 def bind(trace: str) -> None:
-    """As `use`, until the current context ends; a worker calls it before a handler."""
+    """Sets the current trace for the rest of this context. A worker calls it before a handler."""
     _current.set(trace)
 
 
 def current() -> str:
-    """The trace for an enqueue call without ``trace=``; empty if there is none."""
+    """Returns the trace context for an enqueue call without ``trace=``; empty if there is none."""
     api = sys.modules.get("opentelemetry.trace")
     if api is not None and (found := _of_span(api)):
         return found
@@ -119,12 +126,12 @@ def _text_of(span: Any) -> str:
 
 
 def is_unsampled(trace: str) -> bool:
-    """Whether the enqueue call has a trace that is not recorded. Then its tasks are not recorded either."""
+    """Whether a trace context is marked as not sampled. Its tasks then get no spans either."""
     return trace != "" and trace[54] in "02468ace"
 
 
 def tracer() -> Any:
-    """Makes chronosd's spans; None unless the application has configured an OpenTelemetry SDK."""
+    """Returns the OpenTelemetry tracer for chronosd's spans; None unless an SDK is configured."""
     api = sys.modules.get("opentelemetry.trace")
     if api is None:
         return None
@@ -140,7 +147,7 @@ def _tracer_of(provider: Any) -> Any:
 
 
 def of_call(queue: str | None = None) -> str:
-    """The trace for the tasks of one enqueue call: that of a span ``send <queue>``, else as `current`.
+    """Returns the trace context for an enqueue call's tasks: of a span ``send <queue>``, else `current`.
 
     Within a method marked with `sends`, the span lasts until the method returns. Elsewhere it ends at once,
     because the tasks are sent later, after a transaction has committed.
@@ -155,13 +162,16 @@ def of_call(queue: str | None = None) -> str:
 
 
 def of_workflow() -> str:
-    """As `of_call`, for each task of a new chain or group. Outside `sends` it creates no span."""
+    """Returns the trace context for the tasks of a new chain or group.
+
+    Unlike `of_call`, it creates no span outside a method that is marked with `sends`.
+    """
     call = _sending.get()
     return call.trace(None) if call is not None and call.is_open else current()
 
 
 def sends(method: _Method) -> _Method:
-    """Marks an enqueue method, sync or async: its ``send`` span covers the call and records a failure."""
+    """Decorates a sync or async enqueue method, so that a ``send`` span covers the call and its failure."""
 
     @wraps(method)
     def send(*args: Any, **options: Any) -> Any:
@@ -186,7 +196,10 @@ def _only_records(client: Any = None, *_: Any) -> bool:
 
 
 class _Send:
-    """An enqueue call in progress. Its span starts with the first task, which names the queue."""
+    """The ``send`` span of an enqueue call in progress.
+
+    It starts with the first task, which names the queue.
+    """
 
     __slots__ = ("_queue", "_span", "_token", "_trace", "is_open")
 
@@ -218,7 +231,7 @@ class _Send:
         self._trace = _text_of(self._span)
 
     def returning(self, result: Any) -> Any:
-        """Describes the result of the call in the span, and returns it."""
+        """Adds the id or the number of the enqueued tasks to the span, and returns ``result`` unchanged."""
         if self._span is not None:
             tasks = getattr(result, "members", result)
             with suppress(Exception):
@@ -240,13 +253,17 @@ _sending: ContextVar[_Send | None] = ContextVar("chronosd_sending", default=None
 
 
 def end_span(span: Any, error: BaseException | None = None) -> None:
-    """Ends a span; with ``error``, as failed. Never raises: the tracer is code of the application."""
+    """Ends a span, and marks it as failed if ``error`` is given.
+
+    Ignores exceptions from the application's tracer.
+    """
     if error is not None and span.is_recording():
         with suppress(Exception):
             api, cls = sys.modules["opentelemetry.trace"], type(error)
             module = "" if cls.__module__ == "builtins" else f"{cls.__module__}."
             span.set_attribute("error.type", module + cls.__qualname__)
-            span.set_status(api.Status(api.StatusCode.ERROR))  # first without a text: str(error) may raise
+            # first without a description, because str(error) may raise
+            span.set_status(api.Status(api.StatusCode.ERROR))
             span.set_status(api.Status(api.StatusCode.ERROR, f"{cls.__name__}: {error}"))
             span.record_exception(error)
     with suppress(Exception):
@@ -262,7 +279,7 @@ def begin_processing(tracer: Any, name: str, trace: str, facts: dict[str, Any]) 
 
 
 def _parent(api: Any, trace: str) -> Any:
-    """The context of a span whose parent is in ``trace``."""
+    """Returns an OpenTelemetry context with the span of ``trace`` as the parent; None for an empty trace."""
     if not trace:
         return None
     parent, _, state = trace.partition(" ")

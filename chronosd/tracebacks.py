@@ -15,7 +15,7 @@ from chronosd.wording import counted
 MAX_CALLS = 20
 
 application_packages: set[str] = set()
-"""The top-level packages that have handlers. They are the application's even if pip has installed them."""
+"""The top-level packages with handlers. They count as the application's, even if pip has installed them."""
 
 _PART = re.compile(
     r'  File "(?P<path>.*)", line \d+, in .*(?:\n    .*)?|  \[(?P<omitted>\d{1,9}) calls? omitted\]|.+|^$',
@@ -23,30 +23,33 @@ _PART = re.compile(
 )
 _INSTALLED = re.compile(r".*/(?:site|dist)-packages/([^/.]+)")
 _STANDARD = re.compile(r".*/lib(?:64)?/python3\.\d+t?/([^/.]+)")
-"""Also matches the standard library of another host."""
+"""Matches a path in the standard library of any host, and captures the module's name."""
 _FOLDABLE = re.compile(
     r'(?P<margin>(?: +\| )?)  (?:File "(?P<path>.*)", line \d+, in .*(?:\n(?P=margin)    .*)*'
     r"(?:\n(?P=margin)  \[Previous line repeated (?P<repeats>\d{1,9}) more times?\])?"
     r"|\[(?P<omitted>\d{1,9}) calls? omitted\]$)|.+|^$",
     re.MULTILINE,
 )
-"""Like `_PART`, but also for Python's own format, which has carets, and a margin in exception groups."""
+"""Matches a call, a note of omitted calls, or another line of a traceback.
+
+Unlike `_PART`, it also accepts Python's own format, which has carets, and a margin in exception groups.
+"""
 _GAP_BYTES = len("  [9999 calls omitted]\n")
 _STANDARD_LIBRARY = (os.path.dirname(os.__file__) + os.sep, "<")  # also generated code, such as <string>
 _OURS = os.path.dirname(os.path.abspath(__file__)) + os.sep
 
 
 class _Part(NamedTuple):
-    """A call, a note of omitted calls, or another line."""
+    """A piece of a traceback: a call, a note of omitted calls, or another line."""
 
     text: str
     path: str
-    """Empty unless it is a call."""
+    """The source file of a call; empty for other parts."""
     calls: int
 
 
 def fit_traceback(text: str, most_bytes: int) -> str:
-    """The traceback, or chain of tracebacks, with the calls that fit into ``most_bytes``.
+    """Shortens a traceback, or a chain of them, to the most important calls that fit into ``most_bytes``.
 
     Other lines are never omitted, so the result is longer if they alone do not fit.
     """
@@ -76,7 +79,7 @@ def fit_traceback(text: str, most_bytes: int) -> str:
 
 
 def fold_libraries(text: str) -> str:
-    """The traceback, or chain of tracebacks, with one line for consecutive calls in libraries.
+    """Replaces consecutive calls in libraries with one line, in a traceback or a chain of tracebacks.
 
     The text is unchanged if it has no call of the application, or is the stack of a running thread.
     """
@@ -100,9 +103,11 @@ def fold_libraries(text: str) -> str:
 
 
 def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
-    """The application's calls, and in each stack the last call of each installed package that it calls.
+    """Returns the indexes of the calls that `fold_libraries` keeps.
 
-    Such a package may be the application's too, like the package with which the newest stack begins.
+    These are the application's calls, and in each stack the last call of each installed package that the
+    application calls. Such a package may belong to the application too, as may the package with which the
+    newest stack begins.
     """
     called: set[str] = set()
     for stack in stacks:
@@ -117,20 +122,23 @@ def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]
 
 
 def _folded(run: list[re.Match[str]]) -> str:
-    """``[7 calls omitted: urllib, http, socket]``."""
+    """Returns the line that replaces folded calls, such as ``[7 calls omitted: urllib, http, socket]``."""
     calls = sum(int(part["omitted"] or 1) + int(part["repeats"] or 0) for part in run)
     names = dict.fromkeys(_package(part["path"]) for part in run if part["path"])
     return f"{run[0]['margin']}  [{calls} calls omitted: {', '.join(names)}]"
 
 
 def _package(path: str) -> str:
-    """Like `_library`, but names the module of the standard library."""
+    """Returns the name of the library that contains a file, or the module's name for the standard library."""
     library = _library(path)
     return standard[1] if library == "python" and (standard := _STANDARD.match(path)) else library
 
 
 def _by_importance(parts: list[_Part], stacks: list[list[int]]) -> list[int]:
-    """The indexes of all calls. Within each group, the newest exception and the innermost call come first."""
+    """Returns the indexes of all calls, the most important first.
+
+    Among calls of equal importance, the newest exception and the innermost call come first.
+    """
     stacks = [[index for index in reversed(stack) if parts[index].path] for stack in reversed(stacks)]
     stacks = [stack for stack in stacks if stack]
     library = {index: _library(parts[index].path) for stack in stacks for index in stack}
@@ -161,7 +169,7 @@ def is_application_file(path: str) -> bool:
 
 
 def _library(path: str) -> str:
-    """The name of the library that has this file; empty for a file of the application."""
+    """Returns the name of the library that contains a file; empty for a file of the application."""
     if path == "<template>":  # a Jinja template from a string
         return ""
     if path.startswith(_OURS):
