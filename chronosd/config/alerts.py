@@ -23,7 +23,7 @@ def require_apprise(config: Config) -> None:
 
 
 def check_urls(config: Config) -> None:
-    """Raises ConfigError if there are URLs, and Apprise is missing or rejects one. Sends nothing."""
+    """Raises ConfigError if ``alerts`` has URLs, and Apprise is missing or rejects a URL. Sends nothing."""
     if not config.alert_urls:
         return
     require_apprise(config)
@@ -34,12 +34,15 @@ def check_urls(config: Config) -> None:
 
 
 def key_of(index: int) -> str:
-    """How messages refer to a URL. The index counts URLs: an entry of the file may have several, or none."""
+    """Returns the key by which messages refer to a URL of ``alerts.to``, such as ``alerts.to[0]``.
+
+    The index counts URLs, not entries: an entry of the file may contain several URLs, or none.
+    """
     return f"alerts.to[{index}]"
 
 
 def location_of(config: Config, index: int) -> str:
-    """The file, line and column of the entry that contains a URL."""
+    """Returns the file, line and column of the entry of ``alerts.to`` that contains the URL at ``index``."""
     return config.where(f"alerts.to.{index}")
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def cgroup_directories(proc: Path, controller: str) -> Iterator[Path]:
-    """The directories of the cgroup and of its visible ancestors, in cgroup v1 and v2.
+    """Yields the directories of a process's cgroup and of its visible ancestors, in cgroup v1 and v2.
 
     Args:
         proc: the process's directory in /proc.
@@ -39,5 +39,5 @@ def _lines(path: Path) -> list[str]:
 
 
 def _unescaped(path: str) -> Path:
-    """mountinfo writes white space and backslashes as octal escapes."""
+    """Decodes a path from mountinfo, which writes white space and backslashes as octal escapes."""
     return Path(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path))

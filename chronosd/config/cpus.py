@@ -13,13 +13,16 @@ from chronosd.config.cgroups import cgroup_directories
 
 
 def usable_cpus(proc: Path = Path("/proc/self")) -> int:
-    """The number of CPUs, at least 1. A fractional quota is rounded up, so that all of it can be used."""
+    """Returns the number of CPUs that this process may use, at least 1.
+
+    A fractional quota is rounded up, so that all of it can be used.
+    """
     cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return math.ceil(min(cpus, cpu_quota(proc)))
 
 
 def cpu_quota(proc: Path) -> float:
-    """The smallest quota, in CPUs, of a process's cgroup and its ancestors; infinite if none can be read."""
+    """Returns the smallest CPU quota of a process's cgroup and its ancestors; infinite if there is none."""
     try:
         return min(map(_quota_of, cgroup_directories(proc, "cpu")), default=math.inf)
     except (OSError, ValueError):

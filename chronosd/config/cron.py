@@ -1,4 +1,6 @@
-"""The times of a schedule: five cron fields in a time zone, or an interval. All times are unix seconds.
+"""Computes a schedule's occurrences, from five cron fields in a time zone, or from an interval.
+
+All times are Unix seconds.
 
 A spec means the same as in chronos-go, whose results are in ``tests/data/cron_vectors.jsonl``:
 
@@ -10,9 +12,9 @@ A spec means the same as in chronos-go, whose results are in ``tests/data/cron_v
 - ``TZ=`` or ``CRON_TZ=`` before the fields sets the time zone; default: UTC. (In Go it is that of the
   process.)
 - A task is enqueued whenever a local clock shows a matching minute. When clocks are changed, a time may be
-  skipped or come twice: in Berlin ``30 2 * * *`` does so on two nights a year. Other hours and UTC avoid
+  skipped or repeated: in Berlin, that affects ``30 2 * * *`` on two nights a year. Other hours and UTC avoid
   this.
-- An interval without a start begins when a daemon first sees the schedule, and then at each time.
+- An interval without a start begins when a daemon first sees the schedule, and again at each occurrence.
 
 Accepted only here, and stored in a form that Go reads: 7 for Sunday, ranges of weekdays that reach or pass
 Sunday (``sat-sun``, ``fri-mon``), full names of days and months, descriptors and zones in any case. A spec
@@ -24,9 +26,9 @@ last weekday of the month), ``tue#1`` (its first Tuesday) and ``5L`` (its last F
 Unreadable for Go and for 0.4.0: an interval with a start, ``@every 72h0m0s from 2027-01-01T19:00:00``. The
 start is a local time, so that the spec does not depend on a host's time zone database.
 
-Refused, as in Go: six fields, ``@reboot``, other ranges that end before they begin, step 0.
-Refused only here: dates that do not exist (Go enqueues for 30 February all the time), intervals with
-fractions of a second (Go ignores the fraction), signs, and empty items in lists.
+Rejected, as in Go: six fields, ``@reboot``, other ranges that end before they begin, step 0. Rejected only
+here: dates that do not exist (Go enqueues for 30 February all the time), intervals with fractions of a second
+(Go ignores the fraction), signs, and empty items in lists.
 """
 
 from __future__ import annotations
@@ -70,56 +72,56 @@ _FULL_NAME = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Every:
-    """An interval of whole seconds."""
+    """The timing of a schedule that repeats at an interval of whole seconds, without a fixed start."""
 
     seconds: int
 
     @property
     def spec(self) -> str:
-        """As chronos-go writes it: ``@every 1m30s``."""
+        """The interval as chronos-go stores it, such as ``@every 1m30s``."""
         return f"@every {go_duration(self.seconds)}"
 
     @property
     def times(self) -> str:
-        """The times, for messages and tables."""
-        short = span(self.seconds)  # which would round 1h0m30s
+        """A description of the interval for messages and tables, such as ``every 5m``."""
+        short = span(self.seconds)  # may be rounded, as for 1h0m30s
         return f"every {short if parse_duration(short) == self.seconds else format_duration(self.seconds)}"
 
     @property
     def timezone(self) -> str:
-        """Always empty: an interval has none."""
+        """An empty string, because an interval without a start has no time zone."""
         return ""
 
     def next_after(self, occurrence: float) -> int:
-        """The time after ``occurrence``."""
+        """Returns the occurrence that follows ``occurrence``."""
         return math.floor(occurrence) + self.seconds
 
     def first_after(self, last: int, instant: int) -> int:
-        """The first time after ``instant``, counted from the earlier time ``last``."""
+        """Returns the first occurrence after ``instant``, counted from the earlier occurrence ``last``."""
         return last + ((instant - last) // self.seconds + 1) * self.seconds
 
     def newest(self, last: int, until: int) -> int | None:
-        """The latest time after ``last`` and up to ``until``; None if there is none."""
+        """Returns the latest occurrence after ``last`` and up to ``until``; None if there is none."""
         count = (until - last) // self.seconds
         return last + count * self.seconds if count > 0 else None
 
 
 @dataclass(frozen=True, slots=True)
 class EveryFrom:
-    """An interval with a start, which is its first occurrence.
+    """The timing of a schedule that repeats at an interval from a start, which is its first occurrence.
 
-    Whole days count on the local clock, so the time of day stays when the zone's offset changes. A skipped
-    local time is read with the previous offset, and a repeated one means the first: each occurrence exists
-    once. Any other interval counts elapsed time.
+    Whole days count on the local clock, so the time of day stays the same when the zone's offset changes. A
+    skipped local time is read with the previous offset, and a repeated local time means its first instance,
+    so each occurrence exists exactly once. Any other interval counts elapsed time.
     """
 
     interval: Every
     start: datetime
-    """A local time, without a time zone."""
+    """The first occurrence, as a naive local time."""
     timezone: str
-    """Empty means UTC."""
+    """The name of the time zone; empty for UTC."""
     zone: ZoneInfo | None = field(default=None, compare=False, repr=False)
-    """As in `Cron`."""
+    """The time zone's data, kept so that it is read from disk only once; None for UTC by default."""
 
     @property
     def fields(self) -> str:
@@ -128,25 +130,25 @@ class EveryFrom:
 
     @property
     def spec(self) -> str:
-        """The stored form."""
+        """The interval, start and time zone as the string that is stored in Redis."""
         return f"CRON_TZ={self.timezone} {self.fields}" if self.timezone else self.fields
 
     @property
     def times(self) -> str:
-        """The times, for messages and tables."""
+        """A description of the interval and its start, for messages and tables."""
         start = self.start.isoformat(" ", "seconds" if self.start.second else "minutes")
         return f"{self.interval.times} from {start}"
 
     def next_after(self, instant: float) -> int:
-        """The first time after ``instant``."""
+        """Returns the first occurrence after ``instant``."""
         return self._occurrence(self._count_until(instant))
 
     def first_after(self, last: int, instant: int) -> int:
-        """The first time after both."""
+        """Returns the first occurrence that is after both ``last`` and ``instant``."""
         return self.next_after(max(last, instant))
 
     def newest(self, last: int, until: int) -> int | None:
-        """The latest time after ``last`` and up to ``until``; None if there is none."""
+        """Returns the latest occurrence after ``last`` and up to ``until``; None if there is none."""
         count = self._count_until(until)
         return at if count and (at := self._occurrence(count - 1)) > last else None
 
@@ -168,29 +170,29 @@ class EveryFrom:
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """Five cron fields in a time zone."""
+    """The timing of a schedule that is given as five cron fields in a time zone."""
 
     fields: str
-    """As written, with single spaces, except for spellings that Go does not read."""
+    """The cron fields as written, with single spaces, and without spellings that Go cannot read."""
     timezone: str
-    """Empty means UTC."""
+    """The name of the time zone; empty for UTC."""
     expression: str
-    """The fields for cronsim: only stars, and lists of numbers and of days such as ``L`` or ``2#1``."""
+    """The fields expanded for cronsim: only stars, and lists of numbers and days such as ``L`` or ``2#1``."""
     zone: ZoneInfo | None = field(default=None, compare=False, repr=False)
-    """Kept, so that it is read from disk only once; None for UTC."""
+    """The time zone's data, kept so that it is read from disk only once; None for UTC."""
 
     @property
     def spec(self) -> str:
-        """The form that chronos-go reads."""
+        """The fields and the time zone as one string, in the form that chronos-go reads."""
         return f"CRON_TZ={self.timezone} {self.fields}" if self.timezone else self.fields
 
     @property
     def times(self) -> str:
-        """The times, for messages and tables."""
+        """The cron fields without the time zone, for messages and tables."""
         return self.fields
 
     def next_after(self, instant: float) -> int:
-        """The first time after ``instant``."""
+        """Returns the first occurrence after ``instant``."""
         zone = self.zone
         at = math.floor(instant)
         offset = _offset(zone, at)
@@ -198,7 +200,8 @@ class Cron:
         while True:
             wall = _next_match(self.expression, _EPOCH + timedelta(seconds=at + offset))
             found = int((wall - _EPOCH).total_seconds()) - offset
-            # Correct if the offset of the zone does not change before; else search again from the change.
+            # This is correct unless the zone's offset changes before then. If it does, search again from the
+            # change.
             change = None if zone is None else _change(zone, since, found, offset)
             if change is None:
                 return found
@@ -206,15 +209,15 @@ class Cron:
             at, offset = change - 1, _offset(zone, change)
 
     def matches(self, local: datetime) -> bool:
-        """Whether the fields match a minute on a local clock, which has no time zone."""
+        """Whether the cron fields match a minute, given as a naive local time."""
         return _next_match(self.expression, local - timedelta(seconds=1)) == local
 
     def first_after(self, last: int, instant: int) -> int:
-        """The first time after both."""
+        """Returns the first occurrence that is after both ``last`` and ``instant``."""
         return self.next_after(max(last, instant))
 
     def newest(self, last: int, until: int) -> int | None:
-        """The latest time after ``last`` and up to ``until``; None if there is none."""
+        """Returns the latest occurrence after ``last`` and up to ``until``; None if there is none."""
         before = bisect_right(range(last, until), until, key=self.next_after)
         return self.next_after(last + before - 1) if before else None
 
@@ -223,12 +226,12 @@ Rule = Cron | Every | EveryFrom
 
 
 def parse(spec: str, timezone: str | None = None) -> Rule:
-    """The rule for a spec in the form of chronos-go; ``timezone`` is for specs without one.
+    """Parses a cron or ``@every`` spec in chronos-go's format. ``timezone`` applies to a spec without a zone.
 
     Raises:
-        ValueError: the spec is wrong. The message is one sentence, without the spec.
+        ValueError: the spec is invalid. The message is one sentence, and does not quote the spec.
     """
-    if len(spec) > _MAX_SPEC:  # any program may have written the one in Redis
+    if len(spec) > _MAX_SPEC:  # any program may have written a spec that is read from Redis
         raise ValueError(f"{EXPECTED}, and at most {_MAX_SPEC} characters long")
     words = spec.split()
     if words and words[0].startswith(("TZ=", "CRON_TZ=")):
@@ -253,7 +256,10 @@ def parse(spec: str, timezone: str | None = None) -> Rule:
 def rule_of(
     spec: str | None, interval_s: float | None, timezone: str | None, start: str | None = None
 ) -> Rule:
-    """The rule for a schedule with a spec or an interval. Raises ValueError."""
+    """Returns the rule that computes a schedule's occurrences, from its cron spec or its interval.
+
+    Raises ValueError.
+    """
     if interval_s is None:
         return parse(spec or "", timezone)
     if start is None:
@@ -262,7 +268,7 @@ def rule_of(
 
 
 def parse_start(value: object) -> datetime:
-    """The start of an interval, from ISO 8601, a datetime, or a date, which means midnight.
+    """Parses the start of an interval: an ISO 8601 string, a datetime, or a date, which means midnight.
 
     Raises ValueError.
     """
@@ -280,24 +286,30 @@ def parse_start(value: object) -> datetime:
 
 
 def every(seconds: float) -> Every:
-    """The rule for an interval. Raises ValueError if it is not a whole number of seconds, at least 1."""
+    """Returns the rule for an interval.
+
+    Raises ValueError unless it is a whole number of seconds, at least 1.
+    """
     if seconds != int(seconds) or not 1 <= seconds <= _MAX_INTERVAL_S:
         raise ValueError("must be a whole number of seconds, at least 1s")
     return Every(int(seconds))
 
 
 def zone_of(rule: Rule) -> str:
-    """The time zone in effect, also if it is the default; empty for an interval without a start."""
+    """Returns the name of a rule's time zone, UTC by default; empty for an interval without a start."""
     return "" if isinstance(rule, Every) else rule.timezone or "UTC"
 
 
 def check_timezone(name: str) -> str:
-    """The name of a time zone in its standard spelling. Raises ValueError."""
+    """Returns the name of a time zone in its standard spelling. Raises ValueError for an unknown zone."""
     return find_zone(name).key
 
 
 def upcoming(rule: Rule, last: int | None, now: float, count: int = 5) -> list[int]:
-    """The next times after ``now``; empty for an interval whose last time is not known."""
+    """Returns a schedule's next ``count`` occurrences after ``now``.
+
+    The list is empty for an interval without a start whose ``last`` occurrence is unknown.
+    """
     if isinstance(rule, Every) and last is None:
         return []
     at = rule.first_after(math.floor(now) if last is None else last, max(math.floor(now), last or 0))
@@ -308,7 +320,7 @@ def upcoming(rule: Rule, last: int | None, now: float, count: int = 5) -> list[i
 
 
 def go_duration(seconds: int) -> str:
-    """Whole seconds as Go's ``Duration.String`` writes them: ``90`` is ``1m30s``, ``3600`` is ``1h0m0s``."""
+    """Formats whole seconds as Go's ``Duration.String`` does: 90 is ``1m30s``, and 3600 is ``1h0m0s``."""
     minutes, rest = divmod(seconds, 60)
     hours, minutes = divmod(minutes, 60)
     if hours:
@@ -328,7 +340,10 @@ def _every(words: list[str], timezone: str | None) -> Every | EveryFrom:
 
 
 def _every_from(interval: Every, start: datetime, timezone: str | None) -> EveryFrom:
-    """A start with an offset is an instant, which is converted to the time zone."""
+    """Returns the rule for an interval with a start.
+
+    A start with a UTC offset is converted to the time zone.
+    """
     zone = None if timezone is None else find_zone(timezone)
     if start.tzinfo is not None:
         zone = zone or find_zone("UTC")
@@ -339,7 +354,10 @@ def _every_from(interval: Every, start: datetime, timezone: str | None) -> Every
 
 
 def _next_match(expression: str, after: datetime) -> datetime:
-    """The next matching time on a local clock. Raises CronSimError or StopIteration if there is none."""
+    """Returns the next naive local time that matches a cron expression.
+
+    Raises CronSimError or StopIteration if there is none.
+    """
     try:
         return next(CronSim(expression, after))
     except CronSimError:
@@ -351,7 +369,7 @@ def _next_match(expression: str, after: datetime) -> datetime:
 
 
 def _for_go(words: list[str]) -> str:
-    """The fields, with spellings that Go does not read replaced."""
+    """Joins cron fields, and replaces the spellings that chronos-go cannot read, such as full day names."""
     if len(words) != 5:
         return " ".join(words).lower()
     months, weekdays = (_FULL_NAME.sub(lambda name: name[0][:3], word) for word in words[3:])
@@ -359,7 +377,10 @@ def _for_go(words: list[str]) -> str:
 
 
 def _weekdays_for_go(item: str) -> str:
-    """A day or range that reaches the Sunday at the end of the week, as a list; any other item as it is."""
+    """Rewrites a weekday or range that reaches the Sunday at the end of the week as a list of days 0 to 6.
+
+    Any other item is returned unchanged.
+    """
     days = _DAYS | {str(day): day for day in range(8)}
     found = re.fullmatch(r"0*(\w+)(?:-0*(\w+)(?:/([1-9]))?)?", item.lower())
     if found is None or not {found[1], found[2] or found[1]} <= days.keys():
@@ -369,7 +390,7 @@ def _weekdays_for_go(item: str) -> str:
         return item
     if last < first:
         if last and found[2].isdigit() and first != 7:
-            return item  # 5-1 may be 1-5 mistyped, and is refused
+            return item  # 5-1 may be a typo for 1-5, and is rejected
         last += 7
     return ",".join(dict.fromkeys(str(day % 7) for day in range(first, last + 1, int(found[3] or 1))))
 
@@ -438,7 +459,7 @@ def _field(text: str, what: str, least: int, most: int, names: dict[str, int], r
 
 @lru_cache
 def clock_changes(zone: ZoneInfo, since: int, until: int) -> tuple[tuple[datetime, datetime], ...]:
-    """For each change of a zone's clocks, the local time from which and to which they are set."""
+    """Returns a zone's clock changes in a period, each as the local time before and after the change."""
     changes = []
     while (change := _change(zone, since, until, offset := _offset(zone, since))) is not None:
         before, after = change + offset, change + _offset(zone, change)
@@ -456,9 +477,9 @@ def _offset(zone: ZoneInfo | None, at: int) -> int:
 
 
 def _change(zone: ZoneInfo, since: int, until: int, offset: int) -> int | None:
-    """The first time after ``since`` and up to ``until`` with another offset; None if there is none.
+    """Returns the first time after ``since`` and up to ``until`` at which a zone's offset is not ``offset``.
 
-    It looks once a day, because no zone changes back within a day.
+    Returns None if there is none. It probes one time per day, because no zone changes back within a day.
     """
     while since < until:
         step = min(since + _DAY_S, until)

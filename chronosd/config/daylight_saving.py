@@ -10,11 +10,17 @@ from functools import lru_cache
 from chronosd.config.cron import Cron, clock_changes
 
 _AHEAD_S = 12 * 366 * 86_400
-"""Within twelve years a date falls on every day of the week, and so on that of a change."""
+"""How far ahead to search for clock changes.
+
+Within twelve years, a date falls on every day of the week, including the day on which clocks change.
+"""
 
 
 def daylight_warning(rule: Cron, now: float) -> str | None:
-    """Names the next fixed time that is skipped and the next that is repeated; None if there is neither."""
+    """Returns a warning if daylight saving skips or repeats a fixed time of a cron schedule; otherwise None.
+
+    The warning names the next skipped time and the next repeated time.
+    """
     fixed = _fixed_hours(rule)
     if rule.zone is None or not fixed:
         return None
@@ -37,7 +43,7 @@ def daylight_warning(rule: Cron, now: float) -> str | None:
 
 
 def _fixed_hours(rule: Cron) -> set[int]:
-    """The hours that are meant as a time of day. ``*/2`` and ``0-6`` are meant as an interval."""
+    """Returns a cron rule's hours that mean a time of day, unlike intervals such as ``*/2`` or ``0-6``."""
     written, matching = rule.fields.split(), rule.expression.split()[1]
     if matching == "*" or (len(written) == 5 and written[1].startswith(("*", "?"))):
         return set()
@@ -46,7 +52,10 @@ def _fixed_hours(rule: Cron) -> set[int]:
 
 
 def _first_match(rule: Cron, hours: set[int], minutes: Iterable[datetime]) -> datetime | None:
-    """Compares hour and minute itself, because `Cron.matches` is slow."""
+    """Returns the first of ``minutes`` that is within ``hours`` and matches the rule, if any.
+
+    It filters by hour and minute first, because `Cron.matches` is slow.
+    """
     own = rule.expression.split()[0].split(",")
     likely = (time for time in minutes if time.hour in hours and (own == ["*"] or str(time.minute) in own))
     return next(filter(rule.matches, likely), None)

@@ -1,6 +1,6 @@
 """The differences between two configurations, for a reload.
 
-A reload logs them, and refuses changes that a running daemon cannot make. It replaces all workers even if
+A reload logs them, and rejects changes that a running daemon cannot make. It replaces all workers even if
 nothing differs, because the code of the handlers may have changed.
 """
 
@@ -41,7 +41,10 @@ _NAMED = ("queues", "pools", "handlers", "schedules")
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One setting that differs. ``old`` and ``new`` are texts for the log, or empty."""
+    """One setting that differs between two configurations.
+
+    ``old`` and ``new`` are formatted for the log, and are empty if the setting was added or removed.
+    """
 
     path: str
     old: str
@@ -134,7 +137,7 @@ def _section(prefix: str, name: str, old: Any, new: Any, info: Any = None) -> It
 
 
 def _marks(info: Any) -> list[Any]:
-    """The annotations of a key's type, also of ``X | None``."""
+    """Returns the `Annotated` metadata of a pydantic field's type, also from inside ``X | None``."""
     parts = (getattr(part, "__metadata__", ()) for part in get_args(info.annotation))
     return [*info.metadata, *(mark for part in parts for mark in part)]
 

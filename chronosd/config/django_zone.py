@@ -1,6 +1,7 @@
-"""Finds schedules that are in UTC by omission, in a Django project with another ``TIME_ZONE``.
+"""Finds schedules that default to UTC in a Django project with another ``TIME_ZONE``.
 
-Celery uses that setting, so users expect it. It cannot become the default: existing schedules would move.
+Celery uses that setting, so users expect it to apply. It cannot become the default, because existing
+schedules would move.
 """
 
 from __future__ import annotations
@@ -14,8 +15,12 @@ from chronosd.config.timezones import find_zone
 
 
 def zone_warning(rule: Rule) -> str | None:
-    """None if the rule states its zone, has the same times in Django's zone, or Django is not in use."""
-    # not through `chronosd.framework`: a view can store a schedule without having imported the plug-in
+    """Returns a warning if a schedule defaults to UTC, and would have other times in Django's ``TIME_ZONE``.
+
+    Returns None otherwise, and if Django is not in use.
+    """
+    # Not read through `chronosd.framework`, because a view can store a schedule without importing the
+    # plug-in.
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if isinstance(rule, Every) or rule.timezone or settings is None or not settings.configured:
         return None
@@ -30,7 +35,7 @@ def zone_warning(rule: Rule) -> str | None:
 
 @lru_cache
 def _offsets(name: str) -> frozenset[int]:
-    """A zone's offsets from UTC within the next year, in minutes; none for an unknown zone."""
+    """Returns a zone's offsets from UTC within the next year, in minutes; empty for an unknown zone."""
     try:
         zone = find_zone(name)
     except ValueError:

@@ -17,7 +17,7 @@ DURATION_EXPECTED = "must be a duration such as 250ms, 90s, 1h30m or 7d, or a nu
 SIZE_EXPECTED = "must be a size such as 64KiB, 512MiB or 2GB, or a number of bytes"
 
 _MAX_LENGTH = 64
-"""Longest text that is read: the patterns below take quadratic time for thousands of digits."""
+"""The maximum length of a string to parse. The patterns take quadratic time for thousands of digits."""
 
 _TIME_UNITS = {
     spelling: unit
@@ -47,7 +47,7 @@ _DAY_S = 86_400
 _UNITS_S = ((_DAY_S, "d"), (3600, "h"), (60, "m"), (1, "s"))
 
 
-# For editors, which need not know every spelling: a unit is recognized by its first letter.
+# Patterns for the JSON Schema. Editors need not know every spelling, so a unit's first letter is enough.
 DURATION_PATTERN = rf"^\+?({_DECIMAL}|({_DECIMAL} *[nuµμmshdwNUMSHDW][A-Za-z]*,? *)+)$"
 SIZE_PATTERN = rf"^([0-9]+|{_DECIMAL} *([bB](ytes?)?|[kmgtKMGT]([iI][bB]?|[bB])))$"
 
@@ -64,7 +64,10 @@ class AmountError(ValueError):
 
 
 def time_unit(word: str) -> str | None:
-    """The short form of a unit of time, such as ``m`` for ``Minutes``. ``M`` is none: it may mean months."""
+    """Returns the short form of a time unit, such as ``m`` for ``Minutes``, or None for an unknown unit.
+
+    ``M`` counts as unknown, because it may mean months.
+    """
     return None if word == "M" else _TIME_UNITS.get(word.lower())
 
 
@@ -80,7 +83,9 @@ def is_like_unix_time(value: object) -> bool:
 
 
 def parse_duration(value: str | float | timedelta) -> float:
-    """Returns ``value`` in seconds. A number, or the text of a number, is seconds. It may be negative.
+    """Parses a duration into seconds, which may be negative.
+
+    A number, or a numeric string, counts as seconds.
 
     Raises:
         ValueError: not a duration, not finite, or out of timedelta's range. The message is one sentence.
@@ -102,7 +107,7 @@ def parse_duration(value: str | float | timedelta) -> float:
 
 
 def _sum_of_terms(text: str) -> float:
-    # durationpy has other units (mm is 30 days): leave only the arithmetic to it
+    # durationpy has other units (mm is 30 days), so it only does the arithmetic.
     terms = "-" if text[0] == "-" else ""
     for number, word in _TERM.findall(text):
         unit = time_unit(word)
@@ -118,7 +123,7 @@ def _sum_of_terms(text: str) -> float:
 
 
 def parse_size(value: str | int) -> int:
-    """Returns ``value`` in bytes, rounded to a whole number.
+    """Parses a size into a whole number of bytes.
 
     ``KiB MiB GiB TiB`` and ``Ki Mi Gi Ti`` are powers of 1024, ``kB MB GB TB`` powers of 1000, in upper or
     lower case; a bare number is bytes.
@@ -144,7 +149,7 @@ def parse_size(value: str | int) -> int:
 
 
 def format_duration(seconds: float) -> str:
-    """Returns ``seconds`` in the form that `parse_duration` reads: ``1m30s``, ``250ms``, ``90d``, ``0s``.
+    """Formats a duration exactly, as `parse_duration` reads it: ``1m30s``, ``250ms``, ``90d``, ``0s``.
 
     Rounded to microseconds. Messages and tables use `span` instead.
     """
@@ -194,7 +199,7 @@ def span(seconds: float) -> str:
 
 
 def format_size(size: int) -> str:
-    """Returns a size in the form that `parse_size` reads, in the largest unit without a fraction."""
+    """Formats a size as `parse_size` reads it, in the largest unit that needs no fraction."""
     for name in ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "kB"):
         unit = _SIZE_UNITS[name.lower()]
         if size and size % unit == 0:

@@ -1,4 +1,4 @@
-"""Replaces ``${VAR}`` and ``${VAR:-default}`` by variables of the environment.
+"""Replaces ``${VAR}`` and ``${VAR:-default}`` with the values of environment variables.
 
 This happens after parsing, so that a variable cannot change the structure of the file, and before values get
 their types, so that ``workers: ${N}`` is a number. ``$$`` is a dollar sign, and so is any other ``$``.
@@ -14,17 +14,17 @@ _INSIDE = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?::-(.*))?", re.DOTALL | re.ASCI
 
 
 class Expanded(str):
-    """Text that contains the value of a variable. It gets the type that its key needs.
+    """A string that contains the value of an environment variable, and is converted to the type of its key.
 
-    That is so even in quotes, which YAML requires inside ``{...}``. It may be a secret: messages show the
-    text in the file instead.
+    It is converted even if it was quoted, which YAML requires inside ``{...}``. It may be a secret, so
+    messages show the text in the file instead.
     """
 
     __slots__ = ()
 
 
 class ExpansionError(ValueError):
-    """A variable cannot be replaced. The message does not contain values."""
+    """An environment variable cannot be substituted. The message does not contain values."""
 
 
 def expand(text: str, env: Mapping[str, str]) -> str:
@@ -45,7 +45,7 @@ def expand(text: str, env: Mapping[str, str]) -> str:
         nonlocal used
         if match[0] == "$$":
             return "$"
-        shown = "${..." if "://" in text else _brief(match[0])  # it may be part of a password
+        shown = "${..." if "://" in text else _brief(match[0])  # in a URL, the text may be part of a password
         if not match[2]:
             raise ExpansionError(f"{shown} is not closed; write $$ for a dollar sign")
         inside = _INSIDE.fullmatch(match[1])
@@ -65,7 +65,7 @@ def expand(text: str, env: Mapping[str, str]) -> str:
 
 
 def unbraced_variable(text: str) -> str | None:
-    """The name in the first ``$NAME`` of a text, which `expand` leaves as it is; None if there is none."""
+    """Returns the name in the first ``$NAME`` without braces, which `expand` ignores; otherwise None."""
     found = re.search(r"\$([A-Za-z_]\w{0,99})", _DOLLAR.sub(" ", text), re.ASCII)
     return found[1] if found else None
 

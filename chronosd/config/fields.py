@@ -46,7 +46,7 @@ _SYNONYMS = {"warn": "warning", "fire-once": "fire_once"}
 
 
 def as_number(value: Any) -> Any:
-    """The number in a text, which may come from quotes or a variable; any other value as it is."""
+    """Converts a numeric string, as from quotes or a variable, to a number. Other values are unchanged."""
     if not isinstance(value, str):
         return value
     number = plain_value(re.sub(r"(?<=\d)_(?=\d)", "", value.strip()))
@@ -65,7 +65,7 @@ def _as_word(value: Any) -> Any:
 
 
 def spellings(word: str) -> list[str]:
-    """The usual spellings of a word that a setting accepts, for editors."""
+    """Returns the usual spellings and synonyms of a word that a setting accepts, for the JSON Schema."""
     words = [word, *(other for other, same in _SYNONYMS.items() if same == word)]
     return list(
         dict.fromkeys(form for synonym in words for form in (synonym, synonym.capitalize(), synonym.upper()))
@@ -76,27 +76,27 @@ Whole = Annotated[int, Strict(), BeforeValidator(as_number)]
 Share = Annotated[float, Strict(), Field(ge=0, le=1, allow_inf_nan=False), BeforeValidator(as_number)]
 Flag = Annotated[bool, Strict(), BeforeValidator(_as_boolean)]
 Word = BeforeValidator(_as_word)
-"""For Literal types."""
+"""A validator for Literal types that ignores case and surrounding spaces, and accepts synonyms."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Amount:
-    """Marks a number that can be written with units: see `Seconds` and `Bytes`."""
+    """A pydantic annotation for a number that can be written with units: see `Seconds` and `Bytes`."""
 
     parse: Callable[[Any], float]
     format: Callable[[Any], str]
     pattern: str
-    """Of the texts that ``parse`` reads, for editors."""
+    """A regular expression for the strings that ``parse`` accepts, for the JSON Schema."""
     json_type: str
     least: float
     most: float
     whole: bool = False
-    """Whether fractions of a second are refused."""
+    """Whether fractions of a second are rejected."""
     false_is_zero: bool = False
     """Whether ``false`` turns the setting off. A written 0 must still be within the limits."""
 
     def read(self, value: Any) -> float:
-        """The number. Raises ValueError."""
+        """Parses a setting's value into a number, and checks its limits. Raises ValueError."""
         if self.false_is_zero and _as_boolean(value) is False and not is_bare_number(value):
             return 0
         try:
@@ -120,7 +120,7 @@ class Amount:
         return {"anyOf": self.json_forms()}
 
     def json_forms(self) -> list[dict[str, Any]]:
-        """The JSON Schema of each form in which it can be written."""
+        """Returns the JSON Schema of each form in which the amount can be written."""
         number = {"type": self.json_type, "minimum": self.least, "maximum": self.most}
         off = [{"const": False}] if self.false_is_zero else []
         return [{"type": "string", "pattern": self.pattern}, number, *off]
@@ -147,7 +147,7 @@ Bytes = partial(
 
 
 def _rate(value: Any) -> str:
-    """The rate in its short form, ``100/m``."""
+    """Validates a rate limit, and returns it in its short form, such as ``100/m``."""
     if not isinstance(value, str):
         raise ValueError(rates.EXPECTED)
     rate = rates.Rate.parse(value)
@@ -168,7 +168,7 @@ Rate = Annotated[
     WithJsonSchema({"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)? *(/| per ) *[0-9A-Za-z., ]*[A-Za-z]$"}),
 ]
 StoredRate = Annotated[Rate, AfterValidator(_stored_rate)]
-"""The rate of a key or kind: see `rates.Rate.in_whole_starts`."""
+"""The type of a key's or kind's rate limit, which must be at least 1/d: see `rates.Rate.in_whole_starts`."""
 
 
 def _workers(value: Any) -> Any:
@@ -214,7 +214,7 @@ def _url(value: Any) -> str:
 
 
 def _urls(value: Any) -> Any:
-    """A single URL needs no list. ``shorthand`` has split the texts that contain several."""
+    """Wraps a single URL in a list. ``shorthand`` has already split the strings that contain several."""
     return [_url(value)] if isinstance(value, str) else value
 
 
@@ -234,7 +234,7 @@ def _waits(value: Any, validate: Callable[[Any], dict[str, float]]) -> float | d
 
 if TYPE_CHECKING:
     Waits = float | dict[str, float]
-else:  # as for `Concurrency`
+else:  # a union would report each mistake twice
     Waits = Annotated[
         dict[str, Annotated[float, _WAIT]],
         WrapValidator(_waits),

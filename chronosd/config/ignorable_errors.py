@@ -25,9 +25,9 @@ _USED = (*_ADDRESS, "max_payload", "declarations", "django", "celery")
 
 
 def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
-    """The configuration without its wrong values, which are removed from the validated *tree*.
+    """Returns the configuration without its invalid values, which it removes from the validated *tree*.
 
-    None if a mistake may concern a key that clients use, or one of the top-level keys *needs*.
+    Returns None if a mistake may concern a key that clients use, or one of the top-level keys in *needs*.
     """
     if not isinstance(at(tree.data, ("queues",)), dict):
         return None
@@ -44,7 +44,7 @@ def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
 
 
 def replace_alert_urls(tree: Tree) -> None:
-    """Puts a placeholder into ``alerts.to``: only the daemon needs the variables with these secrets."""
+    """Replaces ``alerts.to`` with a placeholder, because only the daemon needs its secret variables."""
     if isinstance(alerts := at(tree.data, ("alerts",)), dict) and "to" in alerts:
         alerts["to"] = ["unused://"]
         tree.problems[:] = [problem for problem in tree.problems if not _is_within(problem.path, "alerts.to")]
@@ -89,9 +89,10 @@ def _is_within(path: str, section: str) -> bool:
 
 
 def _remove_wrong_tasks(tree: Tree) -> None:
-    """Removes a schedule or ``on_dead_letter`` as a whole: with a default, it would describe another task.
+    """Removes each invalid schedule, and an invalid ``on_dead_letter``, as a whole.
 
-    Clients then use the definition that the daemon has published.
+    With a default for the invalid key, the section would describe another task. Clients then use the
+    definition that the daemon has published.
     """
     schedules = tree.data.get("schedules")
     names = list(schedules) if isinstance(schedules, dict) else []
@@ -101,7 +102,7 @@ def _remove_wrong_tasks(tree: Tree) -> None:
 
 
 def _remove(data: dict[str, Any], loc: Loc) -> bool:
-    """Removes the value at *loc*, or else the list or section around it. False if there is none."""
+    """Removes the value at *loc*, or else the list or section around it. Returns False if there is none."""
     for size in range(len(loc), 0, -1):
         section, key = at(data, loc[: size - 1]), loc[size - 1]
         if isinstance(section, dict) and key in section:

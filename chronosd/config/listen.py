@@ -9,7 +9,7 @@ _REACHABLE = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
 def is_loopback(address: str) -> bool:
-    """Whether browsers of this host can connect, and other hosts cannot."""
+    """Whether a listen address is a loopback TCP address, which only browsers on this host can reach."""
     if address.startswith("unix:"):
         return False
     host = urlsplit(f"//{address}").hostname or ""
@@ -17,12 +17,12 @@ def is_loopback(address: str) -> bool:
 
 
 def base_url(address: str, url: str | None) -> str | None:
-    """The address of the console in a browser, without a slash at the end.
+    """Returns the console's URL for a browser, without a trailing slash.
+
+    Returns None for a Unix socket without ``http.url``, because browsers cannot open a socket.
 
     Args:
-        url: ``http.url``, which goes first.
-
-    None for a unix socket without ``http.url``: browsers cannot open one.
+        url: the setting ``http.url``, which takes precedence over the listen address.
     """
     if url is not None:
         return url
@@ -33,5 +33,5 @@ def base_url(address: str, url: str | None) -> str | None:
 
 
 def is_any_port(address: str) -> bool:
-    """Whether the system chooses the port."""
+    """Whether a listen address has port 0, so that the system chooses the port."""
     return not address.startswith("unix:") and not urlsplit(f"//{address}").port

@@ -12,12 +12,12 @@ _NO_COLON = r"(?![^/?#:@\s]*:)"
 _LONE_USER = re.compile(
     rf"((?:redis|valkey|sentinel|cluster)s?://|(?:unix|socket)://(?!/)){_NO_COLON}\S{{1,2048}}@", re.I
 )
-"""A Redis URL with a user and no password. The limit keeps the time linear."""
+"""Matches a Redis URL with a user and no password. The length limit keeps the matching time linear."""
 _LONE_USER_OF_URL = re.compile(rf"(://){_NO_COLON}[^/]+@")
 
 
 def mask(text: str, *, is_url: bool = False) -> str:
-    """``text`` with the passwords of the URLs in it replaced by ``***``.
+    """Replaces the passwords of the URLs in ``text`` with ``***``.
 
     Masks ``redis://user:password@host`` and parameters such as ``?password=`` and ``?ssl_password=``. It
     masks too much rather than too little, because passwords may contain characters that should be escaped.
@@ -38,6 +38,6 @@ def mask(text: str, *, is_url: bool = False) -> str:
 
 
 def _mask_user(url: str) -> str:
-    # one pattern for both would take quadratic time in a long text without @
+    # One pattern for the password's start and end would take quadratic time in a long text without @.
     begin, end = _BEFORE_PASSWORD.search(url), url.rfind("@")
     return url if begin is None or end < begin.end() else f"{url[: begin.end()]}***{url[end:]}"

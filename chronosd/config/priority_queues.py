@@ -15,11 +15,14 @@ if TYPE_CHECKING:  # commands that read no file must not wait for pydantic
     from chronosd.config.schema import Config, QueueConfig
 
 LEVELS = {".high": 9, "": 3, ".low": 1}
-"""The end of each name, the highest priority first, and its part of the weight."""
+"""The suffix of each priority level's queue, highest priority first, with the level's share of the weight."""
 
 
 def with_levels(queues: dict[str, QueueConfig]) -> dict[str, QueueConfig]:
-    """Each queue with its levels, which have the same settings. Those that are listed keep their own."""
+    """Adds the priority levels ``.high`` and ``.low`` of each queue, with that queue's settings.
+
+    A level that the file lists keeps its own settings.
+    """
     found: dict[str, QueueConfig] = {}
     for name, queue in queues.items():
         is_level = name.endswith((".high", ".low"))
@@ -30,23 +33,23 @@ def with_levels(queues: dict[str, QueueConfig]) -> dict[str, QueueConfig]:
 
 
 def levels_of(config: Config, queue: str) -> tuple[str, ...]:
-    """The queues that hold the tasks of ``queue``, highest priority first; without ``django`` only itself."""
+    """Returns a queue's priority levels, highest first, or only the queue itself without ``django``."""
     found = tuple(f"{queue}{end}" for end in LEVELS)
     return found if config.django is not None and found[0] in config.all_queues else (queue,)
 
 
 def named_queue_of(config: Config, level: str) -> str:
-    """The queue that ``level`` is a level of: ``emails`` for ``emails.high``. Any other name is its own."""
+    """Returns a priority level's queue, such as ``emails`` for ``emails.high``, or else the name itself."""
     name = level.rpartition(".")[0]
     return name if name in config.all_queues and level in levels_of(config, name) else level
 
 
 def is_implied(config: Config, name: str) -> bool:
-    """Whether a queue is a level that the file does not list itself."""
+    """Whether a queue is a priority level, such as ``emails.high``, that the file does not list itself."""
     named = named_queue_of(config, name)
     return named != name and config.all_queues[name] is config.all_queues[named]  # see with_levels
 
 
 def named_queues(config: Config) -> dict[str, QueueConfig]:
-    """The queues that the file names, without their levels."""
+    """Returns the served queues without their priority levels, such as ``emails.high``."""
     return {name: queue for name, queue in config.queues.items() if named_queue_of(config, name) == name}

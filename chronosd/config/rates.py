@@ -13,7 +13,7 @@ from chronosd.config.durations import format_duration, parse_duration
 EXPECTED = "must be a rate such as 100/s, 6/m, 1000/h or 1/5m"
 
 _UNITS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
-"""By their length in seconds. The first letter is the short form."""
+"""The names of the units, keyed by their length in seconds. The first letter is the short form."""
 _COUNT = re.compile(r"\d{1,30}(\.\d{1,30})?")
 _THOUSANDS = re.compile(r"\s*[1-9]\d{0,2}\.\d{3}(?!\d)")
 
@@ -27,7 +27,7 @@ class Rate:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError, whose message does not contain the text."""
+        """Parses a rate such as ``100/s``. Raises ValueError, whose message does not quote the text."""
         count, _, period = map(str.strip, text.replace(" per ", "/").partition("/"))
         if not _COUNT.fullmatch(count) or not Decimal(count) or not period[-1:].isalpha():
             raise ValueError(EXPECTED)
@@ -45,21 +45,22 @@ class Rate:
 
     @property
     def in_words(self) -> str:
-        """Such as ``10 starts per second``."""
+        """The rate as a phrase, such as ``10 starts per second``."""
         period = _UNITS.get(self.period_s) or format_duration(self.period_s)
         return f"{self.starts:f} {'start' if self.starts == 1 else 'starts'} per {period}"
 
     @property
     def per_second(self) -> Fraction:
-        """The exact rate."""
+        """The exact number of starts per second."""
         return Fraction(self.starts) / self.period_s
 
     def in_whole_starts(self) -> Rate:
-        """This rate as whole starts per second, minute, hour or day; rounded down per day if it is not one.
+        """Converts the rate to whole starts per second, minute, hour or day, rounding down if necessary.
 
-        Limits of keys and kinds are stored so. Daemons of 0.2 and before read only this form, and would
-        ignore all of a queue's stored limits for another. A more exact rate beside it would not help: each
-        version would take the other's spacing for a changed limit, and start a task early.
+        The limits of keys and kinds are stored in this form. Daemons of 0.2 and before read only this form,
+        and would ignore all of a queue's stored limits if they found another. Storing a more exact rate
+        beside it would not help: each version would mistake the other's spacing for a changed limit, and
+        start a task early.
         """
         periods = (self.period_s, *_UNITS) if self.period_s in _UNITS else _UNITS
         period_s = next((s for s in periods if (self.per_second * s).denominator == 1), 86_400)
@@ -67,7 +68,7 @@ class Rate:
 
 
 def rate_warning(text: str) -> str:
-    """For a valid rate whose point may be meant to separate thousands; otherwise empty."""
+    """Returns a warning if the point in a valid rate may be meant as a thousands separator; else empty."""
     if not _THOUSANDS.match(text):
         return ""
     rate, meant = Rate.parse(text), Rate.parse(text.replace(".", "", 1))

@@ -36,7 +36,7 @@ ALIASES = {
     "redis+socket": "unix",
     "sentinel": "redis+sentinel",
 }
-"""The schemes of Valkey's clients and of Celery."""
+"""The URL schemes of Valkey's clients and of Celery, each with its equivalent in `SCHEMES`."""
 _FORMS = "redis://, rediss://, redis+sentinel://, redis+cluster://, unix:// or embedded://"
 _ONLY_DATABASE_0 = "must not name a database: a cluster has only database 0"
 
@@ -106,7 +106,7 @@ _OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "ssl_include_verify_flags": (_verify_flags, "names such as VERIFY_X509_STRICT"),
     "ssl_exclude_verify_flags": (_verify_flags, "names such as VERIFY_X509_STRICT"),
 }
-"""The parser of each option, and the expected value in words."""
+"""For each URL option, its parser and a description of the expected value."""
 
 _UNUSED = {
     **dict.fromkeys(("socket_timeout", "timeout"), "the client's own timeout applies to the whole call"),
@@ -119,7 +119,7 @@ _UNUSED = {
 
 
 def options_of(url: str) -> dict[str, Any]:
-    """The known options with their values; of a repeated option the first. Raises ValueError."""
+    """Parses the known options in a URL's query. A repeated option has its first value. Raises ValueError."""
     options = {}
     for name, (text, *_) in _query(url).items():
         if name in _OPTIONS:
@@ -135,7 +135,7 @@ def options_of(url: str) -> dict[str, Any]:
 
 
 def _check_options(url: str) -> None:
-    """Raises ValueError for a wrong value, and for a URL without TLS whose options ask for protection."""
+    """Raises ValueError if a URL has an invalid option value, or has TLS options but no TLS scheme."""
     options = options_of(url)
     if url.startswith("rediss") or options.get("ssl") is False:
         return
@@ -148,7 +148,7 @@ def _check_options(url: str) -> None:
 
 
 def url_warnings(url: str) -> list[str]:
-    """One line for each option of a valid, canonical URL that has no effect or names no file."""
+    """Returns a warning for each option of a valid, canonical URL that is ignored or names a missing file."""
     scheme, options = url.partition("://")[0], options_of(url)
     has_tls = scheme.startswith("rediss")
     lines = []
@@ -184,19 +184,23 @@ def _query(url: str) -> dict[str, list[str]]:
 
 
 def check_client_url(url: str) -> str:
-    """As :func:`check_url`, and accepts what redis-py does: spaces, a fragment, no host for localhost.
+    """Validates a URL that is passed to a client, and returns its canonical form.
 
-    In chronos.yaml these are more likely the result of a variable that is not set.
+    Unlike :func:`check_url`, it accepts what redis-py does: spaces, a fragment, and no host for localhost. In
+    chronos.yaml, these are more likely the result of a variable that is not set.
     """
     url = url.strip().replace(" ", "%20")
-    if "password=" not in url:  # else the # may belong to it
+    if "password=" not in url:  # otherwise the # may be part of the password
         url = re.sub("#[^@]*$", "", url)
     no_host = r"^((?:redis|valkey)s?://(?:[^/?]*@)?)(?=(?::[0-9]*)?(?:[/?]|$))"
     return check_url(re.sub(no_host, r"\1localhost", url))
 
 
 def check_url(url: str) -> str:
-    """Returns the canonical form, with one of `SCHEMES`. Raises ValueError, with what the URL must be."""
+    """Validates a Redis URL, and returns its canonical form, with one of `SCHEMES`.
+
+    Raises ValueError, whose message says what the URL must be.
+    """
     url = _canonical(url.strip())
     scheme, separator, _ = url.partition("://")
     if scheme not in SCHEMES or not separator:
@@ -234,7 +238,7 @@ def _canonical(url: str) -> str:
 
 
 def _join_sentinels(rest: str) -> str:
-    """Celery's ``:pw@a/1;sentinel://:pw@b/1?master_name=m`` as ``:pw@a,b/m/1``."""
+    """Converts Celery's Sentinel URLs, ``:pw@a/1;sentinel://:pw@b/1?master_name=m``, to ``:pw@a,b/m/1``."""
     urls = [url.partition("?") for url in re.split(r";\s*sentinel://", rest.rstrip(";"))]
     options = list(dict.fromkeys(option for _, _, query in urls for option in query.split("&") if option))
     names = [option for option in options if option.startswith("master_name=")]
@@ -286,9 +290,9 @@ def _check_host(host: str, port: int | None) -> None:
 
 
 def servers_of(url: str, port: int) -> list[tuple[str, int]]:
-    """Hosts and ports of a URL that names several servers: ``scheme://user:password@host:port,host``.
+    """Returns the hosts and ports of a URL with several servers: ``scheme://user:password@host:port,host``.
 
-    ``port`` is that of a server without one. Raises ValueError.
+    ``port`` is the default port. Raises ValueError.
     """
     user, at, address = _authority(url).rpartition("@")
     try:
@@ -305,18 +309,20 @@ def servers_of(url: str, port: int) -> list[tuple[str, int]]:
 
 
 def has_password(url: str) -> bool:
-    """Whether a URL of any form has a password. Newer versions of ``urlsplit`` refuse some that name several
-    servers."""
+    """Whether a URL contains a password.
+
+    It avoids ``urlsplit``, whose newer versions reject some URLs with several servers.
+    """
     return ":" in _authority(url).rpartition("@")[0]
 
 
 def _authority(url: str) -> str:
-    """User, password and servers."""
+    """Returns the part of a URL with the user, password and servers."""
     return re.split("[/?]", url.partition("://")[2], maxsplit=1)[0]
 
 
 def split_service(url: str) -> tuple[str, int, str]:
-    """For a ``redis+sentinel://`` URL: the service and the database in its path, and the URL without it.
+    """Splits a ``redis+sentinel://`` URL into its master name, its database, and the URL without the path.
 
     Raises ValueError.
     """
@@ -340,11 +346,11 @@ def credential(name: str) -> Path | None:
 
 
 def read_password(path: str | Path) -> str:
-    """The password in a file. Raises ConfigError if it cannot be read, or has more than that line."""
+    """Reads a password from a file. Raises ConfigError if it is unreadable, empty, or has several lines."""
     try:
         content = Path(path).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeError) as error:
-        from chronosd.config.sandbox import hidden_hint  # a client that can log in does not need it
+        from chronosd.config.sandbox import hidden_hint  # imported late, because only this error needs it
 
         reason = f"{error.strerror}{hidden_hint(path)}" if isinstance(error, OSError) else "not UTF-8 text"
         raise ConfigError([f"cannot read {path}: {reason}"]) from None

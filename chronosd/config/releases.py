@@ -1,8 +1,8 @@
-"""Release directories: a link such as ``current`` that each deployment points to a new directory.
+"""Handles release directories: a symlink such as ``current`` that each deployment points to a new directory.
 
-The kernel knows only the directory that a link led to when a process entered it. The way through the link is
-in ``$PWD``, or in the path of the configuration file. Sockets and data that must outlast a release are kept
-beside the link: ``.chronosd-current`` stands for ``current/.chronosd``.
+The kernel knows only the directory that the symlink led to when a process entered it. The path through the
+symlink is in ``$PWD``, or in the path of the configuration file. Sockets and data that must outlast a release
+are kept beside the symlink: ``.chronosd-current`` stands for ``current/.chronosd``.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from pathlib import Path
 
 
 def working_directory(base: Path) -> Path | None:
-    """The working directory, named through links where that is known; None if it has been deleted.
+    """Returns the working directory, as a path through symlinks if known; None if it has been deleted.
 
     Args:
-        base: the directory of the configuration. systemd sets no ``$PWD``.
+        base: the directory of the configuration, which may reveal the symlinks. systemd sets no ``$PWD``.
     """
     try:
         real = os.getcwd()
@@ -29,7 +29,7 @@ def working_directory(base: Path) -> Path | None:
 
 
 def through_link(base: Path) -> Path:
-    """The absolute directory *base*, named through the link by which this process has reached it, if any."""
+    """Rewrites the absolute path *base* to use the symlink through which this process reached it, if any."""
     here = working_directory(base)
     for name in () if here is None else (here, *here.parents):
         if base.is_relative_to(real := os.path.realpath(name)):
@@ -38,18 +38,21 @@ def through_link(base: Path) -> Path:
 
 
 def release_link(directory: Path) -> Path | None:
-    """The innermost link on the way to *directory*; None if there is none."""
+    """Returns the innermost symlink among *directory* and its parents; None if there is none."""
     return next((path for path in (directory, *directory.parents) if os.path.islink(path)), None)
 
 
 def links_to(directories: Iterable[Path]) -> dict[str, Path]:
-    """The links on the way to these directories, by the real path of their present target."""
+    """Returns the symlinks among these directories and their parents, keyed by their resolved targets."""
     ways = (way for directory in directories for way in (*reversed(directory.parents), directory))
     return {os.path.realpath(way): way for way in ways if os.path.islink(way)}
 
 
 def follow_release(file: str, links: Mapping[str, Path]) -> str:
-    """Names a file through the innermost of these `links_to` whose target contains it, if any."""
+    """Rewrites a file's path to go through the innermost of ``links`` whose target contains it, if any.
+
+    ``links`` is a result of `links_to`.
+    """
     for folder in Path(file).parents:
         if link := links.get(os.path.realpath(folder)):
             return file if os.path.islink(folder) else str(link / Path(file).relative_to(folder))
@@ -57,9 +60,10 @@ def follow_release(file: str, links: Mapping[str, Path]) -> str:
 
 
 def shared_dir(directory: Path) -> Path | None:
-    """The path beside the link that stands for ``.chronosd`` in *directory*.
+    """Returns the directory beside a release link that all releases use instead of their ``.chronosd``.
 
-    None without a link, for links of the system such as ``/home``, and where any user could create it.
+    Returns None without a symlink, for system symlinks such as ``/home``, and where any user could create
+    that directory.
     """
     link = release_link(directory)
     if link is None or link.parent == link.parent.parent or link.parent.stat().st_mode & stat.S_IWOTH:

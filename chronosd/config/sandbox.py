@@ -10,7 +10,7 @@ _TEMPORARY = ("/tmp", "/var/tmp")
 
 
 def hidden_hint(path: str | Path) -> str:
-    """The end of a message about a file that cannot be opened; empty unless the unit hides the file."""
+    """Returns a hint to append to an error about a file that systemd's sandbox hides; otherwise empty."""
     try:
         mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
         real = Path(os.path.realpath(path))

@@ -1,4 +1,4 @@
-"""Text that knows which of its parts are shell commands, so that the console can offer them as buttons."""
+"""Strings that record which of their parts are shell commands, so that the console can offer buttons."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Self
 
 
 class ShellText(str):
-    """A string made of prose and commands in turn, beginning and ending with prose that may be empty.
+    """A string whose parts alternate between prose and shell commands. The first and last parts are prose.
 
-    ``"to resume: " + command("resume")`` keeps the parts. An f-string, like any other operation, gives plain
-    text.
+    The prose may be empty. ``"to resume: " + command("resume")`` keeps the parts. An f-string, like any other
+    operation, gives plain text.
     """
 
     parts: tuple[str, ...]
@@ -29,7 +29,7 @@ class ShellText(str):
 
 
 def parts_of(text: str) -> tuple[str, ...]:
-    """Prose and commands in turn. A plain string is prose."""
+    """Returns a string's parts, which alternate between prose and shell commands. A plain string is prose."""
     return text.parts if isinstance(text, ShellText) else (text,)
 
 
@@ -39,5 +39,5 @@ def as_command(line: str) -> str:
 
 
 def chained(commands: Iterable[str]) -> str:
-    """One command that runs these in turn, until one fails."""
+    """Joins shell commands with ``&&``, so that they run in order until one fails."""
     return as_command(" && ".join(commands))

@@ -1,4 +1,4 @@
-"""Finds a time zone by its name, and explains names that are none.
+"""Finds a time zone by its name, and explains why an unknown name is invalid.
 
 Similar names are often hours apart (CEST and EST, Asia/Beijing and Asia/Beirut), so similarity alone never
 leads to a suggestion.
@@ -12,14 +12,14 @@ from zoneinfo import ZoneInfo, available_timezones
 
 _EXPECTED = "must be the name of a time zone such as Europe/Berlin"
 _MAX_LENGTH = 100
-"""ZoneInfo would recurse too deeply for a long name."""
+"""The maximum length of a zone's name. ZoneInfo would recurse too deeply for a long name."""
 
 
 def find_zone(name: str) -> ZoneInfo:
-    """The zone with this name, in upper or lower case. Its ``key`` is the spelling that Go reads too.
+    """Returns the time zone with this name, in any case. Its ``key`` is the spelling that Go reads too.
 
     Raises:
-        ValueError: there is none. The message is one sentence, without the name.
+        ValueError: there is no such zone. The message is one sentence, and does not quote the name.
     """
     if len(name) > _MAX_LENGTH:
         raise ValueError(_EXPECTED)
