@@ -13,6 +13,6 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     written_form      lets a type read its own JSON if pydantic writes it in another form
     known_keys        finds the keys of JSON that a type drops
     differences       reports where and why two values differ
-    preview           shortens arguments and results to a text for people
+    preview           shortens arguments and results for display
     serializers       finds the application's serializers: those that change a field, and those that never run
 """

@@ -1,4 +1,4 @@
-"""Carries bytes that are not UTF-8 as ``{"chronosd:base64": "..."}``.
+"""Encodes bytes that are not UTF-8 in JSON, as ``{"chronosd:base64": "..."}``.
 
 Other bytes are written as text, as pydantic and every release write them. Any string may be such text, so the
 two forms differ in their JSON type. A reader that does not know the object rejects it. Where text would be
@@ -18,14 +18,16 @@ from chronosd.values.payload_checks import COLLECTIONS, field_values, walk
 
 _KEY: Final = "chronosd:base64"
 MARK: Final = _KEY.encode()
-"""JSON without it has no such object."""
+"""The key that marks base64 data. JSON without this substring contains no encoded bytes."""
 
 
 def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = False) -> Any:
-    """pydantic's ``to_jsonable_python`` for any bytes. Only the parts with binary data are taken apart.
+    """Converts a value to JSON values, as pydantic's ``to_jsonable_python`` does, but accepts any bytes.
+
+    Only the parts that contain binary data are converted item by item.
 
     Args:
-        all_bytes: valid UTF-8 is binary data too.
+        all_bytes: also encode bytes as base64 if they are valid UTF-8.
     """
     is_binary = _has_bytes if all_bytes else _has_binary
     if not (all_bytes and _has_bytes(value)):
@@ -46,7 +48,8 @@ def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = Fa
     if serializer := getattr(value, "__pydantic_serializer__", None):
         binary = {name for name, item in fields.items() if is_binary(item)}
         fields = serializer.to_python(value, by_alias=True)
-        with suppress(TypeError, ValueError):  # a RootModel; in others, some serializers apply only to JSON
+        # Fails for a RootModel. Other models need it, because some serializers apply only to JSON.
+        with suppress(TypeError, ValueError):
             fields |= serializer.to_python(
                 value, mode="json", by_alias=True, exclude=binary, fallback=fallback
             )
@@ -54,7 +57,7 @@ def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = Fa
 
 
 def bytes_of(data: dict[str, Any]) -> bytes | None:
-    """The bytes that a JSON object stands for; None for any other object."""
+    """Decodes a JSON object ``{"chronosd:base64": "..."}`` to bytes. Returns None for any other object."""
     with suppress(KeyError, TypeError, ValueError):
         return a2b_base64(data[_KEY], strict_mode=True) if len(data) == 1 else None
     return None

@@ -25,27 +25,27 @@ _SECRET_NAME = re.compile(r"pass|pw|secret|token|key|pin|code|otp|cv[cv]|auth", 
 
 
 class Severity(IntEnum):
-    """How much a difference matters, in ascending order."""
+    """How serious a difference between a sent value and the received value is, in ascending order."""
 
     HARMLESS = auto()
-    """It has no declared type and arrives in its JSON form, or no data that the caller gave is lost."""
+    """The value has no declared type and arrives in its JSON form, or none of the caller's data is lost."""
     INTENDED = auto()
-    """A serializer of the application changes it."""
+    """A serializer of the application changes the value on purpose."""
     DROPPED = auto()
-    """A field that the receiver's type lacks, or that a serializer leaves out."""
+    """A field is lost, because the receiver's type lacks it, or a serializer leaves it out."""
     CHANGED = auto()
-    """Another value or type arrives."""
+    """The receiver gets a different value or type."""
     REPLACED = auto()
-    """A default or a mask arrives, which the receiver would take for the value."""
+    """The receiver gets a default or a masked secret, which it would mistake for the value."""
     UNSTORABLE = auto()
-    """A key that is not a string, and that no declared type restores."""
+    """A dict key is not a string, and no declared type restores it."""
 
 
 class Difference(NamedTuple):
-    """A part of a value that would not arrive equal."""
+    """A part of a value that would not be equal to the original after the receiver has decoded it."""
 
     path: str
-    """Relative to the value, such as ``.rows[2]``."""
+    """The path of the differing part, relative to the whole value, such as ``.rows[2]``."""
     reason: str
     severity: Severity = Severity.CHANGED
 
@@ -56,14 +56,14 @@ class Difference(NamedTuple):
 class _Position(NamedTuple):
     path: str
     hints: list[Any]
-    """The types that are declared here, without unions."""
+    """The types that are declared at this position, with unions split into their members."""
     is_input: bool = False
-    """The value is raw input for validators, which may normalise it."""
+    """Whether the value is raw input for validators, which may normalise it."""
     is_validated: bool = False
-    """It is part of a pydantic class, whose validators have run."""
+    """Whether the value is part of a pydantic class, whose validators have already run."""
     is_exact: bool = False
     is_serialized: bool = False
-    """A serializer of the application writes it, or a value that contains it."""
+    """Whether a serializer of the application writes this value, or a value that contains it."""
     root: str = ""
     """The name of the whole value."""
 
@@ -74,7 +74,7 @@ class _Position(NamedTuple):
 
 
 def is_equal(sent: Any, arrived: Any) -> bool:
-    """``==``, or False if that raises, as it does for arrays."""
+    """Whether the sent and the received value are equal. False if ``==`` raises, as it does for arrays."""
     try:
         return bool(sent == arrived)
     except Exception:
@@ -82,7 +82,10 @@ def is_equal(sent: Any, arrived: Any) -> bool:
 
 
 def mismatch(expected: str, value: Any, path: str) -> str:
-    """``expected int, got str '1'``. Shows only a boolean or a short number, unless named like a secret."""
+    """Formats a type error such as ``expected int, got str '1'``.
+
+    The value is shown only if it is a boolean or a short number, and its name does not suggest a secret.
+    """
     if value is None:
         return f"expected {expected}, got None"
     is_short = type(value) in (bool, int, float) or (type(value) is str and len(value) < 8)
@@ -95,7 +98,7 @@ def mismatch(expected: str, value: Any, path: str) -> str:
 def differences(
     sent: Any, arrived: Any, declared: Any, *, exact_keys: bool = False, exact: bool = False, name: str = ""
 ) -> Iterator[Difference]:
-    """The differences that are not conversions to the ``declared`` type.
+    """Yields the differences between a sent and a received value, except conversions to the declared type.
 
     Args:
         exact_keys: a key that arrives as text is `Severity.UNSTORABLE`, even if it has no declared type.
@@ -214,7 +217,7 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """The fields that the class fills in itself, here as in the receiver."""
+    """Returns the fields that a model or dataclass fills in itself, in the receiver as in the sender."""
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {
@@ -286,7 +289,10 @@ def _has_same_items(sent: Any, arrived: Any) -> bool:
 
 
 def _is_equivalent(sent: Any, arrived: Any) -> bool:
-    """Whether two unequal values of one type are the same, as far as anyone can tell."""
+    """Whether two values of one type that compare unequal should still count as the same.
+
+    That is so for datetimes of the same instant, and for types without a usable ``==``.
+    """
     if isinstance(sent, datetime) and sent.tzinfo and arrived.tzinfo:
         # in the hour in which clocks change, == is false between any two time zones
         return is_equal(sent.astimezone(UTC), arrived.astimezone(UTC))
@@ -296,18 +302,18 @@ def _is_equivalent(sent: Any, arrived: Any) -> bool:
 
 
 def _is_declared(value: Any, hints: list[Any]) -> bool:
-    """Whether a value is of one of the types. An abstract one, such as Sequence, promises no class."""
+    """Whether a value's class derives from one of the types. Abstract types such as Sequence do not count."""
     return any(_class_of(hint) in type(value).__mro__ for hint in hints)
 
 
 def _class_of(hint: Any) -> Any:
-    """A type without its parameters."""
+    """Returns a generic type without its parameters, such as ``list`` for ``list[int]``."""
     generic = getattr(hint, "__pydantic_generic_metadata__", {})
     return generic.get("origin") or typing.get_origin(hint) or hint
 
 
 def _alternatives(hint: Any) -> Iterator[Any]:
-    """The members of a union, behind aliases; also ``Annotated`` itself if validators may be attached."""
+    """Yields a union's members, resolving aliases, and ``Annotated`` itself if a member has validators."""
     if hint is Any:
         yield hint
         return

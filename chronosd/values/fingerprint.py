@@ -22,11 +22,14 @@ import orjson
 from chronosd.values.payload import encode_json, go_escapes
 
 Shape = Mapping[str, Any]
-"""JSON, so that workers can publish it. It may have ``defaults`` (values by field), ``fields`` (shapes by
-field), ``each`` (the shape of all items or values), and ``is_set``."""
+"""The defaults and sets of a declared type, which a fingerprint needs to normalize arguments.
+
+It is JSON, so that workers can publish it. It may have ``defaults`` (values by field), ``fields`` (shapes by
+field), ``each`` (the shape of all items or values), and ``is_set``.
+"""
 
 _DEEPEST = 4
-"""Classes within classes; a type may be recursive."""
+"""The maximum depth of nested classes in a shape, because a type may be recursive."""
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple)
 _COLLECTIONS = (list, dict, abc.Sequence, abc.Mapping)
 
@@ -40,8 +43,8 @@ _decode = json.JSONDecoder(parse_float=_number).decode
 
 
 def fingerprint(payload: bytes, shape: Shape | None = None) -> str:
-    """The SHA-256 of the arguments' normal form, which is how Go writes them as a map."""
-    # other programs may write a row that orjson cannot, or a damaged shape
+    """Returns the SHA-256 of encoded arguments in their normal form, which is how Go writes them as a map."""
+    # Other programs may store arguments that orjson cannot write, or a damaged shape.
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
         if shape:
             payload = orjson.dumps(_completed(json.loads(payload), shape))
@@ -61,7 +64,10 @@ def _completed(value: Any, shape: Shape | None) -> Any:
 
 
 def shape_of(hint: Any, depth: int = 0) -> Shape:
-    """Empty for a type without defaults and sets, and for a union of several types other than None."""
+    """Returns the defaults and sets of a type, as a `Shape` for `fingerprint`.
+
+    The shape is empty for a type with neither, and for a union of several types other than None.
+    """
     origin, arguments = (
         get_origin(hint) or hint,
         [argument for argument in get_args(hint) if argument is not NoneType],
@@ -77,7 +83,7 @@ def shape_of(hint: Any, depth: int = 0) -> Shape:
 
 
 def object_shape(hints: Mapping[str, Any], defaults: Mapping[str, Any], depth: int = 0) -> Shape:
-    """The shape of an object with these types of fields, and these defaults as JSON values."""
+    """Returns the `Shape` of an object whose fields have these types, and these defaults as JSON values."""
     fields = {name: shape for name, hint in hints.items() if (shape := shape_of(hint, depth))}
     return {name: part for name, part in (("fields", fields), ("defaults", defaults)) if part}
 
@@ -88,7 +94,7 @@ def _class_shape(cls: type, depth: int) -> Shape:
     for name, hint, default, factory in _fields(cls):
         hints[name] = hint
         default = factory() if factory in _CONSTANT_FACTORIES else default
-        with suppress(Exception):  # it has no JSON, or is a lazy object that fails
+        with suppress(Exception):  # the default has no JSON form, or is a lazy object that fails
             if default is not dataclasses.MISSING and not isinstance(default, Iterator):
                 defaults[name] = orjson.loads(encode_json(default, name))
     if getattr(cls, "__pydantic_root_model__", False):
@@ -97,7 +103,7 @@ def _class_shape(cls: type, depth: int) -> Shape:
 
 
 def _fields(cls: type) -> Iterator[tuple[str, Any, Any, Any]]:
-    """The written name, type, default and default factory of each field of a model or dataclass."""
+    """Yields the JSON name, type, default and default factory of each field of a model or dataclass."""
     if hasattr(cls, "__pydantic_fields__"):
         for name, field in cls.__pydantic_fields__.items():
             if not field.exclude:

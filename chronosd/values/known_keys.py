@@ -28,15 +28,17 @@ class KnownKeys:
 
     def __init__(self) -> None:
         self.keys: set[str] | None = None
-        """None if no key of an object is dropped here."""
+        """The keys that the type accepts at this position; None if it drops no key here."""
         self.fields: dict[str, KnownKeys] = {}
         self.items: KnownKeys | None = None
         self.values: KnownKeys | None = None
-        """For the values of a mapping."""
+        """The known keys of a mapping's values, if the type has a mapping at this position."""
 
     def find_unknown(self, data: Any, found: set[str], path: str = "") -> None:
-        """Adds the paths of the dropped keys, such as ``lines.price``. A mapping's keys are data, so paths
-        omit them, like the indexes of an array."""
+        """Adds the paths of the keys that the type would drop from ``data`` to ``found``.
+
+        A path such as ``lines.price`` omits the indexes of arrays, and the keys of mappings, which are data.
+        """
         if type(data) is dict:
             if self.keys is not None and not self.keys.issuperset(data):
                 found.update(path + key for key in data.keys() - self.keys)
@@ -51,14 +53,14 @@ class KnownKeys:
 
 
 def known_keys(form: WrittenForm) -> KnownKeys | None:
-    """The keys of a type; None if there is nothing to check."""
+    """Returns the JSON keys that a type reads; None if the type drops no keys that need checking."""
     return _known_keys(form, [form.schema], {})
 
 
 def _known_keys(
     form: WrittenForm, schemas: Sequence[Schema], made: dict[frozenset[int], KnownKeys | None]
 ) -> KnownKeys | None:
-    """For a value that any of the schemas may read."""
+    """Returns the known keys of a value that any of ``schemas`` may read; None if none need checking."""
     by_id = {id(choice): choice for schema in schemas for choice in form.alternatives(schema, _sees_all_keys)}
     choices = by_id.values()
     if not choices or any(map(_sees_all_keys, choices)):
@@ -94,7 +96,7 @@ def _sees_all_keys(schema: Schema) -> bool:
 
 
 def same_keys_pattern(data: Any) -> bytes:
-    """A regular expression for compact JSON that has no other keys than ``data``, at the same paths.
+    """Builds a regular expression for compact JSON that has the same keys as ``data``, at the same paths.
 
     It accepts other scalars, other strings without quotation marks, and arrays of other lengths.
     """

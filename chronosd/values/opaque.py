@@ -1,4 +1,4 @@
-"""The opaque argument, in which a task carries the message of another task queue's library.
+"""Handles the opaque argument, in which a task carries the original message of Celery, the adapted library.
 
 It is the last key of the payload, and only an adapter reads it. The other keys describe the call for people.
 Listings and notifications leave it out, because it has the arguments that the application wants hidden.
@@ -15,23 +15,26 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""In the result of a task that had no message, and has only sent one: the id of the library's task."""
+"""The result key with the id of the library's task, if a task had no library message, and only sent one."""
 FROM_FORM = "chronosd:form"
-"""The header with which the console asks for that result. 1.1.0 would reject a further argument."""
+"""The header with which the console asks for a `SENT` result.
+
+It is a header, because 1.1.0 would reject an additional argument.
+"""
 CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
 _KEY = f',"{OPAQUE}":'
-"""No JSON string contains it, because the quotes would be escaped."""
+"""The opaque argument's key as it appears in JSON. No JSON string contains it, as quotes are escaped."""
 _COUNT = re.compile(rf'\{{"{RETRIES}":(\d{{1,18}}),'.encode())
 
 
 def has_opaque(payload: bytes) -> bool:
-    """Whether encoded arguments have the key."""
+    """Whether encoded arguments contain the opaque argument, which holds an adapted library's message."""
     return _KEY.encode() in payload
 
 
 def is_call(args: Any) -> bool:
-    """Whether decoded arguments have `CALL_FORM`, from which an adapter makes a message."""
+    """Whether decoded arguments have the form `CALL_FORM`, from which an adapter creates a message."""
     return (
         isinstance(args, dict)
         and args.keys() <= {"args", "kwargs"}
@@ -41,19 +44,19 @@ def is_call(args: Any) -> bool:
 
 
 def library_retries(payload: bytes) -> int:
-    """How often the library has retried the task. The beginning of the encoded arguments suffices."""
+    """Returns how often the adapted library has retried a task, from the start of its encoded arguments."""
     found = _COUNT.match(payload)
     return int(found[1]) if found else 0
 
 
 def without_opaque(args: Any) -> Any:
-    """Decoded arguments, as they are shown."""
+    """Returns decoded arguments for display, without the adapted library's message and retry count."""
     if isinstance(args, dict) and OPAQUE in args:
         return {name: value for name, value in args.items() if name not in (OPAQUE, RETRIES)}
     return args
 
 
 def before_opaque(start: str) -> str:
-    """The beginning of encoded arguments, as it is shown."""
+    """Returns the start of encoded arguments for display, without the library's message and retry count."""
     shown = start.partition(_KEY)[0]
     return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

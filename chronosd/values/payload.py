@@ -39,28 +39,29 @@ from chronosd.values.payload_size import check_size, too_large
 from chronosd.wording import is_lazy_text, resolved
 
 MAX_RESULT_BYTES = 1024 * 1024
-"""The limit of chronos-go, and the default here. A larger ``max_payload`` raises it."""
+"""The default limit on the size of a result, as in chronos-go. A larger ``max_payload`` raises it."""
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
 _PLAIN = frozenset((dict, list, tuple, str, int, float, bool, type(None)))
 _MASK = MASK.encode()
-# orjson reads a longer integer as a float, without a word; 19 digits are the first that may not fit. Looked
-# for in a copy with every digit a zero: for short texts a quarter of what a regular expression takes.
+# orjson silently reads a longer integer as a float; 19 digits are the first that may not fit. The search runs
+# on a copy in which every digit is a zero. For short texts, that takes a quarter of a regular expression's
+# time.
 _LONG_NUMBER = b"0" * 19
 _DIGITS_AS_ZERO = bytes.maketrans(b"123456789", b"000000000")
 
 
 def encode_args(args: Any) -> bytes:
-    """The canonical JSON of *args*. Raises InvalidTask."""
+    """Encodes *args* as canonical JSON, in which the keys of dicts are sorted. Raises InvalidTask."""
     return canonical(args, encode_json(args, "args"))
 
 
 def encode_json(value: Any, name: str, max_bytes: int = sys.maxsize) -> bytes:
-    """The JSON of anything that pydantic can serialise. ``name`` is what errors call the value.
+    """Encodes anything that pydantic can serialise as JSON. ``name`` is what errors call the value.
 
     Raises:
-        InvalidTask: it cannot be stored as it is; the text names the path to the value.
-        PayloadTooLarge: it is longer than *max_bytes*.
+        InvalidTask: the value cannot be stored unchanged; the message names the path to the bad part.
+        PayloadTooLarge: the JSON is longer than *max_bytes*.
     """
     raw = encode_plain(value, name, max_bytes)
     if raw is None:
@@ -72,45 +73,45 @@ def encode_json(value: Any, name: str, max_bytes: int = sys.maxsize) -> bytes:
 
 
 def encode_plain(value: Any, name: str, max_bytes: int) -> bytes | None:
-    """The fast path of :func:`encode_json`; None if the value needs an `Encoder`."""
+    """Encodes a value of plain JSON types with orjson alone. Returns None if it needs an `Encoder`."""
     check_size(value, name, max_bytes)
     return encode_small(value, name, max_bytes) if type(value) in _PLAIN else None
 
 
 def encode_small(value: Any, name: str, max_bytes: int) -> bytes | None:
-    """:func:`encode_plain` for a value that is known to pass `check_size`."""
+    """Encodes a plain value that has already passed `check_size`. Returns None if it needs an `Encoder`."""
     try:
         raw = go_escapes(orjson.dumps(value, _decimal_text, _OPTIONS))
     except TypeError:
         return None
     if len(raw) > max_bytes:
         raise too_large(name, len(raw), max_bytes)
-    # NaN and infinity come out as null, so only a text with a null in it is worth a second check
-    # (find, because `in` first tries its operand as an integer, which takes longer than the search)
+    # NaN and infinity are written as null, so only JSON with a null needs a second check. `find` is faster
+    # than `in`, which first tries its operand as an integer.
     if raw.find(b"null") >= 0 and has_non_finite((value,)):
         check_scalars(value, name)
     return raw
 
 
 def canonical(value: Any, raw: bytes) -> bytes:
-    """The canonical form of ``raw``, the JSON of ``value``."""
+    """Returns the canonical form of ``raw``, the JSON of ``value``: dicts are sorted, fields are not."""
     try:
         return go_escapes(orjson.dumps(value, None, orjson.OPT_SORT_KEYS | orjson.OPT_PASSTHROUGH_DATACLASS))
-    except TypeError:  # not serialised again: an iterator is used up by now
+    except TypeError:  # not serialised again, because an iterator would be exhausted by now
         return go_escapes(orjson.dumps(_arranged(value, orjson.loads(raw), sort_keys=True)))
 
 
 def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
-    """`canonical` for the arguments of a function, which keep their order like the fields of a dataclass."""
+    """Returns the canonical JSON of a function's arguments, which keep their order, as fields do."""
     dumped = orjson.loads(raw).items()
     arranged = {name: _arranged(fields.get(name), value, sort_keys=True) for name, value in dumped}
     return go_escapes(orjson.dumps(arranged))
 
 
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
-    """The JSON of ``value``, without the values in which two of its canonical encodings differ.
+    """Returns the JSON of ``value``, without the parts in which two of its canonical encodings differ.
 
-    A serializer that encrypts writes another text each time. Its field is left out as a whole, because
+    A serializer that encrypts writes a different string each time. Its field is left out as a whole, because
     it may also contain the time or the name of a key, which differ only between processes.
     """
     if raw == again:
@@ -129,16 +130,16 @@ class Encoder:
         self.value = value
         self.name = name
         self.has_other_keys = False
-        """Keys that are not strings were written as text. Only a declared type turns them back."""
+        """Whether keys that are not strings were written as strings. Only a declared type restores them."""
         self._max_bytes = max_bytes
         self._size = 0
         self._written: dict[int, tuple[Any, Any, bytes]] = {}
-        """By id, each object that pydantic has serialised, its plain values and their JSON."""
+        """Each object that pydantic has serialised, with its plain form and its JSON, keyed by its `id`."""
         self._error: tuple[Any, Exception] | None = None
         """The object that could not be serialised, and why. orjson hides exceptions of its callback."""
 
     def encode(self) -> bytes:
-        """The JSON of a value that has passed `check_size`. Raises as :func:`encode_json` does."""
+        """Encodes the value, which has passed `check_size`. Raises InvalidTask or PayloadTooLarge."""
         try:
             raw = go_escapes(self._dumps())
         except TypeError as exc:
@@ -181,7 +182,7 @@ class Encoder:
         if id(part) not in self._written:
             try:
                 self._write(part)
-            except Exception as exc:  # serialisers of other people may raise anything
+            except Exception as exc:  # the application's serializers may raise anything
                 self._error = part, exc
                 raise
         return orjson.Fragment(self._written[id(part)][2])
@@ -195,7 +196,8 @@ class Encoder:
             raise too_large(self.name, f"at least {self._size}", self._max_bytes)
         if raw.find(b"[") >= 0:  # perhaps a set
             raw = orjson.dumps(_arranged(part, plain, sort_keys=False))
-        self._written[id(part)] = part, plain, bytes(memoryview(raw))  # each of orjson's holds on to 4 KiB
+        # Copied, because each result of orjson keeps a buffer of 4 KiB.
+        self._written[id(part)] = part, plain, bytes(memoryview(raw))
 
     def _refuse(self, part: Any, cause: Exception) -> NoReturn:
         if isinstance(cause, PayloadTooLarge):
@@ -212,13 +214,13 @@ class Encoder:
             check_secrets(part, path, orjson.dumps(MASK))  # which older versions of pydantic do not know
         except InvalidTask as exc:
             raise exc from None
-        except Exception as exc:  # attributes of other people's classes
+        except Exception as exc:  # attributes of the application's classes may raise
             cause = exc
         raise InvalidTask(f"{path}: cannot be stored as JSON: {error_line(cause)}") from None
 
 
 def decode_args(raw: bytes) -> Any:
-    """The JSON value in *raw*. Integers of any length keep their value.
+    """Decodes JSON arguments or results. Integers of any length keep their exact value.
 
     Raises:
         MessageError: it is not JSON, is nested too deep, or holds a number that no float can hold.
@@ -231,7 +233,7 @@ def decode_args(raw: bytes) -> Any:
 
 
 def go_escapes(raw: bytes) -> bytes:
-    """Apply the escapes that Go's encoding/json adds for HTML: ``< > &`` and U+2028, U+2029."""
+    """Applies the escapes that Go's encoding/json adds for HTML: ``< > &`` and U+2028, U+2029."""
     # scans that find nothing cost less than one regular expression
     raw = raw.replace(b"<", b"\\u003c").replace(b">", b"\\u003e").replace(b"&", b"\\u0026")
     if raw.isascii():
@@ -240,21 +242,24 @@ def go_escapes(raw: bytes) -> bytes:
 
 
 def _decimal_text(value: Any) -> str:
-    """Keeps amounts of money on the fast path."""
+    """Converts a Decimal to a string for orjson, so that amounts of money stay on the fast path.
+
+    Raises TypeError for any other value.
+    """
     if type(value) is not getattr(sys.modules.get("decimal"), "Decimal", None):
         raise TypeError
     return str(value)
 
 
 def _with_resolved_keys(value: Any) -> Any:
-    """A copy without lazy text as keys, for which orjson calls no callback."""
+    """Copies a value, and resolves Django's lazy strings in dict keys, for which orjson calls no callback."""
     if isinstance(value, dict):
         return {resolved(key): _with_resolved_keys(item) for key, item in value.items()}
     return list(map(_with_resolved_keys, value)) if isinstance(value, list | tuple) else value
 
 
 def _as_base_class(value: Any) -> Any:
-    """What orjson writes for a subclass, except that it would ignore the order of an OrderedDict."""
+    """Converts a subclass of dict, list, str or int to its base class, keeping an OrderedDict's order."""
     if isinstance(value, dict):
         return dict(value.items() if isinstance(value, OrderedDict) else dict.items(value))
     if isinstance(value, list):
@@ -265,13 +270,17 @@ def _as_base_class(value: Any) -> Any:
 def _to_plain(value: Any, all_bytes: bool = False) -> Any:
     if is_lazy_text(value):
         return resolved(value)
-    from chronosd.values.binary import to_jsonable  # pydantic takes longer than the rest of a client
+    # imported late, because pydantic takes longer than the rest of a client
+    from chronosd.values.binary import to_jsonable
 
     return to_jsonable(value, _lazy_text, all_bytes)
 
 
 def _lazy_text(value: Any) -> Any:
-    """What pydantic calls for a type that it does not know."""
+    """Resolves a lazy string of Django, as pydantic's fallback for unknown types.
+
+    Otherwise raises TypeError.
+    """
     if not is_lazy_text(value):
         raise TypeError(f"Unable to serialize unknown type: {type(value)}")
     return resolved(value)
@@ -288,10 +297,10 @@ def _is_unknown_scalar(value: Any) -> bool:
 
 
 def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
-    """Sorts what was a set in *original*, and on request what was a dict; fields keep their order.
+    """Sorts the lists in ``dumped`` that were sets in *original*, and with ``sort_keys`` the dicts too.
 
-    pydantic turns all of them into dicts and lists, so the two are walked side by side; where a custom
-    serialiser changed the shape, its output is taken as it is.
+    Fields keep their order. pydantic turns all of these into dicts and lists, so the two values are traversed
+    side by side. Where a custom serializer has changed the shape, its output is left unchanged.
     """
     if isinstance(dumped, dict):
         children = _children(original)
@@ -314,8 +323,8 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
 
 
 def _common(original: Any, first: Any, second: Any) -> Any:
-    """The parts in which two JSON forms of *original* agree. It descends no deeper than *original* does."""
-    if first == second or isinstance(original, Iterator):  # the first encoding has used it up
+    """Returns the parts in which two JSON forms of *original* agree, no deeper than *original* is nested."""
+    if first == second or isinstance(original, Iterator):  # the first encoding has exhausted an iterator
         return first
     if isinstance(first, dict) and isinstance(second, dict):
         children = _children(original) or {}
@@ -326,14 +335,14 @@ def _common(original: Any, first: Any, second: Any) -> Any:
 
 
 def _children(original: Any) -> dict[str, Any] | None:
-    """The entries of a dict or the fields of an object, by the name they are written under."""
+    """Returns the entries of a dict or the fields of an object, keyed by their JSON names; otherwise None."""
     if isinstance(original, dict):
         return {str(key): value for key, value in original.items()}
     return _written_fields(original) if has_fields(original) else None
 
 
 def _written_fields(original: Any) -> dict[str, Any]:
-    """Field values by the name they are written under."""
+    """Returns the field values of a model or dataclass, keyed by their names in JSON."""
     if not is_model(original):
         return field_values(original)
     values = dict(original.__dict__)
@@ -345,7 +354,7 @@ def _written_fields(original: Any) -> dict[str, Any]:
 
 def _loads_exact(raw: bytes) -> Any:
     value = json.loads(raw.decode(), parse_float=_finite, parse_constant=_no_constant)
-    # the standard library lets lone surrogates through, orjson does not: keep to one rule
+    # The standard library accepts lone surrogates, but orjson does not. Reject them here too.
     json.dumps(value, ensure_ascii=False).encode()
     return value
 

@@ -24,13 +24,13 @@ MASK = "**********"
 
 
 def is_model(value: object) -> bool:
-    """Whether it is a pydantic model. Does not import pydantic."""
+    """Whether a value is an instance of a pydantic model. Does not import pydantic."""
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
     return base in type(value).__mro__
 
 
 def has_fields(value: object) -> bool:
-    """Whether it is an instance of a model or dataclass."""
+    """Whether a value is an instance of a pydantic model or of a dataclass."""
     return _is_class_with_fields(type(value))  # type: ignore[arg-type]
 
 
@@ -50,13 +50,13 @@ def field_values(value: Any) -> dict[str, Any]:
 
 
 def child_path(path: str, key: Any) -> str:
-    """The path of a field, a dict's entry or a list's item: one printable line."""
+    """Appends a field name, dict key or list index to a path for error messages, as printable text."""
     is_name = isinstance(key, str) and key.isprintable()
     return f"{path}.{key[:100]}" if is_name else f"{path}[{ascii(key)[:100]}]"
 
 
 def walk(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, Any]]:
-    """A value and everything in it, with paths. Raises InvalidTask if it is nested too deeply."""
+    """Yields a value and all its nested parts, each after its path. Raises InvalidTask if it is too deep."""
     yield path, value
     children: Iterable[tuple[Any, Any]]
     if isinstance(value, dict):
@@ -74,12 +74,15 @@ def walk(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, Any]]:
 
 
 def path_of(part: Any, value: Any, name: str) -> str:
-    """The path of an object within ``value``, which is called ``name``."""
+    """Returns the path of the object ``part`` within ``value``, starting with ``name``."""
     return next((path for path, candidate in walk(value, name) if candidate is part), name)
 
 
 def has_non_finite(values: Iterable[Any]) -> bool:
-    """Whether there is a NaN or infinity in plain values. Fast: it runs for every payload with a null."""
+    """Whether plain values contain a NaN or infinity.
+
+    It must be fast: it runs for every payload with a null.
+    """
     for value in values:
         kind = type(value)
         if kind is str or kind is int or value is None:
@@ -96,7 +99,7 @@ def has_non_finite(values: Iterable[Any]) -> bool:
 
 
 def check_scalars(value: Any, name: str) -> None:
-    """Raises InvalidTask for the first number or text in a value that JSON cannot hold."""
+    """Raises InvalidTask for the first number or string in a value that JSON cannot represent."""
     for path, part in walk(value, name):
         if isinstance(part, float) and not math.isfinite(part):
             raise InvalidTask(f"{path}: {part} cannot be stored as JSON")
@@ -118,7 +121,10 @@ def check_keys(value: Any, name: str, advice: str = "") -> None:
 
 
 def check_secrets(value: Any, name: str, raw: bytes) -> None:
-    """Raises InvalidTask if a secret in a value is masked in its JSON. A serializer may have revealed it."""
+    """Raises InvalidTask if a pydantic secret in a value is written as asterisks in its JSON, ``raw``.
+
+    A secret that a serializer has revealed is accepted.
+    """
     masks, secrets = raw.count(f'"{MASK}"'.encode()), []
     for path, part in walk(value, name):
         if isinstance(part, str):
@@ -137,7 +143,7 @@ def error_line(exc: Exception) -> str:
     """The message of an exception as one short line."""
     try:
         text = " ".join(str(exc).split())
-    except Exception:  # a broken __str__ must not hide the refusal
+    except Exception:  # a broken __str__ must not hide the error
         text = ""
     return (text or type(exc).__name__).encode(errors="replace").decode()[:300]
 

@@ -13,19 +13,21 @@ from chronosd.errors import InvalidTask, PayloadTooLarge
 from chronosd.values.payload_checks import COLLECTIONS, MAX_DEPTH, field_values, has_fields
 
 _SLACK = 2 * 1024 * 1024
-"""A value that exceeds its limit by less is cheap to serialise, so that the error can give its exact size."""
+"""How far a value may exceed its limit and still be serialised, so that the error can give its exact size."""
 
 _DEEPEST = MAX_DEPTH + 4
-"""What orjson writes. The levels beyond `MAX_DEPTH` leave room for the objects around a value."""
+"""The deepest nesting that orjson writes. Levels beyond `MAX_DEPTH` are for the objects around a value."""
 
 _NUMBERS = frozenset((int, float, bool, type(None)))
 
 
 def check_size(value: Any, name: str, max_bytes: int, written: int = 0) -> None:
-    """Checks the parts of a value that are written as they are, which the fields of a model may not be.
+    """Rejects a value that is far too large or too deeply nested, without serialising it.
+
+    The fields of pydantic models are not counted, because serializers may change them.
 
     Args:
-        written: the bytes that other parts have taken of ``max_bytes``.
+        written: how much of ``max_bytes`` other parts have already used.
 
     Raises:
         PayloadTooLarge: its JSON would be much longer than ``max_bytes``.
@@ -42,14 +44,17 @@ def check_size(value: Any, name: str, max_bytes: int, written: int = 0) -> None:
 
 
 def too_large(name: str, size: object, max_bytes: int) -> PayloadTooLarge:
-    """The error for a value called ``name``, or for a part of the arguments."""
+    """Creates the PayloadTooLarge error for the arguments, or for another value called ``name``."""
     if name.startswith("args"):
         return PayloadTooLarge(f"the arguments are {size} bytes long; max_payload is {max_bytes}")
     return PayloadTooLarge(f"the {name} is {size} bytes long; the limit is {max_bytes}")
 
 
 def _room_after(items: Iterable[Any], room: int, levels: int) -> int:
-    """The bytes that the items leave of ``room``. It runs for every task, so the usual types come first."""
+    """Subtracts a lower bound of the items' JSON size from ``room``, and returns the rest.
+
+    It runs for every task, so the usual types are tested first.
+    """
     if levels < 0:
         raise RecursionError
     if room < 0:

@@ -1,8 +1,8 @@
 """Recognises values that arrive equal as their declared type, without pydantic, which is slow to import.
 
 A plain type is a JSON scalar, ``Any``, a ``list`` or ``dict[str, ...]`` of plain types, or a union of scalars
-and at most one such container. A check goes by exact types, and only its yes is final: after a no, pydantic
-decides and words the error.
+and at most one such container. A check compares exact types, and only a positive answer is final. Otherwise
+pydantic decides, and supplies the error message.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ from typing import Any
 _SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
 
 _DEEPEST = 100
-"""Well below the nesting at which pydantic's parser stops."""
+"""The deepest nesting that a check accepts, which is well below the limit of pydantic's parser."""
 
 _EXACT_FLOATS = range(-(2**53), 2**53 + 1)
 
 
 class PlainType:
-    """The values of a plain type. ``items`` maps ``list`` or ``dict``, if allowed, to the items' type."""
+    """A check for values of a JSON type that needs no pydantic, such as ``list[int] | None``.
+
+    ``items`` maps ``list`` or ``dict``, if the type allows it, to the type of its items.
+    """
 
     __slots__ = ("items", "scalars")
 
@@ -30,7 +33,7 @@ class PlainType:
         self.items = items
 
     def has(self, value: Any, levels: int = _DEEPEST) -> bool:
-        """Whether a value that has a JSON form is certain to be read from it as equal."""
+        """Whether a value that JSON can encode is certain to be decoded as an equal value of this type."""
         kind = type(value)
         if kind in self.scalars:
             return True
@@ -52,7 +55,7 @@ _containers.update({list: _JSON, dict: _JSON})
 
 
 def plain_type(hint: Any) -> PlainType | None:
-    """The check for an annotation; None if it is not a plain type."""
+    """Returns a check without pydantic for an annotation of plain JSON types; None for other annotations."""
     if hint is Any:
         return _JSON
     is_union = typing.get_origin(hint) in (typing.Union, UnionType)

@@ -1,4 +1,4 @@
-"""Short texts of arguments and results, for people.
+"""Shortens arguments and results for display.
 
 No code of the application runs, because a ``repr`` may query a database or reveal a secret: an object that is
 not a plain value appears as the name of its type. Passwords in URLs are masked.
@@ -23,14 +23,16 @@ from chronosd.values.payload import decode_args
 MAX_BYTES = 500
 
 _LIMITS = ((MAX_BYTES, MAX_BYTES), (400, 20), (200, 10), (60, 3), (24, 1))
-"""The characters of a string and the items of a list, tried in turn until the text fits. Cutting only its end
-would let the body of a mail hide the recipient."""
+"""Limits on the characters per string and the items per list, tried in turn until a preview fits.
+
+Truncating only the preview's end would let the body of a mail hide the recipient.
+"""
 _FIELDS_PER_ITEM = 4
-"""A nested dict keeps more than a list does, because its items differ more."""
+"""How many entries a nested dict keeps for each item that a list keeps, because its entries differ more."""
 _MASKED = 8 * MAX_BYTES
-"""The characters of a string that are searched for passwords: a URL may extend beyond the shown part."""
+"""How many characters of a string are searched for passwords. A URL may extend beyond the shown part."""
 _LITERAL = 60
-"""The characters that each string in a library's long ``repr`` keeps."""
+"""How many characters each string literal keeps in an adapted library's long ``repr`` of arguments."""
 _NEEDS_DECODING = re.compile(rb"\\|://|" + re.escape(OPAQUE.encode()))
 _CONSTANTS = {None: "null", True: "true", False: "false"}
 _SCALARS = frozenset((int, float, Decimal, UUID, date, datetime))
@@ -38,13 +40,13 @@ _LISTS = frozenset((list, tuple, set, frozenset))
 
 
 def of_text(text: str) -> str:
-    """The beginning of a text: at most `MAX_BYTES` of valid UTF-8."""
+    """Truncates a string to at most `MAX_BYTES` of valid UTF-8."""
     raw = text[: MAX_BYTES + 1].encode(errors="replace")
     return raw.decode() if len(raw) <= MAX_BYTES else raw[: MAX_BYTES - 3].decode(errors="ignore") + "…"
 
 
 def of_json(raw: bytes) -> str:
-    """`of_value` for encoded arguments or an encoded result, without the opaque argument."""
+    """Returns a short preview of encoded arguments or an encoded result, without the opaque argument."""
     if len(raw) <= MAX_BYTES and not _NEEDS_DECODING.search(raw):
         return raw.decode(errors="replace")
     try:
@@ -59,7 +61,10 @@ def of_json(raw: bytes) -> str:
 
 
 def _of_repr(text: str) -> str:
-    """A library describes all arguments in one text, whose middle may be the argument that matters."""
+    """Shortens each string literal in an adapted library's ``repr`` of a task's arguments.
+
+    The ``repr`` is not truncated as a whole, because its middle may be the argument that matters.
+    """
     return "'".join(_shortened(part, _LITERAL) for part in mask(_shortened(text, _MASKED)).split("'"))
 
 
@@ -69,7 +74,10 @@ def _shortened(text: str, characters: int) -> str:
 
 
 def of_value(value: Any) -> str:
-    """A text like JSON, but without escapes, of at most `MAX_BYTES`. It reads only what it shows."""
+    """Returns a preview of a value that resembles JSON without escapes, of at most `MAX_BYTES`.
+
+    It reads only the parts that it shows.
+    """
     for characters, items in _LIMITS:
         text = _beginning(_parts(value, characters, items, is_nested=False))
         if (shown := of_text(text)) == text:

@@ -44,7 +44,7 @@ _warned: set[tuple[str, str, str]] = set()
 
 
 def encode_value(value: Any, name: str, max_bytes: int, likely_type: Any = Any) -> bytes:
-    """The JSON of a value whose receiver chooses the type.
+    """Encodes a value whose receiver chooses the type as JSON, and checks that it would arrive equal.
 
     Args:
         name: what errors call the value.
@@ -68,7 +68,9 @@ def encode_value(value: Any, name: str, max_bytes: int, likely_type: Any = Any) 
 
 
 def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit: bool = True) -> bytes:
-    """The JSON of a value that will be read as the ``declared`` type. Raises as :func:`encode_value` does.
+    """Encodes a value as JSON, and checks that it would arrive equal as the ``declared`` type.
+
+    Raises the same errors as :func:`encode_value`.
 
     Args:
         must_fit: False accepts a value that the type rejects, for a caller that reports this itself.
@@ -84,11 +86,14 @@ def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit:
 def encode_exactly(
     declared: Any, value: Any, name: str, max_bytes: int, *, is_default: bool = False
 ) -> bytes:
-    """The JSON of a function's argument. Unlike :func:`encode_as`, it refuses conversions such as ``"5"`` to
-    an ``int`` and changes by a second validation, and takes only JSON values where no type is declared.
+    """Encodes a function's argument as JSON, and rejects it unless it would arrive equal.
+
+    Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and changes by a second
+    validation. Where no type is declared, it accepts only JSON values.
 
     Args:
-        is_default: also refuse lazy text, and what is changed on purpose. The worker has the original.
+        is_default: also reject lazy strings, and values that a serializer changes on purpose. The worker has
+            the original default.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -107,12 +112,15 @@ def encode_exactly(
 
 
 def encode_unchecked(value: Any) -> bytes:
-    """The JSON of a result, without reading it back."""
+    """Encodes a result as JSON, without checking that it would arrive equal."""
     return encode_plain(value, "result", sys.maxsize) or Encoder(value, "result").encode()
 
 
 def _encode_for(declared: Any, value: Any, name: str, max_bytes: int) -> tuple[Encoder, bytes]:
-    """Writes all bytes as base64 if the value arrives equal only then, as under ``str | bytes``."""
+    """Encodes a value for a declared type, and returns the encoder and the JSON.
+
+    All bytes are written as base64 if the value arrives equal only then, as under ``str | bytes``.
+    """
     encoder = Encoder(value, name, max_bytes)
     raw = encoder.encode()
     if declared is not Any and _has_text_or_bytes(declared) and not _arrives_equal(declared, value, raw):
@@ -154,7 +162,10 @@ def _check_as_own_class(encoder: Encoder, part: Any, raw: bytes | None = None) -
 
 
 def _check(encoder: Encoder, part: Any, raw: bytes, declared: Any, *, must_fit: bool) -> None:
-    """Reads the JSON of the encoder's value, or of a part of it, and compares."""
+    """Decodes ``raw`` as the declared type, and raises or warns if the result differs from ``part``.
+
+    ``part`` is the encoder's value, or an object within it.
+    """
     read = reader_of(declared)
     if read is None:
         if encoder.has_other_keys:
@@ -181,7 +192,10 @@ def _check(encoder: Encoder, part: Any, raw: bytes, declared: Any, *, must_fit: 
 def _report_differences(
     encoder: Encoder, part: Any, declared: Any, found: Iterable[Difference], least_fault: Severity
 ) -> None:
-    """Raises for the first fault. Without one, warns of the most severe difference that is not intended."""
+    """Raises ValueChanged for the first difference that is at least as severe as ``least_fault``.
+
+    If there is none, it warns of the most severe difference that is not intended.
+    """
     worst = None
     for difference in found:
         if difference.severity >= least_fault:
@@ -203,7 +217,10 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
-    """True once in a process for each name, class of the value, and declared type."""
+    """Whether this process has not warned yet about this name, class and declared type.
+
+    Records the warning.
+    """
     key = name, repr(type(value)), repr(declared)
     if key in _warned or len(_warned) >= _MAX_WARNINGS:
         return False
@@ -216,7 +233,7 @@ def _path(encoder: Encoder, part: Any) -> str:
 
 
 def _is_for_another_reader(value: Any) -> bool:
-    """Whether it contains a model that cannot read its own JSON, which a Go struct, for example, may read."""
+    """Whether a value contains a model that cannot read its own JSON, which may be meant for a Go struct."""
     for _, part in walk(value, "args"):
         if hasattr(type(part), "__pydantic_validator__") and (read := reader_of(type(part))):
             try:
@@ -227,7 +244,10 @@ def _is_for_another_reader(value: Any) -> bool:
 
 
 def _depends_on_the_process(error: Exception) -> bool:
-    """Whether a rejection comes from the application's validators, or from files, modules or the clock."""
+    """Whether a validation error may not occur in the receiver's process.
+
+    That is so if it comes from the application's validators, or depends on files, modules or the clock.
+    """
     from pydantic import ValidationError
 
     if not isinstance(error, ValidationError):
@@ -239,7 +259,8 @@ def _argument_rejection(error: Exception, declared: Any, value: Any, name: str) 
     from pydantic import ValidationError
 
     problems = error.errors(include_input=False) if isinstance(error, ValidationError) else []
-    is_scalar = not (isinstance(value, (dict, *COLLECTIONS)) or has_fields(value))  # a location is in a union
+    # a scalar's error location only names a union's member
+    is_scalar = not (isinstance(value, (dict, *COLLECTIONS)) or has_fields(value))
     if problems and all(
         _WRONG_TYPE.fullmatch(problem["type"]) and (is_scalar or not problem["loc"]) for problem in problems
     ):
@@ -269,7 +290,10 @@ def reader_of(declared: Any) -> Callable[[bytes], Any] | None:
 
 
 def _reader(declared: Any) -> Callable[[bytes], Any] | None:
-    """None if there is no type, or pydantic cannot validate it: then no handler reads it as that."""
+    """Returns a function that reads JSON as a type; None for ``Any``, or if pydantic cannot validate it.
+
+    In that case, no handler reads the value as that type.
+    """
     try:
         return None if declared is Any else json_reader(declared)
     except Exception:  # hooks of a model may raise anything
@@ -278,5 +302,9 @@ def _reader(declared: Any) -> Callable[[bytes], Any] | None:
 
 @lru_cache(maxsize=1024)
 def _cached_reader(declared: Any, spelling: str) -> Callable[[bytes], Any] | None:
-    """``spelling`` is part of the key: unions in another order are equal, but are read differently."""
+    """Returns a cached `_reader`.
+
+    ``spelling`` is part of the cache key, because unions in another order are equal, but are read
+    differently.
+    """
     return _reader(declared)

@@ -18,7 +18,7 @@ def field_hints(owner: Any) -> dict[str, Any]:
         return {name: field.annotation for name, field in owner.__pydantic_fields__.items()}
     try:
         return typing.get_type_hints(owner, include_extras=True)
-    except Exception:  # names that only the function knows in which the class was defined
+    except Exception:  # an annotation may use names that are local to the function that defined the class
         return {}
 
 
@@ -40,7 +40,7 @@ def is_excluded(owner: Any, name: str) -> bool:
 
 
 def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
-    """The paths, such as ``card.number``, of the serializers in an annotation that have no effect.
+    """Yields the paths, such as ``card.number``, of the serializers in an annotation that have no effect.
 
     A value is written without its annotation, so only serializers within a model or a pydantic dataclass run.
     The classes in ``seen`` are skipped.
@@ -63,7 +63,7 @@ def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
 def serialized_fields(
     hints: list[Any], seen: set[tuple[type, bool]], in_model: bool = False
 ) -> Iterator[str]:
-    """The fields, such as ``Account.iban``, in these annotations whose serializers do run.
+    """Yields the fields in these annotations whose serializers do run, such as ``Account.iban``.
 
     Args:
         seen: the classes that were already searched, each with whether its serializers run.
@@ -99,14 +99,17 @@ def _complete(owner: Any) -> bool:
 
 
 def _has_plain_fields(owner: Any) -> bool:
-    """Whether it may be a TypedDict, a NamedTuple or a dataclass that is not pydantic's."""
+    """Whether a class may be a TypedDict, a NamedTuple, or a dataclass that is not pydantic's."""
     if not isinstance(owner, type) or hasattr(owner, "__pydantic_serializer__"):
         return False
     return dataclasses.is_dataclass(owner) or issubclass(owner, dict | tuple)
 
 
 def _has_serializer_method(owner: type) -> bool:
-    """Older versions of pydantic move a method's mark to its class when they build the schema."""
+    """Whether a class has a method with pydantic's ``field_serializer`` or ``model_serializer``.
+
+    Older versions of pydantic move the method's mark to its class when they build the schema.
+    """
     decorators = getattr(owner, "__pydantic_decorators__", None)
     if decorators and (decorators.field_serializers or decorators.model_serializers):
         return True
@@ -122,7 +125,7 @@ def _metadata(owner: Any, name: str) -> list[Any]:
 
 
 def _parts(hints: list[Any], seen: set[int]) -> Iterator[Any]:
-    """Annotations with their parameters and metadata, also behind aliases, which may be recursive."""
+    """Yields annotations, and their parameters and metadata. It resolves aliases, which may be recursive."""
     for hint in hints:
         if id(hint) not in seen:
             seen.add(id(hint))
