@@ -1,8 +1,9 @@
-"""Forks a process for each pass of ``alerts``: see :mod:`chronosd.inspector.alerts`.
+"""Forks a process for each pass of ``alerts``: one check for problems, and the sending of its messages.
 
-A short-lived process takes no memory between passes, and a chat or a server that hangs delays nothing else. A
-reload does not end it, so it notes each message that it has sent. If a pass dies or is killed, the next
-follows at once, and only reports that.
+See :mod:`chronosd.inspector.alerts`. A short-lived process uses no memory between passes, and a chat service
+or server that hangs delays nothing else. A reload does not interrupt a pass, so the pass records every
+message that it has sent. If a pass dies or is killed, the next pass follows at once, and only reports that
+failure.
 """
 
 from __future__ import annotations
@@ -30,11 +31,16 @@ log = get_logger("chronosd.supervisor")
 AlertTarget = Callable[[PassSpec], PassReport]
 
 _PIPE_BYTES = 1 << 16
-"""A report has a few lines, so the child can write it before the supervisor reads."""
+"""The read limit for a pass's report.
+
+A report is short, so the child can write it before the supervisor reads.
+"""
 
 
 class Alerts:
-    """Runs one pass at a time, while the daemon runs and ``alerts`` is configured. Instants are monotonic.
+    """A timer that forks one pass of alerts at a time, while the daemon runs and ``alerts`` is configured.
+
+    Instants are monotonic.
 
     Args:
         measures: returns the daemon's answer to the command ``measures``.
@@ -59,12 +65,15 @@ class Alerts:
         self._began_at = time.monotonic()
         self._is_overdue = False
         self._failure = ""
-        """Why the last pass has died, until the pass that reports it has ended."""
+        """Why the last pass died; reset to empty when the pass that reports this has ended."""
         self._may_use_new_libraries = True
         selector.on_fork(self._close)
 
     def trouble(self) -> tuple[str, str]:
-        """The ``error`` and the ``failure`` of the last `PassReport`; both are empty while alerts are off."""
+        """Returns the ``error`` and the ``failure`` of the last pass's report.
+
+        Both are empty while alerts are off.
+        """
         return (self._report.error, self._report.failure) if self._fleet.config.alert_urls else ("", "")
 
     @property
@@ -77,7 +86,7 @@ class Alerts:
         return self._began_at + (0.0 if self._failure else alerts.every)
 
     def tick(self, now: float) -> None:
-        """Forks the next pass, or kills the present one at its time limit."""
+        """Forks the next pass, or kills the running pass at its time limit."""
         if self._child is not None:
             self._is_overdue = True
             self._child.kill()
@@ -109,7 +118,8 @@ class Alerts:
             report = PassReport(self._report.memory, error=failure, failure="reported")
         self._close()
         if exit_ is not None and exit_.code in interpreter.UNUSABLE and self._may_use_new_libraries:
-            self._may_use_new_libraries = False  # as after an upgrade of chronosd; the supervisor's will do
+            # For example, chronosd was upgraded. Later passes use the supervisor's libraries.
+            self._may_use_new_libraries = False
         elif not self._fleet.stopping:  # some platforms stop a daemon by sending SIGTERM to every process
             if failure and self._failure:  # the pass that was to report a death has died too
                 report, failure = replace(report, failure="unreported"), ""
@@ -131,7 +141,7 @@ class Alerts:
 
 
 def _run(target: AlertTarget, spec: PassSpec, pipe: int) -> int:
-    """Runs in the child. All arguments can be pickled."""
+    """Runs one pass in the child, and writes its report to ``pipe``. All arguments can be pickled."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     for output in (1, 2):  # a library may print a URL
         os.dup2(nowhere, output)

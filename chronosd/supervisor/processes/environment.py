@@ -1,8 +1,9 @@
-"""The environment variables of a new interpreter.
+"""Computes the environment variables for a child that executes a new Python interpreter.
 
-It starts with the variables that the daemon was started with: a launcher such as ``opentelemetry-instrument``
-passes its hook in ``PYTHONPATH``, and the hook removes itself when it has run. Afterwards the interpreter
-repeats the changes that the supervisor has made since, so that it has the same variables as a fork.
+The interpreter starts with the daemon's original variables, because a launcher such as
+``opentelemetry-instrument`` passes its hook in ``PYTHONPATH``, and the hook removes itself when it has run.
+The interpreter then applies the changes that the supervisor has made since its start, so that it ends up with
+the same variables as a forked child.
 """
 
 from __future__ import annotations
@@ -23,30 +24,36 @@ def _read_original() -> dict[str, str]:
         return dict(os.environ)
 
 
-_original = _read_original()  # at import, because the process title overwrites it
+_original = _read_original()  # read at import, because setting the process title overwrites the original
 _first_python = Path(os.path.realpath(os.path.dirname(sys.executable)))
 
 
 def at_start(python: str) -> dict[str, str]:
-    """The variables with which to execute ``python``."""
+    """Returns the daemon's original environment variables, with paths moved to ``python``'s release."""
     return _moved(_original, python)
 
 
 def changes(python: str) -> dict[str, str | None]:
-    """The variables that differ from `at_start` in this process; None for those that were removed."""
+    """Returns this process's environment variables that differ from those that `at_start` returns.
+
+    A removed variable maps to None.
+    """
     before, now = at_start(python), _moved(os.environ, python)
     return {name: now.get(name) for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
 
 
 def added_folders(python: str) -> list[str]:
-    """The entries that the daemon's launcher has added to ``PYTHONPATH`` for interpreters that it starts."""
+    """Returns the entries that the daemon's launcher has added to ``PYTHONPATH`` for child interpreters."""
     before = at_start(python).get("PYTHONPATH", "").split(os.pathsep)
     now = _moved(os.environ, python).get("PYTHONPATH", "").split(os.pathsep)
     return [folder for folder in now if folder and folder not in before]
 
 
 def _moved(variables: Mapping[str, str], python: str) -> dict[str, str]:
-    """Points search paths from the first release to the release of ``python``, where that has the folder."""
+    """Returns the variables with their search paths moved from the first release to ``python``'s release.
+
+    An entry is left unchanged if the new release lacks its folder.
+    """
     old, new = _first_python, Path(python).parent
     while old.name and old.name == new.name:
         old, new = old.parent, new.parent

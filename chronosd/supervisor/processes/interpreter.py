@@ -31,7 +31,8 @@ EXIT_BROKEN, EXIT_OTHER_VERSION = UNUSABLE = (79, 80)
 
 _REPAIR = "repair the installation, then reload or restart the daemon"
 
-# Not a module: the chronosd on disk may be any version, or missing.
+# The new interpreter's start-up code. It is a string and not a module, because the chronosd on disk may be
+# any version, or missing.
 _BOOT = f"""
 import os, sys
 state_fd, stack_fd, checksum = sys.argv[1:]
@@ -62,18 +63,25 @@ _run_fds: list[int] = []
 
 
 def prepare(lock_fd: int) -> None:
-    """To be called once, before the first fork. Every child has to keep the lock of the run open."""
+    """Records chronosd's checksum, and the run directory's lock, which every child has to keep open.
+
+    Call it once, before the first fork.
+    """
     global _checksum
     _checksum = snapshot.checksum()
     _run_fds[:] = [lock_fd]
 
 
 def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_fd: int | None = None) -> int:
-    """In a child: calls ``run``, which uses ``fds``. With ``python`` it is pickled, and called there."""
+    """In a child: calls ``run``, in this interpreter if ``python`` is None, and otherwise in ``python``.
+
+    In the second case, ``run`` is pickled, and the descriptors ``fds`` that it uses stay open across the
+    exec.
+    """
     if python is None:
         return run()
     fds = [*fds, *_run_fds, *([] if stack_fd is None else [stack_fd])]
-    mask = signals.block()  # exec resets the handlers: a SIGHUP to all processes would be fatal
+    mask = signals.block()  # exec resets the signal handlers, so a SIGHUP to all processes would be fatal
     steps: list[Callable[[], object]] = [
         signals.reset_in_child,
         partial(fork.finish_child_setup, mask, setproctitle.getproctitle(), stack_fd),
@@ -82,7 +90,7 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
         *(partial(addresses.remember, *address, found) for address, found in addresses.remembered().items()),
         *(partial(os.set_inheritable, fd, False) for fd in fds),
     ]
-    state_fd = linux.memfd_create("chronosd-state")  # not an argument: it holds passwords
+    state_fd = linux.memfd_create("chronosd-state")  # a file, not an argument: the state holds passwords
     folders = [*launch.archive_folders(), *environment.added_folders(python)]
     state = [(folders, environment.changes(python)), partial(_resume, run, steps, sys.argv)]
     os.pwrite(state_fd, b"".join(map(pickle.dumps, state)), 0)
@@ -101,7 +109,7 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
 
 
 def why_unusable(exit_: Exit | None, stacks: Stacks) -> str:
-    """Why a child could not use its new interpreter; empty if it ended for another reason."""
+    """Returns why a child could not use its new interpreter; empty if it ended for another reason."""
     return stacks.read() if exit_ is not None and exit_.code in UNUSABLE else ""
 
 

@@ -1,8 +1,9 @@
-"""How the daemon was started: through which release links, by which program, and from which archive.
+"""Records how the daemon was started: through which release links, by which program, from which archive.
 
-A reload deploys what a restart would, so it has to find the interpreter and the archive again by their names.
-``uv run`` and ``activate`` name a virtual environment by its real path, which stays in the first release. A
-program inside the release is therefore named through the same link as the configuration or ``pythonpath``.
+A reload deploys the same code as a restart would, so it has to resolve the paths of the interpreter and the
+archive again. ``uv run`` and ``activate`` refer to a virtual environment by its real path, which stays in the
+first release. The path of a program inside the release is therefore rewritten to go through the same symlink
+as the configuration or ``pythonpath``.
 """
 
 from __future__ import annotations
@@ -18,16 +19,22 @@ from chronosd.config import releases
 
 _real_prefix = os.path.realpath(sys.prefix)
 _links: dict[str, Path] = {}
-"""By their target at the start."""
+"""The symlinks that lead to the release, keyed by their target at the daemon's start."""
 _named_python = ""
 _fallback_python = ""
-"""The first interpreter, if it was named by its real path and no other release has brought its own."""
+"""The daemon's original interpreter, which is used for a release that has no virtual environment.
+
+Empty unless the interpreter was given by its real path, and empty once another release has had its own.
+"""
 _archive = ""
 _archive_content: int | None = None
 
 
 def remember(directories: Iterable[Path]) -> None:
-    """To be called once ``$PWD`` is set, with the directories of the configuration and the application."""
+    """Records the release links, the interpreter and the archive with which the daemon was started.
+
+    Call it after ``$PWD`` is set, with the directories of the configuration and the application.
+    """
     global _links, _named_python, _fallback_python, _archive, _archive_content
     _links = releases.links_to(directories)
     given = _python_as_given()
@@ -39,16 +46,21 @@ def remember(directories: Iterable[Path]) -> None:
 
 
 def _pex() -> str:
-    """pex executes an unpacked copy, and names the archive in a variable, which other programs inherit."""
+    """Returns the path of the pex archive that this process runs from; empty if there is none.
+
+    pex executes an unpacked copy, and names the archive in an environment variable. Other programs inherit
+    that variable, so it counts only if a ``PEX-INFO`` file is found.
+    """
     is_unpacked = any(os.path.exists(f"{folder}/PEX-INFO") for folder in (sys.prefix, *sys.path))
     return os.environ.get("PEX", "") if is_unpacked else ""
 
 
 def _python_as_given() -> str:
-    # pip writes the real path into a script's first line, and Python resolves the working directory
+    # Look beside the program for a path that keeps its symlinks, because pip writes the real path into a
+    # script's first line, and Python resolves the working directory.
     program = sys.orig_argv[0] if sys.argv[0].endswith("__main__.py") else sys.argv[0]
     program = os.path.join(os.environ["PWD"], program)
-    with suppress(OSError):  # such as /usr/local/bin/chronosd
+    with suppress(OSError):  # the program may be a symlink, such as /usr/local/bin/chronosd
         if os.path.basename(program) == "chronosd":
             program = os.path.join(os.path.dirname(program), os.readlink(program))
     beside = os.path.join(os.path.dirname(program), os.path.basename(sys.executable))
@@ -56,12 +68,15 @@ def _python_as_given() -> str:
 
 
 def _resolved(python: str) -> str:
-    """The file itself stays a link: its target is outside the virtual environment."""
+    """Resolves the symlinks in an interpreter's directory, but not the executable itself.
+
+    The executable is a symlink whose target is outside the virtual environment.
+    """
     return os.path.join(os.path.realpath(os.path.dirname(python)), os.path.basename(python))
 
 
 def current_python() -> str:
-    """The interpreter of the release that the links lead to now; empty outside a daemon."""
+    """Returns the interpreter of the release that the release links point to; empty outside a daemon."""
     global _fallback_python
     if not _named_python:
         return ""
@@ -69,19 +84,22 @@ def current_python() -> str:
         return _fallback_python
     python = _resolved(_named_python)
     if python != _fallback_python:
-        _fallback_python = ""  # it would be a downgrade from now on
+        _fallback_python = ""  # falling back to it would be a downgrade from here on
     return python
 
 
 def missing_environment() -> str:
-    """A warning if the current release has no virtual environment, and uses that of the first; else empty."""
+    """Returns a warning if the current release lacks a virtual environment and uses the first release's.
+
+    Otherwise returns an empty string.
+    """
     if not _fallback_python or os.path.isdir(os.path.dirname(_named_python)):
         return ""
     return f"{_named_python} does not exist, so the workers keep the libraries of {_fallback_python}"
 
 
 def is_in_former_release(folder: str) -> bool:
-    """Whether a folder belongs to the first release, and the link leads to another release now."""
+    """Whether a folder belongs to the daemon's first release, and the release link now points elsewhere."""
     real = Path(os.path.realpath(folder))
     return any(
         real.is_relative_to(first) and not real.is_relative_to(os.path.realpath(link))
@@ -90,20 +108,27 @@ def is_in_former_release(folder: str) -> bool:
 
 
 def archive_folders() -> list[str]:
-    """If the daemon runs from an archive, as of shiv or pex: its ``sys.path`` without Python's own part."""
+    """Returns ``sys.path`` without Python's own folders if the daemon runs from an archive (shiv, pex).
+
+    Otherwise returns an empty list.
+    """
     own = tuple(f"{prefix}/" for prefix in (sys.prefix, _real_prefix, sys.base_prefix))
     return [folder for folder in sys.path if _archive and not folder.startswith(own)]
 
 
 def replaced_archive() -> str:
-    """A problem if that archive has been replaced: only its own start-up code can unpack it. Else empty."""
+    """Returns an error message if the archive (shiv, pex) that the daemon runs from has been replaced.
+
+    Otherwise returns an empty string. Only an archive's own start-up code can unpack it, so the daemon has to
+    be restarted.
+    """
     if not _archive or _content_of(_archive) == _archive_content:
         return ""
     return f"{_archive} has been replaced, and the daemon cannot load a new archive; restart the daemon"
 
 
 def _content_of(path: str) -> int | None:
-    """Equal for copies of an archive; None if the file is missing or no archive."""
+    """Returns a hash of a zip archive's file names and CRCs; None if the file is missing or not a zip."""
     try:
         with zipfile.ZipFile(path) as archive:
             return hash(tuple((member.filename, member.CRC) for member in archive.infolist()))

@@ -1,4 +1,4 @@
-"""Notices when a fork of the supervisor would no longer have the libraries that a restart would have.
+"""Detects when the installed libraries differ from those that a child would inherit from the supervisor.
 
 chronosd's own files do not count: see :mod:`chronosd.snapshot`.
 """
@@ -22,15 +22,15 @@ _at_start: Libraries | None = None
 
 @dataclass(frozen=True, slots=True)
 class Libraries:
-    """The state of an interpreter's libraries at one moment. Only the supervisor can compare them."""
+    """A fingerprint of an interpreter's libraries at one moment, comparable only within the supervisor."""
 
     python: str = ""
-    """Empty outside a daemon."""
+    """The path of the interpreter; empty outside a daemon."""
     fingerprint: int = 0
 
     @classmethod
     def current(cls) -> Libraries:
-        """Those that a restart would use."""
+        """Returns the libraries that the daemon would use if it were restarted now."""
         python = launch.current_python()
         return cls._of(python) if python else cls()
 
@@ -44,16 +44,20 @@ class Libraries:
 
     @property
     def new_interpreter(self) -> str | None:
-        """The program that a child has to execute to get them; None if it inherits them."""
+        """The interpreter that a child must execute to get these libraries; None if a fork inherits them."""
         return self.python if self.python and self != _at_start else None
 
     def are_overwritten(self) -> bool:
-        """Whether they have been changed in place since."""
+        """Whether this interpreter's libraries have changed on disk since the fingerprint was taken."""
         return bool(self.python) and self._of(self.python) != self
 
 
 def remember() -> None:
-    """Notes the supervisor's libraries. To be called before the first fork, after `launch.remember`."""
+    """Records a fingerprint of the libraries that the supervisor was started with.
+
+    Also pins the import paths to the real virtual environment. Call it before the first fork, after
+    `launch.remember`.
+    """
     global _at_start
     modules = [
         getattr(module, "__dict__", {})

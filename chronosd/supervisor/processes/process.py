@@ -1,4 +1,4 @@
-"""The fleet's interface to a worker's process, or to an in-process worker's threads, and the exit status."""
+"""`Process`, the fleet's interface to a forked or in-process worker, and `Exit`, a process's exit status."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 from chronosd.supervisor.selector import Selector
 
 _FAULTS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGABRT")
-"""By name, because Windows lacks some."""
+"""The signals that indicate a crash. They are listed by name, because Windows lacks some of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,13 +18,13 @@ class Exit:
     """How a process ended."""
 
     code: int | None
-    """Its exit status; None if a signal ended it, or if it is unknown."""
+    """The exit code; None if a signal ended the process, or if the status is unknown."""
     signal: int | None
     max_rss_bytes: int = 0
 
     @property
     def is_fault(self) -> bool:
-        """Whether a fault in the process itself ended it, such as SIGSEGV."""
+        """Whether the process crashed with a fault of its own, such as SIGSEGV."""
         return self.signal is not None and signal_name(self.signal) in _FAULTS
 
     def __str__(self) -> str:
@@ -34,40 +34,40 @@ class Exit:
 
 
 class Process(Protocol):
-    """Runs one worker: a `fork.Child`, or a `threads.WorkerThreads`."""
+    """The process (`fork.Child`) or the threads (`threads.WorkerThreads`) in which one worker runs."""
 
     pid: int
 
     @property
     def exists(self) -> bool:
-        """Whether it has been started and not yet reaped."""
+        """Whether the process has been started and not yet reaped."""
 
     def watch(self, selector: Selector, on_end: Callable[[], None]) -> None:
-        """Calls ``on_end`` when it can be reaped, until `unwatch`."""
+        """Arranges for ``on_end`` to be called when the process can be reaped, until `unwatch` is called."""
 
     def unwatch(self, selector: Selector) -> None: ...
 
     def send(self, signum: int) -> bool:
-        """Sends a signal; False if the signal cannot be delivered."""
+        """Sends a signal to the process; returns False if the signal cannot be delivered."""
 
     def resume(self) -> None:
-        """Makes it continue if it was stopped."""
+        """Makes the process continue if a signal such as SIGSTOP has stopped it."""
 
     def kill(self) -> None:
-        """Ends it as soon as possible."""
+        """Ends the process as soon as possible."""
 
     def kill_group(self) -> None:
-        """Kills the processes that it has started."""
+        """Kills the process group, which includes the processes that the worker has started."""
 
     def reap(self) -> Exit | None:
-        """How it ended, or None while it is running."""
+        """Reaps the process and returns how it ended; None while it is running."""
 
     def close(self) -> None:
-        """Releases its descriptors, without reaping it."""
+        """Closes the descriptors that refer to the process, without reaping it."""
 
 
 def signal_name(signum: int) -> str:
-    """``SIGKILL`` for 9; ``signal 40`` for one without a name."""
+    """Returns a signal's name, such as ``SIGKILL`` for 9, or ``signal 40`` for a signal without a name."""
     try:
         return signal.Signals(signum).name
     except ValueError:

@@ -1,7 +1,7 @@
-"""Which release a worker runs, and how sockets and data stay reachable from the next one.
+"""Determines which release a worker runs, and keeps sockets and data reachable from the next release.
 
-See :mod:`chronosd.config.releases`. Links are followed at a start, a reload and a rolling restart. Any other
-new worker runs the release of its predecessor, and no worker imports from two releases.
+See :mod:`chronosd.config.releases`. The release link is resolved at a start, a reload and a rolling restart.
+Any other new worker runs the release of its predecessor, and no worker imports from two releases.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ _POLL_S = 1.0
 
 
 def remember_directory(config: Config) -> None:
-    """Notes in ``$PWD`` by which name the daemon has entered its working directory, and the links."""
+    """Stores the working directory, with symlinks unresolved, in ``$PWD``, and records the release links."""
     prepend_path(())  # `python -m` has put the first release on sys.path
     os.environ["PWD"] = str(releases.working_directory(config.base) or config.base)
     launch.remember([_base_in(os.environ["PWD"], config), *_pythonpath_in(os.environ["PWD"], config)])
 
 
 def follow_directory() -> None:
-    """Enters the working directory again by its name, which may lead to another release now."""
-    with contextlib.suppress(OSError):  # it is gone, or was inherited from a user with more rights
+    """Changes to the directory ``$PWD`` again, because its symlinks may point to another release by now."""
+    with contextlib.suppress(OSError):  # the directory is gone, or was inherited from a more privileged user
         os.chdir(os.environ["PWD"])
 
 
@@ -53,9 +53,10 @@ def is_same_file(config: Config, path: str) -> bool:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Release:
-    """The directories and libraries of a worker, with all links resolved.
+    """The working directory, import paths and libraries of a worker's code, with all symlinks resolved.
 
-    Each start, reload and rolling restart has its own instance: the code in the same directories may differ.
+    Each start, reload and rolling restart has its own instance, because the code in the same directories may
+    differ.
     """
 
     directory: str
@@ -65,13 +66,13 @@ class Release:
 
     @classmethod
     def current(cls, config: Config, libraries: Libraries | None = None) -> Release:
-        """Where the links lead now."""
+        """Returns the release that the symlinks currently point to."""
         here = os.path.realpath(os.environ.get("PWD", "."))
         pythonpath = tuple(map(os.path.realpath, _pythonpath_in(here, config)))
         return cls(here, pythonpath, libraries or Libraries.current())
 
     def why_not_deployable(self, config: Config) -> str:
-        """Why its workers would run the previous code, although they load without an error; else empty."""
+        """Returns why this release's workers would silently run the previous code; otherwise empty."""
         if problem := launch.replaced_archive():
             return problem
         for package in () if self.libraries.new_interpreter else sorted(_packages(config)):
@@ -88,15 +89,19 @@ class Release:
         return not os.path.isdir(self.directory) or not any(map(os.path.exists, self.pythonpath))
 
     def or_current(self, config: Config) -> Release:
-        """This release, or the current one if this has been deleted."""
+        """Returns this release, or the currently deployed release if this one has been deleted."""
         return Release.current(config) if self.is_deleted else self
 
     def source_folder(self, run_directory: Path | None) -> str:
-        """Where its workers keep the application's source; empty if they do not."""
+        """Returns the folder for this release's source copy; empty if there is no run directory."""
         return "" if run_directory is None else str(run_directory / f"source-{self.began_at_ns}")
 
     def enter(self, config: Config, source_folder: str) -> Config:
-        """In a new worker: changes to this release, or to the current one if this has been deleted."""
+        """In a new worker: switches to this release's directory and source copy.
+
+        Returns ``config`` with the release's ``pythonpath``. If this release has been deleted, the currently
+        deployed release is used instead.
+        """
         release = self.or_current(config)
         with contextlib.suppress(OSError):  # as in follow_directory
             os.chdir(release.directory)
@@ -106,7 +111,7 @@ class Release:
 
 
 def provider_in(release: Release | None, config: Config, run_directory: Path | None) -> Password:
-    """The credential provider, if any, for a child that is to import it as the release's workers do."""
+    """Returns the credential provider, if any, which a child then imports as the release's workers do."""
     if release is None or config.redis.credential_provider is None:
         return provider_of(config)
     return partial(_import_provider, release, config, release.source_folder(run_directory))
@@ -119,7 +124,7 @@ def _import_provider(release: Release, config: Config, source_folder: str) -> An
 
 
 def _packages(config: Config) -> set[str]:
-    """The top-level packages that have the handlers, Django's settings and an adapted application."""
+    """Returns the top-level packages of the handlers, Django's settings and an adapted application."""
     paths = (handler.path for handler in config.handlers.values())
     named = (config.django, config.adapted and config.adapted.path, *config.handler_modules, *paths)
     return {name.replace(":", ".").partition(".")[0] for name in named if name}
@@ -130,7 +135,7 @@ def _has(folder: str, package: str) -> bool:
 
 
 def _base_in(directory: str, config: Config) -> Path:
-    """The directory of the configuration file, for a process with this working directory."""
+    """Returns the configuration file's directory, for a process whose working directory is ``directory``."""
     return Path(os.path.abspath(os.path.join(directory, config.source))).parent
 
 
@@ -141,9 +146,10 @@ def _pythonpath_in(directory: str, config: Config) -> list[Path]:
 
 
 def share_state(config: Config) -> None:
-    """Creates the directory beside the release link, before the daemon keeps anything in ``.chronosd``.
+    """Creates the state directory that all releases share, beside the release link.
 
-    Without the right to do so, everything stays in the first release.
+    Call it before the daemon stores anything in ``.chronosd``. Without permission to create the directory,
+    all state stays in the first release.
     """
     base = releases.through_link(config.base)
     shared, link = releases.shared_dir(base), releases.release_link(base)
@@ -159,7 +165,8 @@ def share_state(config: Config) -> None:
             return
         own.mkdir(mode=0o700, exist_ok=True)
         shared.symlink_to(own.resolve())
-        # A link that leads elsewhere may be only a short cut: nothing leaves the project until it changes.
+        # A link whose target is outside the link's directory may be just a shortcut to the project, so the
+        # state stays in the project until the link changes.
         if own.is_relative_to(link.parent.resolve()) and not own.is_symlink():
             _move_out_of_release(shared)
 
@@ -171,9 +178,10 @@ def _uses_dot_dir(config: Config) -> bool:
 
 
 class ReleaseWatcher:
-    """Links ``.chronosd`` and a configured control socket into each new release. Instants are monotonic.
+    """A timer that symlinks ``.chronosd`` and a configured control socket into each new release.
 
-    Programs that know a release only by its real path, as Django's BASE_DIR does, find the daemon that way.
+    The symlinks let a program find the daemon even if it knows a release only by its real path, as Django's
+    BASE_DIR does. Instants are monotonic.
     """
 
     def __init__(self, config: Config) -> None:
@@ -185,7 +193,7 @@ class ReleaseWatcher:
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
-        """What each link leads to, by its path within a release."""
+        """The target of each symlink, keyed by the symlink's path within a release."""
         if _uses_dot_dir(config):
             self._targets[paths.DOT_DIR] = paths.dot_dir(config.base)
         if config.control_socket and (socket := Path(config.control_socket)).is_relative_to(config.base):
@@ -193,7 +201,7 @@ class ReleaseWatcher:
         self.due_at = 0.0 if self._targets and releases.release_link(self._base) else float("inf")
 
     def has_lost_files(self) -> bool:
-        """Whether a link has been deleted from the current release."""
+        """Whether a symlink that this watcher created has been deleted from the current release."""
         return not all(map(os.path.lexists, self._linked)) and os.path.realpath(self._base) == self._seen
 
     def tick(self, now: float) -> None:
@@ -222,7 +230,10 @@ def _link(link: Path, target: Path) -> None:
 
 
 def _move_out_of_release(shared: Path) -> None:
-    """Swaps the link *shared* with its target, which would be deleted with its release."""
+    """Moves the directory that the symlink *shared* points to into its place, and leaves a symlink behind.
+
+    Otherwise the directory would be deleted with its release.
+    """
     real = shared.resolve()
     shared.unlink()
     try:

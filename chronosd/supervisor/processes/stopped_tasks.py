@@ -1,12 +1,13 @@
 """Finds the tasks that were stopped together with their worker, for an adapter to report.
 
-An interrupted task may leave a transaction open, which an errback or the next task would commit. So its
-worker exits, and a new one, the *reporter*, takes the task's entry over and tells the adapter's library. That
-is the worker's replacement or, if it gets none, a worker forked only for this (`Fleet.fork_reporter`).
+An interrupted task may leave a transaction open, which an errback or the next task would commit. Its worker
+therefore exits, and a new worker, the *reporter*, takes over the task's stream entry and tells the adapter's
+library. The reporter is the worker's replacement or, if there is none, a worker forked only for this purpose
+(`Fleet.fork_reporter`).
 
-Both the supervisor and the reporter send ``pass_to_reporter.lua``, so neither waits for the other. The script
-passes over native tasks, which boards do not tell apart. If the reporter dies, the task is settled like any
-other.
+Both the supervisor and the reporter send ``pass_to_reporter.lua``, so neither waits for the other. Boards do
+not distinguish an adapter's tasks from native tasks, so the script skips the native tasks. If the reporter
+dies, the task is settled like any other.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 
 
 def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
-    """The stopped tasks of an exited worker, each with the consumer of its reporter, which this forks.
+    """Forks a reporter for an exited worker's stopped tasks, and maps each task to the reporter's consumer.
 
-    The consumer is empty if the task's next attempt has to report it: that attempt may repeat the task.
+    The consumer is empty for a task that may be repeated, and if no reporter could be forked. The task's next
+    attempt then has to report it.
 
     Args:
-        stack: of the task for which the worker was killed.
+        stack: the stack of the task for which the worker was killed.
         now: monotonic seconds.
     """
     if worker.spec.config.adapted is None:
@@ -38,7 +40,7 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
-    """The tasks that the worker could not interrupt."""
+    """Yields the stopped tasks from the board, for a worker that ended without interrupting them itself."""
     for row in worker.board.read():
         entry, detail = (row.queue, row.entry), ""
         if row.state is not RowState.RUNNING:

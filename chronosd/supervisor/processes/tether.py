@@ -2,8 +2,9 @@
 
 The parent-death signal reaches only the child, not the processes that its handlers have started. A tether is
 a pipe of which the supervisor holds both ends. Both are set up for signal-driven I/O (see fcntl(2)), with the
-group as their owner and SIGKILL as their signal: whichever end the kernel closes first, the other one signals
-the group. The owner is a reference to the group and not its number, so a reused pid is safe.
+group as their owner and SIGKILL as their signal: whichever end the kernel closes first, the other end signals
+the group. The kernel stores the owner as a reference to the group and not as its number, so a reused pid is
+safe.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ import resource
 import signal
 
 _pipes: dict[int, tuple[int, int]] = {}
-"""By the pid of the child."""
+"""The two pipe ends of each tether, keyed by the child's pid."""
 
 _original_limit: int | None = None
 """The soft limit of open files with which the daemon was started, and which its children get."""
 
 
 def raise_file_limit() -> None:
-    """Makes room for the pipes, so that they do not reduce the number of workers that the limit allows."""
+    """Doubles the soft limit of open files, up to the hard limit.
+
+    The tethers' pipes then do not reduce the number of workers that the limit allows.
+    """
     global _original_limit
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     _original_limit = soft
@@ -29,7 +33,7 @@ def raise_file_limit() -> None:
 
 
 def attach(pid: int) -> None:
-    """Tethers the group that a child leads, or is about to create. Raises OSError."""
+    """Creates a tether for the process group that a child leads, or is about to create. Raises OSError."""
     _pipes[pid] = os.pipe()
     try:
         for end in _pipes[pid]:
@@ -51,7 +55,10 @@ def release(pid: int) -> None:
 
 
 def close_in_child() -> None:
-    """Closes a forked child's copies. Their flags are shared with the supervisor, and must not change."""
+    """In a forked child: closes the inherited tether pipes, and restores the original limit of open files.
+
+    The pipes' flags are shared with the supervisor, and must not change.
+    """
     while _pipes:
         for end in _pipes.popitem()[1]:
             os.close(end)
