@@ -1,4 +1,4 @@
-"""Warns of stored schedules that do not fit the code of a reload. Runs in the child that has imported it."""
+"""Warns of stored schedules that do not match a reload's new code. Runs in the child that imported it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from chronosd.handlers.outcome import UnknownArguments
 
 
 def stored_warnings(config: Config, handlers: Mapping[str, Handler]) -> Operation[list[str]]:
-    """One line for each queue, kind and type of defect. Raises BrokerError."""
+    """Returns warnings about the stored schedules that do not match the new handlers. Raises BrokerError.
+
+    There is one line for each queue, kind and type of defect.
+    """
     queues = [Namespace(config.namespace).queue(name) for name in config.queues]
     have_schedules = yield from send_all(
         [redis_command("EXISTS", queue.listed, parse=bool) for queue in queues]

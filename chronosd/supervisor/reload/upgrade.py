@@ -19,29 +19,35 @@ _EVERY_S = 60.0
 
 
 class Upgrade:
-    """Notices when the installed files are no longer those that are running. Instants are monotonic."""
+    """A timer that detects when chronosd's installed files differ from the running code.
+
+    Instants are monotonic.
+    """
 
     def __init__(self) -> None:
         self.notice = ""
-        """A sentence for the user; empty while nothing has changed."""
+        """The notice that tells the user to restart the daemon; empty until chronosd's files change."""
         self.due_at = time.monotonic() + _EVERY_S
         self.running = version("chronosd")
         self._root = os.path.realpath(os.path.dirname(chronosd.__file__))  # a release link may change
         self._files = _files(self._root)
 
     def tick(self, now: float) -> None:
-        """Checks once a minute."""
+        """Checks whether chronosd's files have changed, and schedules the next check in a minute."""
         self.due_at = align_to_tick(now + _EVERY_S, now)
         self.check()
 
     def check(self) -> str:
-        """Checks now, and returns the notice. A new one is logged."""
+        """Checks whether chronosd's files have changed, and returns the notice.
+
+        Logs the notice if it is new.
+        """
         if _files(self._root) == self._files:
             return self.notice
         try:
             installed = version("chronosd")
         except PackageNotFoundError:
-            return self.notice  # it is just being replaced
+            return self.notice  # the package is being replaced
         notice = (
             f"the files of chronosd {self.running} have changed since the daemon started; restart the daemon"
             if installed == self.running
@@ -54,7 +60,7 @@ class Upgrade:
 
 
 def _files(root: str) -> dict[str, int]:
-    """The package's source files, with the time of their last change."""
+    """Returns the modification time of each source file of the package, keyed by path."""
     found = {}
     for folder, _, names in os.walk(root):
         for name in names:
@@ -63,5 +69,5 @@ def _files(root: str) -> dict[str, int]:
                 try:
                     found[path] = os.stat(path).st_mtime_ns
                 except OSError:
-                    pass  # it is just being replaced
+                    pass  # the file is being replaced
     return found
