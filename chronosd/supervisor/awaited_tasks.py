@@ -1,7 +1,8 @@
-"""Names the tasks that keep new workers from starting, with ``overlap_workers: false``.
+"""Lists the running tasks that keep new workers from starting, with ``overlap_workers: false``.
 
 A reload waits for all tasks. A recycled worker's successor waits for that worker's tasks, which leaves slots
-idle if it has several. Neither wait has a time limit, so operators must learn which task to cancel.
+idle if the worker has several slots. Neither wait has a time limit, so operators need to know which task to
+cancel.
 """
 
 from __future__ import annotations
@@ -20,19 +21,25 @@ log = get_logger("chronosd.supervisor")
 
 _CHECK_EVERY_S = 1.0
 _WARN_AFTER_S = 5.0
-"""A shorter wait is not logged, and is reported only for a reload."""
+"""How long new workers wait for tasks before this is logged.
+
+A shorter wait appears in the daemon's status only if it delays a reload.
+"""
 _WARN_EVERY_S = 60.0
 _MAX_LISTED = 10
 
 
 class AwaitedTasks:
-    """A timer that is due whenever the fleet has changed, and during a wait. Instants are monotonic."""
+    """Tracks and logs the running tasks that new workers wait for, with ``overlap_workers: false``.
+
+    This timer is due whenever the fleet has changed, and during a wait. Instants are monotonic.
+    """
 
     def __init__(self, fleet: Fleet, task_lookup: TaskLookup) -> None:
         self._fleet = fleet
         self._task_lookup = task_lookup
         self._since: dict[SupervisedWorker, float] = {}
-        """The workers whose exit is awaited."""
+        """The workers whose exit is awaited, each with the instant at which the wait began."""
         self._seen_changes = 0
         self._check_at = inf
         self._warn_at = 0.0
@@ -42,7 +49,7 @@ class AwaitedTasks:
         return self._check_at if self._seen_changes == self._fleet.changes else 0.0
 
     def tick(self, now: float) -> None:
-        """Finds the awaited workers, has the ids of their tasks looked up, and logs a long wait."""
+        """Finds the workers whose exit is awaited, requests the ids of their tasks, and logs a long wait."""
         self._seen_changes = self._fleet.changes
         self._since = {worker: self._since.get(worker, now) for worker in self._awaited_workers()}
         self._check_at = now + _CHECK_EVERY_S if self._since else inf
@@ -53,7 +60,10 @@ class AwaitedTasks:
             log.warning("new workers wait for running tasks", tasks=self._task_lookup.describe(entries))
 
     def tasks(self, now: float) -> list[AwaitedTask]:
-        """The awaited tasks that have run longest."""
+        """Returns the longest-running tasks that new workers wait for.
+
+        Unless a reload waits for it, a task is included only after a wait of `_WARN_AFTER_S`.
+        """
         found = (self._describe(worker, row, now) for worker, row in self._oldest())
         return [task for task in found if task.is_reload or task.awaited_s >= _WARN_AFTER_S]
 

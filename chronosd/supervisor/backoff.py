@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 SETTLED_S = 1.0
-"""A process that ran this long after it was ready is restarted without delay."""
+"""A process that ran at least this long after it was ready is restarted without delay."""
 
 
 @dataclass(slots=True)
@@ -23,20 +23,20 @@ class Backoff:
     failures: int = 0
 
     def after_failure(self) -> float:
-        """The delay before the next try."""
+        """Counts a failure, and returns the delay before the next try."""
         delay = min(self.first_s * 2.0 ** min(self.failures, 16), self.longest_s)
         self.failures += 1
         return delay * (0.5 + 0.5 * self.random())
 
     def after_exit(self, ready_s: float | None, completed: int = 0) -> float:
-        """The delay before a process that has ended is restarted: none, if it had done some work.
+        """Returns the delay before an exited process is restarted; 0 if the process had done some work.
 
         A process that exits before or just after it is ready will probably do so again. Without a growing
-        delay it would be forked in a loop, and fill the disk with tracebacks.
+        delay, it would be forked in a loop, and fill the disk with tracebacks.
 
         Args:
-            ready_s: how long it ran after it was ready; None if it never was.
-            completed: how many tasks it completed.
+            ready_s: how long the process ran after it was ready; None if it never was ready.
+            completed: how many tasks the process completed.
         """
         if ready_s is not None and (ready_s >= SETTLED_S or completed > 0):
             self.failures = 0

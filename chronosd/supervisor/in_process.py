@@ -1,4 +1,7 @@
-"""The supervisor in a thread of the application: the same fleet and maintenance, without forks or signals."""
+"""Runs the supervisor in a thread of the application, without forks or signals.
+
+It has the same fleet and maintenance loops as a daemon.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +37,16 @@ log = get_logger("chronosd.supervisor")
 
 @dataclass(kw_only=True, eq=False)
 class InProcessSupervisor(Core):
-    """One run. One thread calls `run`; any other may call `wake`."""
+    """The supervisor for one run of an in-process worker.
+
+    One thread calls `run`; any other thread may call `wake`.
+    """
 
     spawner: ThreadSpawner
     on_ready: Callable[[], None]
-    """Called when the workers begin to fetch."""
+    """A callback that is called when the workers begin to fetch."""
     stop_reason: Callable[[], str]
-    """Why to drain; empty while there is no reason. Called in every iteration."""
+    """Returns why the supervisor should drain; empty while it should not. Called in every iteration."""
 
     @classmethod
     def build(
@@ -57,13 +63,14 @@ class InProcessSupervisor(Core):
         on_ready: Callable[[], None],
         stop_reason: Callable[[], str],
     ) -> InProcessSupervisor:
-        """Raises ConfigError and OSError.
+        """Creates an in-process supervisor and its components. Raises ConfigError or OSError.
 
         Args:
-            server: kept running; the caller stops it.
+            server: the embedded server, which the supervisor keeps running; the caller stops it.
             import_s: how long the application took to import; schedules miss no occurrence in that time.
-            runtime: where the boards are kept, so that the next run can settle a crash; None for memory.
-            defers: see `Maintenance`.
+            runtime: where the boards are kept, so that the next run can settle a crash; None keeps them in
+                memory.
+            defers: whether keys that ``config`` leaves unset yield to a daemon's settings; see `Maintenance`.
         """
         password = password_of(config)
         run_directory, selector = RunDirectory.create(runtime), Selector()
@@ -96,7 +103,10 @@ class InProcessSupervisor(Core):
         self.selector.watch(self._woken, self._clear_wake_up)
 
     def run(self) -> tuple[int, str]:
-        """Runs until it has drained or failed. Returns the daemon's exit code, and why that is not 0."""
+        """Runs the supervisor's loop until it has drained or failed.
+
+        Returns the exit code that a daemon would have, and the error message if that code is not 0.
+        """
         try:
             while not self._is_over:
                 self.wait()
@@ -111,7 +121,7 @@ class InProcessSupervisor(Core):
         except Exception as error:
             log.exception("supervisor failed")
             self._exit_code, self._failure = EXIT_RUNTIME, f"the supervisor has failed: {error!r}"
-            self.fleet.kill_all(Reason.QUIT)  # no supervisor, no leases
+            self.fleet.kill_all(Reason.QUIT)  # without the supervisor, no lease is renewed
         finally:
             self._close_run()
             self._woken.close()
@@ -121,8 +131,8 @@ class InProcessSupervisor(Core):
         return self._exit_code, self._failure
 
     def wake(self) -> None:
-        """Ends the wait of the loop. Safe in a signal handler."""
-        with contextlib.suppress(OSError):  # it is being woken already, or has ended
+        """Wakes the supervisor's loop from its wait. Safe in a signal handler."""
+        with contextlib.suppress(OSError):  # the loop is being woken already, or has ended
             self._waker.send(b"!")
 
     def _clear_wake_up(self) -> None:
@@ -132,13 +142,13 @@ class InProcessSupervisor(Core):
         super().drain(why)
         for worker in self.fleet:
             if worker.has_begun:
-                worker.kill_at = None  # threads cannot be killed, and their steps need the worker
+                worker.kill_at = None  # threads cannot be killed, and their tasks' steps need the worker
 
     def _report_ready(self) -> None:
         self.on_ready()
 
     def _describe(self, at: float) -> Daemon:
-        """What other hosts see of this supervisor."""
+        """Returns the state of this supervisor as it is published in Redis for other hosts."""
         fleet, failing = self.fleet, self.maintenance.fetch_errors(time.monotonic())
         serving = "quiet" if fleet.is_quiet else "running"
         return Daemon(

@@ -1,4 +1,4 @@
-"""What the supervisor waits for: descriptors, each with its handler, and timers."""
+"""The events that the supervisor's loop waits for: descriptors, each with its handler, and timers."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from typing import Protocol
 
 
 class HasFileno(Protocol):
-    """Anything with a descriptor."""
+    """An object with a file descriptor."""
 
     def fileno(self) -> int: ...
 
 
 class Timer(Protocol):
-    """Has something to do at certain instants (monotonic), and never waits for anything."""
+    """An object whose `tick` the supervisor's loop calls once `due_at`, a monotonic instant, has passed.
+
+    `tick` never waits for anything.
+    """
 
     @property
     def due_at(self) -> float: ...
@@ -23,14 +26,17 @@ class Timer(Protocol):
 
 
 class Selector:
-    """Calls the handler of each descriptor that is ready, and closes what forked children must not keep."""
+    """Waits for descriptors, and calls the handler of each descriptor that is ready.
+
+    It also keeps the functions with which a forked child closes the supervisor's descriptors.
+    """
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._closers: list[Callable[[], None]] = [self._selector.close]
 
     def watch(self, descriptor: int | HasFileno, handle: Callable[[], None]) -> None:
-        """Calls ``handle`` whenever the descriptor is readable, also when its other end was closed."""
+        """Calls ``handle`` whenever the descriptor is readable, including when its other end was closed."""
         self._selector.register(descriptor, selectors.EVENT_READ, handle)
 
     def watch_writable(self, descriptor: int | HasFileno, handle: Callable[[], None]) -> None:
@@ -38,14 +44,14 @@ class Selector:
         self._selector.register(descriptor, selectors.EVENT_WRITE, handle)
 
     def unwatch(self, descriptor: int | HasFileno) -> None:
-        """To be called before the descriptor is closed. Does nothing if it is not watched."""
+        """Stops watching a descriptor, if it is watched. Call it before the descriptor is closed."""
         try:
             self._selector.unregister(descriptor)
         except (KeyError, ValueError):
             pass  # unwatched already, when its other end was closed
 
     def wait(self, timeout_s: float) -> list[selectors.SelectorKey]:
-        """The descriptors that are ready, once there are any or the time is up."""
+        """Waits until a descriptor is ready or the timeout has passed, and returns the ready descriptors."""
         return [key for key, _ in self._selector.select(timeout_s)]
 
     def dispatch(self, keys: list[selectors.SelectorKey]) -> None:
@@ -56,17 +62,20 @@ class Selector:
                 key.data()
 
     def close(self) -> None:
-        """Forgets all descriptors, and closes none of them."""
+        """Closes the selector, but none of the descriptors that it watches."""
         self._selector.close()
 
     # -- children -------------------------------------------------------------------------------------
 
     def on_fork(self, close: Callable[[], None]) -> None:
-        """Has every forked child call ``close`` first, to close what only the supervisor uses."""
+        """Registers a function that every forked child calls first, to close the supervisor's resources."""
         self._closers.append(close)
 
     def close_in_child(self) -> None:
-        """In a forked child: closes what only the supervisor uses. The parent's selector stays."""
+        """In a forked child: closes the resources that only the supervisor uses.
+
+        The parent's selector is not affected.
+        """
         for close in self._closers:
             close()
 
@@ -78,9 +87,9 @@ _IDLE_TICK_S = 0.5
 def align_to_tick(at: float, now: float) -> float:
     """Rounds a timer's deadline down to a shared grid, so that one wake-up serves many timers.
 
-    An idle daemon costs what its wake-ups cost. Its intervals are multiples of half a second, and keep to a
-    grid of that size. Other intervals have a grid of 100 ms. A deadline whose grid point has passed stays as
-    it is.
+    The cost of an idle daemon is the cost of its wake-ups. Its intervals are multiples of half a second, and
+    are aligned to a grid of that size. Other intervals are aligned to a grid of 100 ms. A deadline whose grid
+    point has passed is returned unchanged.
     """
     per_second = 1 / _IDLE_TICK_S if round(at - now, 6) % _IDLE_TICK_S == 0 else TICKS_PER_SECOND
     tick = math.floor(at * per_second + 1e-6) / per_second  # 0.1 has no exact float
