@@ -9,13 +9,13 @@
     reservations       the memory that each worker has set aside for its tasks
     shortage           whether a worker has long held tasks back for memory
     last_attempt_lock  which worker of a pool may run a last attempt after timeouts
-    row_locks          how a worker owns that lock, and its row of the loads and the reservations
+    row_locks          the file locks behind that lock, and behind the rows of loads and reservations
     link               the connection between the supervisor and a worker
-    messages           the orders and reports that it carries
-    companion          its other end in a process that runs no tasks
+    messages           the orders and reports that the link carries
+    companion          the child's end of the link in a process that runs no tasks
     main_thread        how the supervisor signals a worker whose sync handlers have the main thread
     shared_status      the state of the daemon: the supervisor writes it, the web process serves it
-    alerts             what a pass of ``alerts`` is given, and what it reports
+    alerts             the input and the report of a pass of ``alerts``
     metrics            names, types and labels of all metrics
     control_client     how commands talk to a running daemon
 

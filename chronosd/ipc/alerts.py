@@ -1,6 +1,7 @@
-"""What the supervisor and the process that checks for alerts tell each other.
+"""The data that the supervisor exchanges with the process that checks for alerts.
 
-Each pass has a process of its own, so whatever must outlast a pass without Redis travels with these.
+Each pass runs in a separate process, so any state that must outlast a pass without Redis is passed in these
+objects.
 """
 
 from __future__ import annotations
@@ -11,32 +12,35 @@ from typing import Any
 from chronosd.config.schema import Config
 
 PASS_S = 60.0
-"""The time limit of a pass, including the delivery of its messages."""
+"""The time limit of a pass of alerts, including the delivery of its messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassSpec:
-    """What a pass is given when it is forked."""
+    """The input with which the process for a pass of alerts is forked."""
 
     config: Config
     redis_url: str = field(repr=False)
-    """The server's URL, also for ``embedded://``."""
+    """The Redis server's URL, with ``embedded://`` already resolved to a socket."""
     measures: dict[str, Any]
     """The daemon's answer to the command ``measures``."""
     memory: dict[str, Any]
-    """The `PassReport.memory` of the previous pass; empty for the first."""
+    """The state that the previous pass returned in `PassReport.memory`; empty for the first pass."""
     failure: str = ""
-    """Why the previous pass has ended without a report. If set, this pass only reports that."""
+    """Why the previous pass ended without a report. If set, this pass only reports that failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassReport:
-    """The result of a pass. All values are JSON values, and contain no URL."""
+    """The result of a pass of alerts. All fields are JSON values, and contain no URL."""
 
     memory: dict[str, Any]
     sent: list[str] = field(default_factory=list)
-    """The lines that at least one URL has accepted."""
+    """The lines of the alerts that at least one URL has accepted."""
     error: str = ""
-    """Why alerts do not arrive; empty if they do."""
+    """Why alerts are not delivered; empty if they are."""
     failure: str = ""
-    """As `Daemon.alert_failure`."""
+    """Empty unless the pass has failed; then ``reported`` if an alert says so, and else ``unreported``.
+
+    The daemon publishes it as `Daemon.alert_failure`.
+    """

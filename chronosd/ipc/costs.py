@@ -1,7 +1,8 @@
-"""A number for each kind, such as its CPU time, in a file that outlives workers, reloads and restarts.
+"""Stores a number for each task kind, such as its CPU time, in a file that the workers share.
 
-A name's checksum selects a 64-bit cell, which holds that checksum and the number in millionths. The numbers
-are only hints: the last writer wins, also between two names with the same cell.
+The file outlives workers, reloads and restarts. A name's checksum selects a 64-bit cell, which holds that
+checksum and the number in millionths. The numbers are only hints: the last writer wins, even between two
+names that have the same cell.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ _MAX_MILLIONTHS = 2**32 - 1
 
 
 class Costs:
-    """The table in a file, open until the process ends; in private memory if there is no usable file."""
+    """A table with a number for each task kind, in a mapped file that stays open until the process ends.
+
+    If there is no usable file, the table is in private memory.
+    """
 
     def __init__(self, path: Path | None = None) -> None:
         self._cells = memoryview(bytearray(_CELLS * 8)).cast("Q")
@@ -26,19 +30,19 @@ class Costs:
                 self._cells = memoryview(map_file(file.fileno(), _CELLS * 8)).cast("Q")
 
     def get(self, name: str, default: float) -> float:
-        """The stored number."""
+        """Returns the number that is stored for a name, or ``default`` if there is none."""
         wanted = checksum(name)
         cell = self._cells[wanted % _CELLS]
         return (cell & _MAX_MILLIONTHS) / 1e6 if cell >> 32 == wanted else default
 
     def set(self, name: str, number: float) -> None:
-        """Stores a number from 0 to 4,294, for the workers that have yet to see the kind."""
+        """Stores a number from 0 to 4,294 for a kind's name, for workers that have not run the kind yet."""
         key = checksum(name)
         self._cells[key % _CELLS] = key << 32 | min(max(int(number * 1e6), 0), _MAX_MILLIONTHS)
 
 
 def checksum(name: str) -> int:
-    """Stands for a name in shared memory; 32 bits."""
+    """Returns the 32-bit checksum that represents a name in shared memory."""
     return zlib.crc32(name.encode(errors="replace"))
 
 
@@ -50,6 +54,6 @@ def open_file(path: Path) -> int:
 def map_file(fd: int, size: int) -> mmap.mmap:
     """Maps the first ``size`` bytes of a file, which is extended with zeros if necessary. Raises OSError."""
     with open(fd, "ab", closefd=False) as file:
-        # Written, not merely sized: on a full disk a store into a hole would be SIGBUS.
+        # Write the zeros: on a full disk, a store into a sparse file's hole would raise SIGBUS.
         file.write(bytes(max(size - os.fstat(fd).st_size, 0)))
     return mmap.mmap(fd, size)

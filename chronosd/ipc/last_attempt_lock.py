@@ -1,9 +1,9 @@
-"""A pool's last-attempt lock, which a last attempt after timeouts holds: a lock on a file beside the boards.
+"""A pool's last-attempt lock, which a worker holds to run a task's last attempt after timeouts.
 
-The kernel releases the lock when its worker dies, and the workers of a reload find the same file. The file
-holds the monotonic nanoseconds at which the lock was taken. So does `Cell.LAST_ATTEMPT_SINCE` on the holder's
-board, from which the supervisor learns which worker to replace. The log and the manual call it the pool's
-"turn".
+It is a lock on a file beside the boards. The kernel releases the lock when its worker dies, and the workers
+of a reload find the same file. The file holds the monotonic nanoseconds at which the lock was taken. So does
+`Cell.LAST_ATTEMPT_SINCE` on the holder's board, from which the supervisor learns which worker to replace. The
+log and the manual call the lock the pool's "turn".
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""A worker that retakes the lock sooner counts as never having released it: many brief attempts occupy the
-worker like a long one."""
+"""A worker that takes the lock again within this time counts as never having released it.
+
+Many brief attempts occupy the worker just as one long attempt does.
+"""
 
 
 class LastAttemptLock:
-    """One worker's access to the lock, open until the process ends. Raises OSError.
+    """One worker's handle on its pool's last-attempt lock, open until the process ends. Raises OSError.
 
     Args:
         on_taken: tells the supervisor to check the board.
@@ -34,7 +36,7 @@ class LastAttemptLock:
         path = board.path.with_name(f"{zlib.crc32(pool.encode()):08x}.turn")
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(self._fd, 0, _BYTES)  # so that a full disk cannot fail `take`
+            os.posix_fallocate(self._fd, 0, _BYTES)  # so that `take` cannot fail on a full disk
         except OSError:
             os.close(self._fd)
             raise
@@ -43,7 +45,7 @@ class LastAttemptLock:
         self._since_ns = self._released_ns = 0
 
     def take(self) -> bool:
-        """Takes the lock; False if another worker has it."""
+        """Takes the lock without waiting. Returns False if another worker holds it."""
         if not try_lock(self._fd, 0):
             return False
         if (now_ns := time.monotonic_ns()) - self._released_ns > _PAUSE_NS:
@@ -60,6 +62,9 @@ class LastAttemptLock:
             unlock(self._fd, 0)
 
     def age_s(self) -> float:
-        """How long ago the lock was last taken. For a moment after `take`, this is the previous value."""
+        """Returns the seconds since any worker last took the lock; 0 if it was never taken.
+
+        For a moment after another worker's `take`, this is still the age of the previous acquisition.
+        """
         since_ns = int.from_bytes(os.pread(self._fd, _BYTES, 0))
         return (time.monotonic_ns() - since_ns) / 1e9 if since_ns else 0.0

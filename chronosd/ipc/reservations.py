@@ -1,10 +1,10 @@
 """The memory that each worker has reserved for its tasks, in a file that all workers of a daemon map.
 
-The file is in the runtime directory, so all pools and releases share it. A worker locks one row and is its
-only writer. The row of a killed worker remains, and tells the next worker which kinds were running, also
-after a restart of the daemon.
+The file is in the runtime directory, so all pools and releases share it. A worker locks one row, and is its
+only writer while it lives. The row of a killed worker remains, and tells the next worker which kinds were
+running, even after a restart of the daemon.
 
-The numbers are only hints: a wrong one may start a task early or late, and cannot lose it.
+The numbers are only hints: a wrong number may start a task early or late, but cannot lose the task.
 """
 
 from __future__ import annotations
@@ -26,41 +26,51 @@ _ROWS = 512
 _MAX_KINDS = 21
 _PID = struct.Struct("q")
 _ROW = struct.Struct(f"q10Q{2 * _MAX_KINDS}I")
-"""The process id, the numbers of a `Reservation`, and the checksum and age of each kind."""
+"""The layout of a row: the process id, the numbers of a `Reservation`, and each kind's checksum and age."""
 _UNUSED, _ENDED = 0, -1
-"""In place of a process id."""
+"""The values that replace the process id in a row that was never used, or whose worker has ended."""
 
 
 class Reservation(NamedTuple):
-    """One worker's row. Sizes are bytes, and kinds are known by `chronosd.ipc.costs.checksum`."""
+    """The memory that one worker uses and has reserved, as it publishes it to the other workers.
+
+    Sizes are in bytes, and kinds are identified by `chronosd.ipc.costs.checksum`.
+    """
 
     used: int = 0
-    """By the worker and its child processes. Workers divide the pages of a preloaded application."""
+    """The bytes in use by the worker and its child processes.
+
+    The shared pages of a preloaded application are divided among the workers.
+    """
     held: int = 0
-    """The part of that which belongs to running tasks."""
+    """The bytes of ``used`` that belong to the worker's running tasks."""
     pending: int = 0
-    """What its running tasks are expected to allocate in addition."""
+    """The additional bytes that the worker's running tasks are expected to allocate."""
     measured_pending: int = 0
-    """The part of that which is not guessed."""
+    """The part of ``pending`` that is based on measurements, rather than on guesses."""
     returning: int = 0
-    """What is held or measured for tasks that are expected to end."""
+    """The bytes that are expected to become free when running tasks end.
+
+    This is the part of ``held`` and ``measured_pending`` of the kinds that have not run longer than usual.
+    """
     claim: int = 0
-    """What is kept free for a kind that waits to start its first task."""
+    """The bytes that all workers keep free for a kind that waits to start its first task in this worker."""
     claim_kind: int = 0
     claim_since_ms: int = 0
-    """Monotonic."""
+    """Since when the kind with the ``claim`` has been waiting, in monotonic milliseconds."""
     oom_kills: int = 0
-    """How many processes the kernel had killed for lack of memory since the host started."""
+    """How many processes the OOM killer had killed since the host started, when this row was written."""
     is_exhausted: bool = False
-    """Whether its tasks had used up nearly all memory."""
+    """Whether nearly all memory for tasks was in use when the worker wrote this row."""
     kinds: Mapping[int, int] = MappingProxyType({})
-    """The running kinds, each with the seconds since it began to run or its last task ended."""
+    """For each running kind's checksum: the seconds since the kind began to run, or its last task ended."""
 
 
 class Reservations:
-    """The table in a runtime directory. Without a usable file, the worker is alone in a private table.
+    """The shared table of the workers' memory reservations, in a file in the runtime directory.
 
-    A process may have only one at a time: closing the file releases all of the process's locks on it.
+    Without a usable file, the worker is alone in a private table. A process may have only one instance at a
+    time, because closing the file releases all of the process's locks on it.
     """
 
     def __init__(self, runtime: Path | None = None) -> None:
@@ -74,9 +84,9 @@ class Reservations:
                 self._join(runtime / "reservations")
 
     def take_abandoned(self) -> list[Reservation]:
-        """The rows of workers that were killed while they ran tasks. Call it before the first `publish`.
+        """Returns the rows of workers that were killed while they ran tasks. Call it before any `publish`.
 
-        This worker moves to one of these rows, so each killed worker is reported until it has a successor.
+        This worker takes over one of these rows, so each killed worker is reported until it has a successor.
         """
         abandoned, self._abandoned = self._abandoned, {}
         for row in abandoned:
@@ -87,14 +97,14 @@ class Reservations:
         return list(abandoned.values())
 
     def publish(self, reservation: Reservation) -> None:
-        """Writes this worker's row, with as many of the kinds as fit."""
+        """Writes this worker's memory reservation to its row, with as many of its kinds as fit."""
         numbers = reservation[:-1]
         pairs = list(chain.from_iterable(islice(reservation.kinds.items(), _MAX_KINDS)))
         padding = [0] * (2 * _MAX_KINDS - len(pairs))
         _ROW.pack_into(self._map, self._own, self._pid, *numbers, *pairs, *padding)
 
     def others(self) -> list[Reservation]:
-        """The rows of the other workers that are alive."""
+        """Returns the reservations of the other workers that are alive."""
         return [self._read(row) for row in self._used_rows() if row != self._own and self._is_alive(row)]
 
     def close(self) -> None:
@@ -117,7 +127,10 @@ class Reservations:
         self.publish(Reservation())
 
     def _lock_empty_row(self) -> int:
-        """Also finds the abandoned rows. Raises OSError if every row is taken."""
+        """Locks a free row and returns its offset, and records the rows that killed workers have abandoned.
+
+        Raises OSError if every row is taken.
+        """
         for row in self._used_rows():
             if try_lock(self._fd, row):
                 _PID.pack_into(self._map, row, _ENDED)  # after a restart, another process may have the id
@@ -147,7 +160,10 @@ class Reservations:
         return Reservation._make((*numbers, kinds))
 
     def _is_alive(self, row: int) -> bool:
-        """Asks by the process id: testing the lock would release the GIL."""
+        """Whether a row's worker is alive.
+
+        Tests its process id, because testing the lock would release the GIL.
+        """
         (pid,) = _PID.unpack_from(self._map, row)
         if pid <= 0:
             return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def try_lock(fd: int, row: int) -> bool:
-    """False if another process has the row."""
+    """Locks a row of a shared file without waiting. Returns False if another process holds the row."""
     import fcntl  # Windows lacks it
 
     try:

@@ -1,11 +1,12 @@
 """The shared status: the state of the daemon, in memory that the supervisor writes and the web process reads.
 
-The web process never asks the supervisor: a scrape costs the supervisor nothing, and a web process that hangs
-blocks nothing. The shared status is a file in memory that the supervisor keeps open, so a restarted web
-process has the same one. Its sequence number is odd while it is being written, and the reader tries again.
+The web process never asks the supervisor, so a scrape costs the supervisor nothing, and a web process that
+hangs blocks nothing. The shared status is a memory file that the supervisor keeps open, so a restarted web
+process maps the same file. The sequence number is odd while the file is being written, and a reader then
+tries again.
 
-Layout, in native 64-bit cells: sequence, length in bytes, beat (monotonic nanoseconds of the supervisor's
-last iteration), then the document, JSON.
+The layout, in native 64-bit cells, is the sequence number, the document's length in bytes, and the heartbeat
+(the monotonic nanoseconds of the supervisor's last iteration). The JSON document follows the header.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import orjson
 from chronosd.config.schema import Config
 
 SIZE = 8 << 20
-"""Address space; only the part that the document fills takes memory."""
+"""The size of the shared status's mapping. Only the part that the document fills uses memory."""
 
 _SEQUENCE, _LENGTH, _BEAT = range(3)
 _HEADER_CELLS = 8
@@ -32,7 +33,10 @@ _PAUSE_S = 0.001
 
 
 class SharedStatus:
-    """One writer, any number of readers: forks of this process, or processes that map the same ``fd``."""
+    """A JSON document with the daemon's status, and the supervisor's heartbeat, in shared memory.
+
+    It has one writer and any number of readers: forks of this process, or processes that map the same ``fd``.
+    """
 
     def __init__(self, size: int = SIZE, fd: int = -1) -> None:
         self._map = mmap.mmap(fd, size)
@@ -50,10 +54,10 @@ class SharedStatus:
         return (time.monotonic_ns() - self._cells[_BEAT]) / 1e9
 
     def write(self, document: dict[str, Any]) -> bool:
-        """Replaces the document; False if it is too long: then the old one stays."""
+        """Replaces the status document. Returns False, and keeps the old one, if the new one is too long."""
         try:
             data = orjson.dumps(document, option=orjson.OPT_NON_STR_KEYS)
-        except TypeError:  # names of files need not be valid UTF-8
+        except TypeError:  # file names need not be valid UTF-8
             data = json.dumps(document, ensure_ascii=False).encode("utf-8", "replace")
         if len(data) > self._room:
             return False
@@ -66,7 +70,7 @@ class SharedStatus:
         return True
 
     def read(self) -> dict[str, Any] | None:
-        """The document; None before the first one, or if the writer died while it wrote."""
+        """Returns the status document; None if none has been written, or the writer died while writing it."""
         cells, start = self._cells, _HEADER_CELLS * 8
         for _ in range(_TRIES):
             sequence, length = cells[_SEQUENCE], cells[_LENGTH]
@@ -81,50 +85,61 @@ class SharedStatus:
         return None
 
     def close(self) -> None:
-        """Unmaps it in this process."""
+        """Unmaps the shared status in this process."""
         self._cells.release()
         self._map.close()
 
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSpec:
-    """What the console needs beyond health and metrics."""
+    """The settings and keys that the web process needs to serve the console."""
 
     config: Config
     redis_url: str
-    """The server's URL, also for ``embedded://``; the password is that of the configuration."""
+    """The Redis server's URL, with ``embedded://`` resolved. The password comes from the configuration."""
     session_key: bytes = field(repr=False)
-    """Signs the sessions of users. The supervisor makes it, so they outlive the web process."""
+    """The key that signs users' sessions. The supervisor creates it, so sessions outlive the web process."""
     link_key: bytes = field(repr=False)
-    """Signs the links of ``chronosd console``. Each web process has another, so that a link that was used is
-    not accepted by the next process either."""
+    """The key that signs the login links of ``chronosd console``.
+
+    Each web process has a different key, so that a used link is not accepted again by the next process.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class WebSpec:
-    """What the web process is given when it is forked."""
+    """The arguments with which the web process is started."""
 
     listening: socket.socket
-    """Bound by the supervisor, so that a restart of the web process refuses no connection."""
+    """The listening socket.
+
+    The supervisor binds it, so a restart of the web process refuses no connection.
+    """
     shared_status: SharedStatus
     log_level: str
     log_format: str
     console: ConsoleSpec | None = None
-    """Set if ``http.console`` is true. Without it the web process has no connection to Redis."""
+    """The console's settings if ``http.console`` is true.
+
+    With None, the process does not connect to Redis.
+    """
 
 
 _MODULES = ("jinja2", "prometheus_client", "starlette", "uvicorn")
 INSTALL_WEB = f"pip install {' '.join(_MODULES)} (the extra `web`)"
-"""Names the packages themselves, so that it works however chronosd was installed."""
+"""The command that installs the web process's dependencies, for error messages.
+
+It names the packages themselves, so that it works however chronosd was installed.
+"""
 
 
 def missing_packages() -> str:
-    """The packages that ``http`` needs and are not installed, as text; empty if none is missing."""
+    """Returns the missing packages that ``http`` needs, joined with "and"; empty if none is missing."""
     return " and ".join(name for name in _MODULES if importlib.util.find_spec(name) is None)
 
 
 def web_problem(config: Config) -> str | None:
-    """What keeps ``http`` from working, as ``chronos.yaml:9:1: http: ...``; None if nothing does.
+    """Returns why ``http`` cannot work, as in ``chronos.yaml:9:1: http: ...``; None if it can.
 
     Packages may be missing, or a file of the console may be unusable.
     """

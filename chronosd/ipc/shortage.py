@@ -1,7 +1,7 @@
-"""A lasting shortage of memory: the worker notes it on its board, and the supervisor reads it there.
+"""Tracks a lasting shortage of memory, which the worker records on its board for the supervisor.
 
-It reveals a wrong estimate of ``concurrency: auto``, but a healthy backlog of large tasks looks the same.
-Instants are monotonic seconds.
+A lasting shortage can reveal a wrong estimate of ``concurrency: auto``, but a healthy backlog of large tasks
+looks the same. Instants are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -10,24 +10,30 @@ from chronosd.ipc.board import Board, Cell
 
 LASTING_S = 60.0
 MAX_PAUSE_S = 5.0
-"""Such a pause does not end a shortage: there is one whenever tasks end."""
+"""The longest time without held-back tasks that does not end a shortage of memory.
+
+Such a gap occurs whenever tasks end.
+"""
 
 ADVICE = (
     "raise the memory limit, or add hosts; if the tasks need little memory of their own, give their kind"
     " `max_in_flight` under `per_kind`"
 )
-"""Not a number for ``concurrency``, with which large tasks would be killed."""
+"""The advice for users in a lasting shortage of memory.
+
+It does not suggest a fixed ``concurrency``, with which large tasks would be killed.
+"""
 
 
 class Shortage:
-    """The worker's side."""
+    """Measures in a worker how long tasks have been held back for memory, and notes a lasting shortage."""
 
     def __init__(self, board: Board) -> None:
         self._cells = board.cells
         self._first_at = self._last_at = float("-inf")
 
     def note(self, now: float) -> bool:
-        """Notes that tasks are being held back. Returns whether that has lasted for `LASTING_S`."""
+        """Records that tasks are held back for memory. Returns whether that has lasted for `LASTING_S`."""
         if now - self._last_at > MAX_PAUSE_S:
             self._first_at = now
         self._last_at = now
@@ -37,5 +43,5 @@ class Shortage:
 
 
 def is_short_of_memory(board: Board, now: float) -> bool:
-    """Whether a worker is in a lasting shortage, or in one of its pauses."""
+    """Whether a worker is in a lasting shortage of memory, which includes short gaps in the shortage."""
     return now * 1e9 < board.cells[Cell.MEMORY_SHORT_UNTIL]

@@ -1,10 +1,10 @@
 """The tally: a worker's counters and histograms, on its board, where they outlive the worker.
 
 A worker counts a task's outcome when Redis has confirmed it, together with freeing the task's board row: a
-few stores into shared memory, and no message. The supervisor reads the tallies of living workers when it
-needs them, adds those of dead ones to its own totals, and counts the outcomes that they did not live to count
-(:mod:`chronosd.supervisor.maintenance.counters`). So no counter goes down while the daemon runs, and no
-outcome is counted twice.
+few stores into shared memory, and no message. The supervisor reads the tallies of live workers when it needs
+them, adds the tallies of dead workers to its own totals, and counts the outcomes that those workers had not
+counted yet (:mod:`chronosd.supervisor.maintenance.counters`). So no counter goes down while the daemon runs,
+and no outcome is counted twice.
 
 Layout of the board's tally, in 64-bit cells::
 
@@ -12,9 +12,10 @@ Layout of the board's tally, in 64-bit cells::
     latency   for each queue a histogram
     rows      queue + 1 (0: not used yet), kind + 1 (0: other), outcomes, a histogram of durations
 
-The first rows, one for each queue, count kinds without a row of their own. Each further pair of queue and
-kind gets a row with its first task, until all rows are taken. A histogram is its buckets and the sum of all
-observations in microseconds: nanoseconds of some million tasks that waited an hour would not fit.
+The first rows, one for each queue, count the kinds that have no dedicated row. Each further pair of queue and
+kind gets a row with its first task, until all rows are taken. A histogram consists of its buckets and the sum
+of all observations. The sum is in microseconds, because nanoseconds would overflow after a few million tasks
+that waited an hour.
 """
 
 from __future__ import annotations
@@ -37,24 +38,27 @@ _MORE_ROWS = 192
 _BOUNDS_NS = tuple(int(bound * 1e9) for bound in BOUNDS_S)
 _FIRST_NS = _BOUNDS_NS[0]
 _MAX_NS = 30 * 86400 * 10**9
-"""Longer waits (entries added by hand, with an id of 1970) count as this one."""
+"""The longest latency that is recorded. Longer latencies are capped at this value.
+
+They come from entries that were added by hand, with an id from 1970.
+"""
 _SERVER_CLOCK = int(Cell.SERVER_CLOCK)
 
 Pair = tuple[str, str]
-"""Queue and kind."""
+"""A queue's name and a task kind."""
 
 
 def cells_needed(queues: int) -> int:
-    """How many cells the tally of a board takes."""
+    """Returns how many cells the tally needs on a board with this number of queues."""
     return _NAMES_CELLS + queues * _HISTOGRAM + (queues + _MORE_ROWS) * _ROW
 
 
 class Tally:
-    """The worker's side: counts and observes.
+    """Writes a worker's outcome counters, and its histograms of duration and latency, on its board.
 
     Args:
-        board: created with room for a tally.
-        kinds: those that have a handler.
+        board: a board that was created with room for a tally.
+        kinds: the task kinds that have a handler.
     """
 
     __slots__ = ("_board", "_cells", "_kinds", "_latency_at", "_next", "_ready_at", "_rows", "_rows_end")
@@ -75,14 +79,15 @@ class Tally:
         self._next = rows_at + queues * _ROW
 
     def counter(self, queue: int, kind: str, outcome: int) -> int:
-        """The cell that counts this outcome."""
+        """Returns the index of the cell that counts an outcome for a queue and kind."""
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         return row + _COUNTS + outcome
 
     def ended(self, queue: int, kind: str, outcome: int, board_row: int, started_ns: int, now_ns: int) -> int:
-        """A handler has ended: observes how long it took, and how long its task had been pending before.
+        """Records the duration of a handler that has ended, and how long its task was pending before.
 
-        Returns the cell that counts the outcome once Redis has confirmed it. Instants are monotonic.
+        Returns the index of the cell that counts the outcome once Redis has confirmed it. Instants are
+        monotonic.
         """
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         cells = self._cells
@@ -96,7 +101,7 @@ class Tally:
         if clock:
             waited = started_ns + clock - cells[self._ready_at + board_row * ROW_CELLS] * 1_000_000
             at = self._latency_at + queue * _HISTOGRAM
-            if waited > 0:  # the clocks may differ by a little
+            if waited > 0:  # the clocks may differ slightly
                 if waited > _MAX_NS:
                     waited = _MAX_NS
                 cells[at + BUCKETS] += waited // 1000
@@ -106,11 +111,14 @@ class Tally:
         return row + _COUNTS + outcome
 
     def count(self, counter: int) -> None:
-        """Redis has confirmed the end of an entry without a board row; the board counts the others."""
+        """Increments an outcome's counter, once Redis has confirmed the end of an entry without a board row.
+
+        `Board.free` counts the outcomes of all other entries.
+        """
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """The counter of the same queue and kind for another outcome."""
+        """Returns the cell that counts the outcome ``end`` for the same queue and kind as ``counter``."""
         _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
@@ -124,7 +132,7 @@ class Tally:
             return rows[OTHER]
         at, self._next = self._next, self._next + _ROW
         cells[at + 1] = index
-        cells[at] = queue + 1  # last: a row is read once it has a queue
+        cells[at] = queue + 1  # last, because readers use a row as soon as it has a queue
         rows[kind] = at
         return at
 
@@ -135,7 +143,7 @@ def _offsets(board: Board) -> tuple[int, int]:
 
 
 def _write_names(board: Board, kinds: Collection[str]) -> list[str]:
-    """Writes as many names as there is room for; returns those."""
+    """Writes as many of the kinds' names into the tally as fit, and returns the names that it wrote."""
     names = sorted(kinds)
     room = (_NAMES_CELLS - 1) * 8
     text = orjson.dumps(names)
@@ -154,7 +162,7 @@ def _write_names(board: Board, kinds: Collection[str]) -> list[str]:
 
 @dataclass(slots=True)
 class Histogram:
-    """The number of observations in each bucket, and the sum of all, in seconds."""
+    """A histogram of durations: the number of observations in each bucket, and their sum in seconds."""
 
     buckets: list[int] = field(default_factory=lambda: [0] * BUCKETS)
     sum_s: float = 0.0
@@ -167,13 +175,13 @@ class Histogram:
 
 @dataclass(slots=True)
 class Reading:
-    """A tally at one moment."""
+    """A snapshot of a worker's tally."""
 
     outcomes: dict[Pair, list[int]] = field(default_factory=dict)
-    """By `CountedOutcome`."""
+    """The number of attempts for each queue and kind, as a list indexed by `CountedOutcome`."""
     durations: dict[Pair, Histogram] = field(default_factory=dict)
     latencies: dict[str, Histogram] = field(default_factory=dict)
-    """By queue."""
+    """The histogram of how long tasks were pending, keyed by the queue's name."""
 
 
 def read(board: Board) -> Reading:
@@ -200,7 +208,7 @@ def read(board: Board) -> Reading:
 
 
 def ends(board: Board) -> list[int]:
-    """How many attempts have ended, by `CountedOutcome`."""
+    """Returns how many attempts have ended in a worker, as a list indexed by `CountedOutcome`."""
     if not _has_tally(board):
         return [0] * OUTCOMES
     rows = _used_rows(board)
@@ -208,7 +216,10 @@ def ends(board: Board) -> list[int]:
 
 
 def snapshot(board: Board) -> bytes:
-    """The raw counters and histograms. While they stay the same, so does the result of `read`."""
+    """Returns a tally's counters and histograms as raw bytes, for a cheap test for changes.
+
+    While the bytes stay the same, so does the result of `read`.
+    """
     if not _has_tally(board):
         return b""
     latency_at, _ = _offsets(board)
@@ -216,7 +227,7 @@ def snapshot(board: Board) -> bytes:
 
 
 def end_of(board: Board, counter: int) -> tuple[str, CountedOutcome] | None:
-    """The kind and the outcome that a cell counts; None if it is no counter."""
+    """Returns the kind and the outcome that a tally cell counts; None if the cell is not such a counter."""
     if not _has_tally(board):
         return None
     _, rows_at = _offsets(board)
@@ -238,7 +249,7 @@ def _rows_end(board: Board) -> int:
 
 
 def _used_rows(board: Board) -> range:
-    """The first cell of each row that is in use. Rows are taken in order."""
+    """Returns the index of the first cell of each tally row that is in use. Rows are taken in order."""
     _, rows_at = _offsets(board)
     at, end = rows_at, _rows_end(board)
     while at < end and board.cells[at]:
