@@ -147,6 +147,31 @@ def test_a_template_that_is_stopped_or_dies_in_a_fork_costs_no_place(preloaded):
     wait_until(lambda: len(one.children("template")) == len(one.children("worker")) == 1)
 
 
+def test_scaling_down_spares_the_template_that_a_reload_without_overlap_waits_for(preloaded):
+    source = """
+        from setproctitle import getproctitle
+
+        if "template" in getproctitle() and os.path.exists("hold"):
+            ledger.write("held", "-")
+            while not os.path.exists("go"):
+                time.sleep(0.01)
+
+        def probe(task):
+            return 1
+    """
+    app = preloaded(source, workers=2, overlap_workers=False)
+    daemon = app.daemon.start()
+    old_boards = set(daemon.runtime_dir.glob("*/*.board"))
+    app.touch("hold")
+    daemon.ask("reload")
+    (held,) = wait_until(lambda: daemon.ledger.entries("held"))
+    wait_until(lambda: len(set(daemon.runtime_dir.glob("*/*.board")) - old_boards) == 2, what="two requests")
+    assert daemon.ask("scale", count=1)["ok"]
+    app.touch("go")
+    assert app.call("probe") == 1
+    assert (app.template(), daemon.ask("status")["revision"]) == (held.pid, 2)
+
+
 def test_a_template_that_hangs_is_replaced_while_the_daemon_works(preloaded):
     app = preloaded(HELD_IN_FORK.format("before"))
     one = app.daemon.start()
