@@ -1,4 +1,4 @@
-"""Commands: requests to Redis as values, which a runner sends.
+"""Commands: values that describe requests to Redis, which a runner sends.
 
 :func:`call` builds a `Command` that runs a Lua script (``EVALSHA``), and :func:`redis_command` builds any
 other command. An `Operation` is a generator of commands, for work that needs several round trips. `Confirm`
@@ -24,29 +24,41 @@ K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 
 BATCH = 500
-"""The maximum number of entries that one command may touch."""
+"""The maximum number of tasks or stream entries that one command may touch."""
 
 BATCH_BYTES = 4 << 20
-"""The maximum message bytes in one request or reply; a longer message is sent alone."""
+"""The maximum total size of the messages in one request or reply, in bytes.
+
+A longer message is sent alone.
+"""
 
 MAX_ARGUMENTS = 3900
-"""The maximum number of a script's arguments. ElastiCache Serverless allows 3,999 words, including keys."""
+"""The maximum number of arguments that are sent to a script.
+
+ElastiCache Serverless allows 3,999 words in a command, including keys.
+"""
 
 NOT_CONFIRMED = "the write was not confirmed"
 
 _NUMBERS = (int, float)
 
 ConfirmOption = Mapping[str, int | bool] | None
-"""The argument ``confirm`` of a client."""
+"""The type of a client's argument ``confirm``, such as ``{"replicas": 1}`` or ``{"disk": True}``."""
 
 
 def in_parts(items: Sequence[T], size: int = BATCH) -> Iterator[Sequence[T]]:
-    """Splits items into parts of this size: for several commands, or the rows of a flat reply."""
+    """Splits a sequence into slices of at most ``size`` items.
+
+    Callers use it to spread items over several commands, and to split a flat reply into rows.
+    """
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def in_batches(items: Iterable[T], length: Callable[[T], int]) -> Iterator[list[T]]:
-    """Splits items with messages of these lengths into lists that one command may carry."""
+    """Splits items into lists that each fit into one command, within `BATCH` and `BATCH_BYTES`.
+
+    ``length`` returns the size of an item's message, in bytes.
+    """
     batch: list[T] = []
     total = 0
     for item in items:
@@ -62,7 +74,7 @@ def in_batches(items: Iterable[T], length: Callable[[T], int]) -> Iterator[list[
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A Lua file, by name, and the SHA-1 under which the server caches it."""
+    """A Lua script: its name, its source, and the SHA-1 under which the server caches it."""
 
     name: str
     source: str
@@ -76,8 +88,10 @@ _INCLUDE = re.compile(rb"^--#include (\w+)\r?\n", re.MULTILINE)
 
 @cache
 def script(name: str) -> Script:
-    """The script in ``lua/<name>.lua``, with the files of ``lua/parts/`` that it and they include
-    (``--#include part``): each once, where it is first needed."""
+    """Returns the script ``lua/<name>.lua``, with its ``--#include`` lines expanded recursively.
+
+    Each included file of ``lua/parts/`` is inserted once, where it is first needed.
+    """
     included: set[bytes] = set()
 
     def part(line: re.Match[bytes]) -> bytes:
@@ -95,20 +109,26 @@ def _as_is(reply: Any) -> Any:
 
 
 class Need(Enum):
-    """How much a client's call depends on a command: how long it waits for a stalled node of a cluster."""
+    """How much a client's call depends on a command's reply.
+
+    This determines how long the call waits for a stalled node of a cluster.
+    """
 
     REQUIRED = auto()
-    """The call fails without the reply, and waits until its deadline."""
+    """The client's call fails without the command's reply, and so waits until its deadline."""
     PARTIAL = auto()
-    """The call's result is incomplete without it. It waits unless the node has already been stalled for a
-    whole timeout, so that a listing of many round trips waits only once."""
+    """The result of the client's call is incomplete without the command's reply.
+
+    The call waits for a stalled node, unless that node has already been stalled for a whole timeout. A
+    listing that takes many round trips therefore waits only once.
+    """
     OPTIONAL = auto()
-    """The call has another way to its result, and does not wait."""
+    """The client's call can get its result without this reply, and does not wait for a stalled node."""
 
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
 class Command(Generic[T]):
-    """One request: the command's name and arguments (``words``), and the parser of its reply.
+    """One request to Redis: the command's name and arguments (``words``), and the parser of its reply.
 
     ``repeatable`` means that the command is idempotent, so that a runner may resend it over a new connection
     after a lost reply.
@@ -122,11 +142,13 @@ class Command(Generic[T]):
     """The caller id that makes a resent call idempotent; see :mod:`~chronosd.broker.tasks.once`."""
     need: Need = Need.REQUIRED
     load: int = 0
-    """Its share of a round trip, if that has been estimated; see
-    :mod:`~chronosd.broker.admin.load_estimates`."""
+    """The command's estimated cost, roughly in tasks read; 0 if it has not been estimated.
+
+    It is used to bound a round trip; see :mod:`~chronosd.broker.admin.load_estimates`.
+    """
 
     def with_need(self, need: Need) -> Command[T]:
-        """The same request for a caller that can continue without its reply."""
+        """Returns a copy of the command with another `Need`, for a caller that can do without the reply."""
         return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need, self.load)
 
 
@@ -138,15 +160,16 @@ def call(
     *,
     repeatable: bool = True,
 ) -> Command[T]:
-    """A command that runs the script ``lua/<name>.lua``."""
+    """Returns a command that runs the script ``lua/<name>.lua``."""
     script_ = script(name)
     return Command(("EVALSHA", script_.sha, len(keys), *keys, *fitted(args)), parse, script_, repeatable)
 
 
 def fitted(args: Sequence[Any]) -> Sequence[Any]:
-    """The arguments of a script, with those beyond `MAX_ARGUMENTS` packed into the last one.
+    """Returns a script's arguments, with any excess over `MAX_ARGUMENTS` packed into the last one.
 
-    Every script unpacks them first. Several requests would not do: a group must be stored atomically.
+    Every script begins by unpacking them. Splitting the call into several requests is not an option, because
+    a group must be stored atomically.
     """
     if len(args) < MAX_ARGUMENTS:
         return args
@@ -154,9 +177,10 @@ def fitted(args: Sequence[Any]) -> Sequence[Any]:
 
 
 def pack(words: Iterable[Any]) -> bytes:
-    """Encodes words as a request.
+    """Encodes a command's name and arguments in the Redis protocol (RESP).
 
-    Numbers become text here: hiredis crashes if a signal handler raises, as on Ctrl-C, while it formats one.
+    Numbers are converted to strings first, because hiredis crashes if a signal handler raises an exception,
+    as on Ctrl-C, while it formats a number.
     """
     texts = [repr(word) if type(word) in _NUMBERS else word for word in words]
     request: bytes = hiredis.pack_command(tuple(texts))  # type: ignore[arg-type]  # its stub allows one word
@@ -164,12 +188,15 @@ def pack(words: Iterable[Any]) -> bytes:
 
 
 def redis_command(*words: Any, parse: Callable[[Any], T] = _as_is, repeatable: bool = True) -> Command[T]:
-    """A command that runs no script."""
+    """Returns a plain Redis command, which runs no script; ``words`` are its name and arguments."""
     return Command(words, parse, None, repeatable)
 
 
 Operation = Generator[list[Command[Any]], list[Any], T]
-"""A generator for several round trips: it yields commands, is sent their results, and returns a ``T``."""
+"""A generator that needs several round trips to Redis, and finally returns a ``T``.
+
+For each round trip it yields a list of commands, and is sent the list of their results.
+"""
 
 
 def checked(results: Sequence[T | BrokerError]) -> list[T]:
@@ -181,7 +208,7 @@ def checked(results: Sequence[T | BrokerError]) -> list[T]:
 
 
 def send_each(commands: Sequence[Command[T]]) -> Operation[list[T | BrokerError]]:
-    """An operation that returns each command's result or error, with 500 commands per round trip."""
+    """Sends the commands, 500 per round trip, and returns each command's result or BrokerError."""
     results: list[T | BrokerError] = []
     for part in in_parts(commands):
         results += yield list(part)
@@ -189,21 +216,21 @@ def send_each(commands: Sequence[Command[T]]) -> Operation[list[T | BrokerError]
 
 
 def send_all(commands: Sequence[Command[T]]) -> Operation[list[T]]:
-    """Like :func:`send_each`, but raises the first BrokerError."""
+    """Sends the commands, 500 per round trip, and returns their results or raises the first BrokerError."""
     return checked((yield from send_each(commands)))
 
 
 def send(command: Command[T]) -> Operation[T]:
-    """An operation that returns the result of one command. Raises BrokerError."""
+    """Sends one command and returns its result. Raises BrokerError."""
     (result,) = yield from send_all([command])
     return result
 
 
 def run_together(operations: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K, T], dict[K, BrokerError]]]:
-    """Runs operations side by side, so that they share their round trips.
+    """Runs operations concurrently, so that they share their round trips.
 
-    Returns the results and the errors by key, so that one failing queue, such as a queue whose key has the
-    wrong type, does not hold up the others.
+    Returns two dicts with the keys of ``operations``: the results, and the errors. Errors are not raised, so
+    that one failing queue, such as a queue whose key has the wrong type, does not hold up the others.
     """
     results: dict[K, T] = {}
     errors: dict[K, BrokerError] = {}
@@ -231,7 +258,10 @@ def run_together(operations: Mapping[K, Operation[T]]) -> Operation[tuple[dict[K
 
 @dataclass(slots=True)  # not frozen, like Command
 class Attempt:
-    """One round trip of a `Procedure` that controls its own retries: pause, reconnect if asked, send."""
+    """A request for one round trip, yielded by a `Procedure` that controls its own retries.
+
+    The runner pauses for ``pause_s``, reconnects if ``reconnect`` is set, and then sends the commands.
+    """
 
     commands: Sequence[Command[Any]]
     timeout_s: float
@@ -241,10 +271,13 @@ class Attempt:
 
 
 Attempts = Generator[Attempt, list[Any], T]
-"""A generator that yields attempts. It is sent the results of each, or has its BrokerError thrown in."""
+"""A generator that controls its own retries by yielding an `Attempt` for each round trip.
+
+The runner sends it the results of each attempt, or throws the attempt's BrokerError into it.
+"""
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
-"""`Operation` or `Attempts`; runners drive both."""
+"""Any generator that a runner can execute: an `Operation` or `Attempts`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,14 +291,20 @@ class Confirm:
 
     replicas: int = 0
     disk: bool = False
-    """The primary and these replicas must have flushed it to their append-only files."""
+    """Whether the primary, and ``replicas`` replicas, must flush a write to their append-only files."""
     share: float = 1 / 3
-    """The fraction of a call's timeout for which it waits. The rest is left for another wait after scripts
-    were loaded, and for another attempt, perhaps on a new primary."""
+    """The fraction of a call's timeout that is spent waiting for the confirmation of a write.
+
+    The rest is left for a second wait after scripts were loaded, and for another attempt, perhaps on a new
+    primary.
+    """
 
     @classmethod
     def of(cls, given: Any) -> Confirm | None:
-        """From a client's argument or ``redis.confirm``; None if it asks for nothing. Raises ConfigError."""
+        """Parses a client's argument ``confirm``, or the setting ``redis.confirm``.
+
+        Returns None if no confirmation is requested. Raises ConfigError.
+        """
         try:
             found = cls(**dict(given or {}), share=cls().share)
             if type(found.replicas) is int and found.replicas >= 0 and type(found.disk) is bool:
@@ -277,20 +316,27 @@ class Confirm:
         )
 
     def repeated(self) -> Confirm:
-        """The settings for a resent write: a lagging replica needs one long wait, not several short ones."""
+        """Returns the settings for a resent write, which waits longer for its confirmation.
+
+        A lagging replica needs one long wait, not several short waits.
+        """
         return replace(self, share=0.8 * min(3 * self.share, 1))  # a reduced share stays reduced
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
-        """The commands for one server, followed by WAIT or WAITAOF if any of them is a script."""
+        """Returns one server's commands, followed by WAIT, WAITAOF or both if any command is a script."""
         if not any(command.script for command in commands):
             return list(commands)
-        # With both, WAITAOF alone would learn of a replica's flush only from its report once a second.
+        # If both replicas and disk are requested, WAIT is sent too: WAITAOF alone would learn of a replica's
+        # flush only from the replica's report, which comes once a second.
         waits = [("WAIT",)] * bool(self.replicas) + [("WAITAOF", 1)] * self.disk
-        each_ms = max(int(timeout_s * self.share * 1000 / len(waits)), 1)  # 0 is for ever
+        each_ms = max(int(timeout_s * self.share * 1000 / len(waits)), 1)  # 0 would wait forever
         return [*commands, *(redis_command(*words, self.replicas, each_ms) for words in waits)]
 
     def results(self, commands: Sequence[Command[Any]], results: list[Any]) -> list[Any]:
-        """The results of the commands, given those of :meth:`appended`; unconfirmed ones become errors."""
+        """Returns the results of ``commands``, without the replies to the waits that `appended` added.
+
+        If the write was not confirmed, the result of each successful script becomes a BrokerUnavailable.
+        """
         if len(results) == len(commands):
             return results
         results, reply = results[: len(commands)], results[-1]
@@ -328,7 +374,7 @@ def number(value: Any) -> int:
 
 
 def text(value: bytes | str | None) -> str:
-    """A value of Redis as text; bytes that are not UTF-8 become escapes."""
+    """Decodes a value from Redis as a string, escaping bytes that are not UTF-8. None becomes empty."""
     if value is None:
         return ""
     return value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")

@@ -1,7 +1,8 @@
-"""What follows the end of a task: the next task of a chain, a report to its group.
+"""Follow-ups: what the end of a task causes, such as a chain's next task or a report to its group.
 
-The script that ends the task does it too. So a following task is never lost between two commands, and never
-enqueued by a run that had lost its own task. lua/parts/follow.lua reads what is written here.
+The script that ends a task also performs its follow-ups. A successor is therefore never lost between two
+commands, and never enqueued by a run that has lost its own task. The classes here encode follow-ups as script
+arguments, which lua/parts/follow.lua reads.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from chronosd.broker.keys import QueueKeys
 
 @dataclass(frozen=True, slots=True)
 class TaskAddress:
-    """The queue and id of a following task."""
+    """The queue, id and delay of a task that a follow-up enqueues."""
 
     queue: QueueKeys
     task_id: str
@@ -23,7 +24,7 @@ class TaskAddress:
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """The address, encoded as script arguments for follow.lua."""
         queue = self.queue
         return (
             queue.stream,
@@ -38,15 +39,15 @@ class TaskAddress:
 
 @dataclass(frozen=True, slots=True)
 class NextTask:
-    """A task that is enqueued unless its id is in use."""
+    """A follow-up that enqueues a task, unless the task's id is already in use."""
 
     address: TaskAddress
     msg: bytes
-    """The encoded message."""
+    """The encoded message of the task to enqueue."""
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """This follow-up, encoded as script arguments for follow.lua."""
         return ("task", *self.address.words, self.msg)
 
 
@@ -58,44 +59,50 @@ class GroupSpec:
     size: int
     callback: TaskAddress
     kind: str
-    """The callback's."""
+    """The kind of the group's callback."""
     head: bytes
-    """The callback's message up to where the results go in; empty if there is no callback."""
+    """The callback's encoded message, up to the point where the members' results are inserted.
+
+    It is empty if the group has no callback.
+    """
     tail: bytes
     payload: bytes = b""
-    """The callback's arguments."""
+    """The arguments of the group's callback, as JSON."""
 
     @property
     def members(self) -> str:
-        """Key of the set of members that have not succeeded."""
+        """The Redis key of the set of the group's members that have not succeeded yet."""
         return self.callback.queue.group(self.id)
 
     @property
     def keys(self) -> tuple[str, str]:
-        """That key, and the key of the hash of their results."""
+        """The group's Redis keys: the set of members that have not succeeded, and the hash of results."""
         return self.members, self.callback.queue.group_results(self.id)
 
     @property
     def message(self) -> tuple[Any, ...]:
-        """The callback as follow.lua takes it."""
+        """The callback's address and message, encoded as script arguments for follow.lua."""
         return (*self.callback.words, self.head, self.tail)
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDone:
-    """Reports that a member of a group has succeeded; the last one enqueues the group's callback."""
+    """A follow-up that reports a member's success to its group.
+
+    The report of the last member enqueues the group's callback.
+    """
 
     group: GroupSpec
     member_id: str
     index: int
     result: bytes
-    """Base64 of the result's JSON; empty for a member that returned nothing."""
+    """The member's result, as base64 of its JSON; empty if the member returned nothing."""
     then: Sequence[NextTask] = ()
-    """Enqueued if the callback is archived, because the results are too long together."""
+    """The tasks to enqueue if the callback is archived because the combined results are too long."""
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """This follow-up, encoded as script arguments for follow.lua."""
         group = self.group
         report = ("member", *group.keys, self.member_id, self.index, group.size, self.result)
         return (*report, *group.message, *follow_words(self.then))
@@ -103,22 +110,25 @@ class MemberDone:
 
 @dataclass(frozen=True, slots=True)
 class GroupBegins:
-    """Begins a group in a chain: enqueues its members, unless they are there.
+    """A follow-up that starts a group in a chain, by enqueueing the members that do not exist yet.
 
-    The text that their messages share is sent once. With a long result or callback, whole messages would make
-    a request that takes longer than a worker waits for its reply.
+    The part that the members' messages share is sent only once. With a long result or callback, a request
+    with whole messages would take longer than a worker waits for its reply.
     """
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """In order, each with its message up to the workflow fields; its task id is its member id."""
+    """The address of each member, in order, and its encoded message up to the workflow fields.
+
+    A member's task id is also its member id.
+    """
     before_index: bytes
-    """The workflow fields up to the value of ``group_index``."""
+    """The encoded workflow fields that all members share, up to the value of ``group_index``."""
     after_index: bytes
 
     @property
     def tasks(self) -> list[NextTask]:
-        """The members with their whole messages."""
+        """The group's members as tasks to enqueue, each with its complete message."""
         return [
             NextTask(address, b"%b%b%d%b" % (own, self.before_index, index, self.after_index))
             for index, (address, own) in enumerate(self.members)
@@ -126,7 +136,7 @@ class GroupBegins:
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """This follow-up, encoded as script arguments for follow.lua."""
         stage = ("stage", *self.group.keys, len(self.members), *self.group.message)
         each = [word for address, own in self.members for word in (*address.words, own)]
         return (*stage, self.before_index, self.after_index, *each)
@@ -134,33 +144,37 @@ class GroupBegins:
 
 @dataclass(frozen=True, slots=True)
 class GroupWaits:
-    """Makes a group wait longer for a member."""
+    """A follow-up that extends the TTL of a group's keys, so that the group waits longer for a member."""
 
     queue: QueueKeys
-    """The callback's."""
+    """The queue of the group's callback, which holds the group's keys."""
     group_id: str
     seconds: int
-    """At least this long from now."""
+    """The minimum time from now for which the group continues to wait."""
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """This follow-up, encoded as script arguments for follow.lua."""
         queue, group_id = self.queue, self.group_id
         return ("hold", queue.group(group_id), queue.group_results(group_id), self.seconds)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupEnds:
-    """Ends a group whose member was deleted: archives its callback, with the results so far."""
+    """A follow-up that ends a group because one of its members was deleted.
+
+    The group's callback is archived, with the results so far. If the group allows failures, the member is
+    reported as failed instead.
+    """
 
     group: GroupSpec
     member_id: str
     then: Sequence[NextTask] = ()
-    """Enqueued if the group was open."""
+    """The tasks to enqueue if this follow-up archives the group's callback."""
 
     @property
     def words(self) -> tuple[Any, ...]:
-        """As follow.lua takes it."""
+        """This follow-up, encoded as script arguments for follow.lua."""
         end = ("end", *self.group.keys, self.member_id, self.group.size)
         return (*end, *self.group.message, *follow_words(self.then))
 
@@ -169,5 +183,5 @@ Follow = NextTask | MemberDone | GroupBegins | GroupWaits | GroupEnds
 
 
 def follow_words(follow: Sequence[Follow]) -> list[Any]:
-    """As follow.lua takes them: their number, then each."""
+    """Encodes follow-ups as script arguments for follow.lua: their number, and then each follow-up."""
     return [len(follow), *(word for follow_up in follow for word in follow_up.words)]

@@ -1,9 +1,10 @@
-"""The text under a task's hash field ``msg``: chronos-go's fields, in its order, with its omissions.
+"""Encodes and decodes a task's message, the JSON in the field ``msg`` of the task's hash.
 
-Go producers and workers read what is written here and the other way round, so nothing of ours is added
-(further hash fields are meant for that) and nothing of Go's is dropped. The fields of chains and groups
-are only carried here, in `Message.workflow`; :mod:`chronosd.broker.tasks.workflow` knows what they mean.
-Golden tests hold this module to dumps of a real chronos-go 1.2.
+The message has the fields of chronos-go, in the same order and with the same omissions. Go producers and
+workers exchange messages with chronosd, so no field is added (extensions are separate fields of the hash) and
+none of Go's fields is dropped. The fields of chains and groups are only passed through, in
+`Message.workflow`; :mod:`chronosd.broker.tasks.workflow` interprets them. Golden tests compare this module's
+results with dumps from a real chronos-go 1.2.
 """
 
 from __future__ import annotations
@@ -21,20 +22,26 @@ from chronosd.values.opaque import library_retries
 from chronosd.values.payload import go_escapes
 
 DEFAULT_MAX_RETRY: Final = 25
-"""How often a failed task is retried by default; the same as chronos-go."""
+"""The default number of retries of a failed task, which is the same as in chronos-go."""
 
 MAX_MESSAGE_BYTES: Final = 64 << 20
-"""Bytes of the longest message that is read. To read a longer one takes the server and a worker seconds."""
+"""The maximum size of a message that is read, in bytes.
+
+Reading a longer message would take the server and a worker seconds.
+"""
 
 MAX_PAYLOAD: Final = 47 << 20
-"""The longest payload that fits into such a message as base64."""
+"""The size in bytes of the longest payload that fits, as base64, into `MAX_MESSAGE_BYTES`."""
 
 MAX_VALUES: Final = 2_000_000
-"""More than any message needs. Tens of millions of small values take a minute to read."""
+"""The maximum number of JSON values in a message that is read, which is more than any message needs.
+
+Tens of millions of small values would take a minute to read.
+"""
 
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
-# fields of chains and groups, after unique_key, in Go's order around `result`
+# The fields of chains and groups, in Go's order. They follow `unique_key`, before and after `result`.
 _BEFORE_RESULT: dict[str, type] = {
     "chain": list,
     "chain_id": str,
@@ -53,18 +60,18 @@ _AFTER_RESULT: dict[str, type] = {
 }
 _WORKFLOW = _BEFORE_RESULT | _AFTER_RESULT
 _LINK_ORDER = ("kind", "payload", "queue", "max_retry", "no_archive", "retention", "delay", "group")
-_ALWAYS = 10  # fields that Go never omits
+_ALWAYS = 10  # the number of fields that Go never omits
 
 
 @dataclass(slots=True)
 class Message:
-    """A task as it stands in Redis, without its state (the hash field ``state`` holds that)."""
+    """A task's message as stored in Redis, without the state, which is in the hash field ``state``."""
 
     id: str
     kind: str
     queue: str
     payload: bytes
-    """The JSON of the arguments (base64 only on the wire)."""
+    """The task's arguments as JSON; only the encoded message has them in base64."""
     retried: int = 0
     max_retry: int = DEFAULT_MAX_RETRY
     no_archive: bool = False
@@ -74,26 +81,29 @@ class Message:
     retention: int = 0
     """Seconds for which a completed task is kept."""
     completed_at: int = 0
-    """Unix seconds; 0 unless completed and retained."""
+    """When the task completed, in Unix seconds; 0 unless it is completed and retained."""
     result: bytes | None = None
-    """The JSON of the result."""
+    """The task's result, as JSON."""
     workflow: dict[str, Any] = field(default_factory=dict)
-    """Chain and group fields as they were read; empty for a task of its own."""
+    """The message's chain and group fields, as they were read; empty for a task outside a workflow."""
 
     @property
     def all_retries(self) -> int:
-        """``retried``, and the retries that an adapter's library has made."""
+        """The task's total number of retries: ``retried``, plus the retries made by an adapted library."""
         return self.retried + library_retries(self.payload)
 
 
 def decode(raw: bytes | int) -> Message:
-    """Read a ``msg`` as tolerantly as a Go reader: unknown fields and nulls are fine, wrong types are not.
+    """Decodes a task's message as tolerantly as chronos-go does.
+
+    Unknown fields and nulls are accepted, and wrong types are rejected.
 
     Args:
-        raw: a number is the length of a message that is not read: it is too long, or has too many values.
+        raw: the JSON, or only its length if the message was not read because it is too long or has too many
+            values.
 
     Raises:
-        MessageError: it is not a message; the text says why, in one line.
+        MessageError: ``raw`` is not a valid message; the error says why, in one line.
     """
     try:
         fields = orjson.loads(raw)  # type: ignore[arg-type] # refuses a number, as it does what is not JSON
@@ -106,7 +116,7 @@ def decode(raw: bytes | int) -> Message:
         raise MessageError(f"expected a JSON object, got {_json_type(fields)}")
     if len(fields) != _ALWAYS:
         return _decode_carefully(fields)
-    try:  # the plain task as Go and chronosd write it: exactly the fields that are never omitted
+    try:  # the fast path: a plain task from Go or chronosd has exactly the fields that are never omitted
         id_, kind, queue = fields["id"], fields["kind"], fields["queue"]
         retried, max_retry, group_index = fields["retried"], fields["max_retry"], fields["group_index"]
         no_archive, unique_key = fields["no_archive"], fields["unique_key"]
@@ -129,15 +139,15 @@ def decode(raw: bytes | int) -> Message:
                 id_, kind, queue, payload, retried, max_retry, no_archive, unique_key, "", 0, 0, None, {}
             )
     except (KeyError, TypeError, ValueError):
-        pass  # _decode_carefully accepts what is only unusual, and names what is wrong
+        pass  # _decode_carefully accepts unusual but valid messages, and reports what is wrong with others
     return _decode_carefully(fields)
 
 
 def encode(message: Message, state: State) -> bytes:
-    """Write *message* as Go would, with *state* as the state at this write.
+    """Encodes a message as chronos-go would, with ``state`` as the value of its field ``state``.
 
     Raises:
-        MessageError: a text in it is not valid Unicode (a lone surrogate).
+        MessageError: a string in the message is not valid Unicode (it has a lone surrogate).
     """
     fields: dict[str, Any] = {
         "id": message.id,
@@ -178,9 +188,10 @@ def encode_new(
     *,
     is_uuid: bool = False,
 ) -> bytes:
-    """What `encode` makes of a new task, faster: most of the text is the same for all of a kind.
+    """Encodes the message of a new task, with the same result as `encode`, but faster.
 
-    ``is_uuid`` says that the id is one, so that nothing in it has to be escaped.
+    Most of the JSON is the same for all tasks of a kind, and is cached. ``is_uuid`` promises that the id is a
+    UUID, which needs no escaping.
     """
     head, middle, tail = frame_of_new(kind, queue, max_retry, no_archive, retention, int(state))
     id_text = id_.encode() if is_uuid else go_escapes(orjson.dumps(id_))[1:-1]
@@ -191,10 +202,12 @@ def encode_new(
 def frame_of_new(
     kind: str, queue: str, max_retry: int, no_archive: bool, retention: int, state: int
 ) -> tuple[bytes, bytes, bytes]:
-    """The text before the id, between id and payload, and after the payload. ``state`` is a State's value,
-    for members of enums are slow to hash."""
+    """Returns the constant parts of a new task's message: before, between and after its id and payload.
+
+    ``state`` is the value of a `State`, because enum members are slow to hash.
+    """
     text = encode(Message("", kind, queue, b"", 0, max_retry, no_archive, retention=retention), State(state))
-    # neither mark can stand inside a string: its quotes would be escaped
+    # Neither separator can occur inside a JSON string, where its quotes would be escaped.
     head, _, rest = text.partition(b'","kind":')
     middle, _, tail = rest.partition(b'"payload":""')
     return head, b'","kind":' + middle + b'"payload":"', b'"' + tail
@@ -215,7 +228,8 @@ def _add_workflow(fields: dict[str, Any], message: Message) -> None:
 
 
 def _decode_carefully(fields: dict[str, Any]) -> Message:
-    _take(fields, "state", int, 0)  # not kept: it is stale; but a Go reader would stumble over a wrong type
+    # The state is only validated: it may be stale, but a Go reader would fail on a wrong type.
+    _take(fields, "state", int, 0)
     message = Message(
         id=_take(fields, "id", str, ""),
         kind=_take(fields, "kind", str, ""),
@@ -254,9 +268,11 @@ def _check_workflow(workflow: dict[str, Any]) -> None:
 
 
 def _link(link: Any, path: str, *, is_member: bool = False) -> dict[str, Any]:
-    """A chain link in Go's field order: Redis' own JSON encoder, used for callbacks, knows no order.
+    """Validates a chain's link, and returns it with its fields in Go's order.
 
-    The members of its group hold no groups themselves: what is nested deeper can be read and not be written.
+    The order must be restored because Redis' JSON encoder, which is used for callbacks, does not keep it. A
+    member of the link's group must not contain a group itself, because deeper nesting could be read but not
+    written back. Raises MessageError.
     """
     if type(link) is not dict:
         _wrong(path, "an object", link)

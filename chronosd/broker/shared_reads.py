@@ -1,7 +1,7 @@
-"""Advances many reading operations in shared round trips, each of which is bounded.
+"""Runs many read-only operations in shared round trips, each of which has a bounded size.
 
-:func:`~chronosd.broker.commands.run_together` is for a few operations, whose commands all fit into one round
-trip.
+For a few operations whose commands all fit into one round trip, use
+:func:`~chronosd.broker.commands.run_together` instead.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from chronosd.errors import BrokerError
 T = TypeVar("T")
 
 MAX_LOAD = 5000
-"""The maximum load of a round trip: 5,000 tasks or simple commands, or 10 MB of messages."""
+"""The maximum estimated load of a round trip: 5,000 tasks or simple commands, or 10 MB of messages."""
 
 _Step = tuple[list[Command[Any]], int]
-"""The commands for which an operation waits, and their load."""
+"""The commands whose results an operation is waiting for, and their total estimated load."""
 
 
 def together(operations: Iterable[Operation[T]]) -> Operation[list[T]]:
-    """Runs operations side by side, and returns their results in order.
+    """Runs read-only operations in shared, bounded round trips, and returns their results in order.
 
-    Earlier operations take precedence, so that few hold many tasks in memory at a time. The commands that an
-    operation yields at once stay in one round trip, even if they exceed `MAX_LOAD`. No command may write or
-    block.
+    Earlier operations take precedence, so that only a few operations hold many tasks in memory at a time. The
+    commands that an operation yields together stay in one round trip, even if they exceed `MAX_LOAD`. No
+    command may write or block.
 
-    An operation's error ends them all; wrap each in `if_reachable` to tolerate a node's outage.
+    An error in one operation ends all of them. Wrap each in `if_reachable` to tolerate a node's outage.
     """
     running = [with_loads(operation) for operation in operations]
     results: dict[int, T] = {}
@@ -69,7 +69,10 @@ def _next_batch(waiting: Mapping[int, _Step]) -> dict[int, list[Command[Any]]]:
 
 
 def _send_distinct(commands: Sequence[Command[Any]]) -> Operation[list[Any]]:
-    """Sends equal requests once: the checks of many queues ask for the same long states of daemons."""
+    """Sends the commands and returns their results, but sends identical requests only once.
+
+    The checks of many queues ask for the same daemon states, which are long.
+    """
     distinct = {(command.words, command.need): command for command in commands}
     unparsed = yield [replace(command, parse=lambda reply: reply) for command in distinct.values()]
     replies = dict(zip(distinct, unparsed, strict=True))
@@ -81,7 +84,10 @@ def _send_distinct(commands: Sequence[Command[Any]]) -> Operation[list[Any]]:
 
 
 class SharedRead(Generic[T]):
-    """A read that several operations need. The first to ask performs it, and the others wait for it."""
+    """A read whose result several operations share.
+
+    The first operation that asks performs the read, and the others wait for it.
+    """
 
     def __init__(self, read: Callable[[], Operation[T]]) -> None:
         self._read = read
@@ -89,7 +95,10 @@ class SharedRead(Generic[T]):
         self._results: list[T] = []
 
     def get(self) -> Operation[T]:
-        """The result. If the read raises an error, the next operation tries again."""
+        """Returns the result of the shared read, and performs the read if no other operation has done so.
+
+        If the read raises an error, the next operation tries again.
+        """
         while self._is_under_way:
             yield []
         if not self._results:
