@@ -11,15 +11,15 @@ and are in :mod:`chronosd.inspector`::
     stored_schedules  the schedules that programs store at run time
     stale_schedules   stored schedules that no longer fit the daemons
     partial_reads     reads the remaining data while a cluster node is down
-    load_estimates    estimates what a read asks of the server
+    load_estimates    estimates the load that a read puts on the server
     actions           runs, deletes or cancels tasks by id
     overrides         limits and pauses single keys
     orders            quiet and resume for a daemon on any host
     action_log        the log of operators' actions
     daemons           the state of each daemon, for the console
-    in_process        tells daemons from the workers in applications' processes
+    in_process        distinguishes daemons from in-process workers
     history           counts per minute, for the console's charts
     kinds             the kinds and their options, as workers publish them
     on_dead_letter    publishes that setting for programs without a chronos.yaml
-    renamed           does the same for the previous kinds of renamed functions
+    renamed           publishes the previous kinds of renamed functions for such programs
 """

@@ -1,4 +1,4 @@
-"""The log of what operators did to queues, tasks and daemons: a stream with the newest thousand actions."""
+"""The log of operators' actions on queues, tasks and daemons: a stream of the newest thousand actions."""
 
 from __future__ import annotations
 
@@ -12,31 +12,34 @@ from chronosd.broker.commands import Command, by_name, number, redis_command, te
 from chronosd.broker.keys import Namespace
 
 KEPT = 1000
-"""About how many actions are kept."""
+"""The approximate number of actions that the log keeps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """Something that an operator did."""
+    """An operator's action on a queue, a task or a daemon, as recorded in the action log."""
 
     action: str
-    """The command that does it, such as ``task run-all``."""
+    """The name of the command that performs the action, such as ``task run-all``."""
     queue: str
-    """Empty for a command to a daemon."""
+    """The queue that the action affected; empty for a command to a daemon."""
     kind: str = ""
-    """Empty if it concerned tasks of several kinds, or a single task."""
+    """The kind of the affected tasks; empty if they were of several kinds, or for a single task."""
     task: str = ""
-    """The id of a single task."""
+    """The id of the affected task, if the action was on a single task."""
     count: int = 1
     """How many tasks or queues were changed."""
     user: str = ""
-    """Such as ``anna@web1``. Anyone who may write to Redis can claim to be anyone."""
+    """The user who performed the action, such as ``anna@web1``.
+
+    The name is not verified: anyone who can write to Redis can claim to be anyone.
+    """
     source: str = ""
-    """``cli``, ``console``, or ``python`` for a program that uses `chronosd.Inspector`."""
+    """Where the action came from: ``cli``, ``console``, or ``python`` for `chronosd.Inspector`."""
     at: float = 0.0
-    """Unix seconds by the server's clock."""
+    """When the action was logged, in Unix seconds by the server's clock."""
     daemon: str = ""
-    """The daemon that was given the command, such as ``scale``."""
+    """The name of the daemon that received the command, for commands such as ``scale``."""
     detail: str = ""
     """What the command asked for, such as ``8 workers, before: 2``."""
 
@@ -45,7 +48,7 @@ _FIELDS = ("action", "queue", "kind", "task", "count", "user", "source", "daemon
 
 
 def write_action(namespace: Namespace, action: Action) -> Command[None]:
-    """Adds an action, and deletes the oldest ones."""
+    """Appends an action to the action log, and trims the log to about `KEPT` actions."""
     words: list[str | bytes] = []
     for name in _FIELDS:
         if value := getattr(action, name):
@@ -54,7 +57,7 @@ def write_action(namespace: Namespace, action: Action) -> Command[None]:
 
 
 def read_actions(namespace: Namespace, limit: int) -> Command[tuple[Action, ...]]:
-    """The newest actions, the last one first."""
+    """Reads up to ``limit`` of the latest actions from the action log, newest first."""
 
     def parse(reply: Any) -> tuple[Action, ...]:
         return tuple(_action(text(entry), words) for entry, words in reply)
@@ -70,7 +73,7 @@ def _action(entry: str, words: list[Any]) -> Action:
 
 
 def local_user() -> str:
-    """Name and host of the user of this process; under sudo, of the one who called it."""
+    """Returns ``user@host`` for the user of this process; under sudo, for the user who ran sudo."""
     try:
         name = os.environ.get("SUDO_USER") or getpass.getuser()
     except (ImportError, KeyError, OSError):  # a container may run as a user without a name

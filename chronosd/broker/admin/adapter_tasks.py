@@ -1,7 +1,7 @@
-"""Reads an adapter's tasks, which its library would find in its workers' memory or in its broker.
+"""Reads adapted tasks, which Celery itself would find in its workers' memory or in its broker.
 
-Callers take a task that is missing for dead. So no task is skipped that keeps its state during the read, as
-could happen with pages by offset.
+Callers assume that a missing task is dead. These reads therefore never skip a task that keeps its state while
+they run, as paging by offset could.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ _FIELDS = Field.MSG, Field.STATE, Field.SID, Field.STARTED_BY, Field.MARKED_AT, 
 
 @dataclass(frozen=True, slots=True)
 class HeldTask:
-    """A task that is active, scheduled, or awaits a retry. Instants are in unix seconds."""
+    """An adapted task that is active, is scheduled, or awaits a retry. Times are in Unix seconds."""
 
     queue: str
     id: str
     state: State
     payload: dict[str, str]
-    """With the opaque argument."""
+    """The task's decoded arguments, including the opaque argument that carries the library's message."""
     attempt: int
     entry: str
     has_started: bool
-    """Whether its present run has marked its start."""
+    """Whether the task's current run has written its start mark, as it does before the task's work."""
     started_at: float | None
     consumer: str = ""
-    """The worker that has it; empty if it is delayed."""
+    """The consumer name of the worker that holds the task; empty if the task is delayed."""
     due_at: float = 0.0
-    """Only from `delayed`."""
+    """When the task is due, in Unix seconds; set only in the results of `delayed`."""
 
     @property
     def daemon(self) -> str:
@@ -51,7 +51,7 @@ class HeldTask:
 
 
 def delivered(queue: QueueKeys) -> Operation[list[HeldTask]]:
-    """The tasks that workers have. Raises BrokerError."""
+    """Returns a queue's adapted tasks that have been delivered to workers. Raises BrokerError."""
     ids: list[str] = []
     after = ""
     while True:
@@ -63,7 +63,7 @@ def delivered(queue: QueueKeys) -> Operation[list[HeldTask]]:
 
 
 def delayed(queue: QueueKeys) -> Operation[list[HeldTask]]:
-    """The tasks that wait for a time. Raises BrokerError."""
+    """Returns a queue's adapted tasks that are scheduled or await a retry. Raises BrokerError."""
     due: dict[str, float] = {}
     for state in WAITING_SETS:
         cursor = ""
@@ -77,7 +77,10 @@ def delayed(queue: QueueKeys) -> Operation[list[HeldTask]]:
 
 
 def oldest_pending(queue: QueueKeys) -> Operation[dict[str, str] | None]:
-    """The payload of the library's oldest pending task, if it is on the first page. Raises BrokerError."""
+    """Returns the arguments of a queue's oldest pending adapted task. Raises BrokerError.
+
+    Only the first page of pending tasks is searched; the result is None if that page has no such task.
+    """
     page = yield from send(read_page(queue, State.PENDING, "", _PAGE, brief=True))
     for task, msg, size in page.rows:
         decoded = _decoded((yield from read_if_long(queue, task.id, msg, size)))
@@ -87,7 +90,7 @@ def oldest_pending(queue: QueueKeys) -> Operation[dict[str, str] | None]:
 
 
 def find(queue: QueueKeys, ids: Iterable[str]) -> Operation[list[HeldTask]]:
-    """Those of these tasks that are delivered or delayed. Raises BrokerError."""
+    """Returns the adapted tasks among ``ids`` that are delivered or delayed. Raises BrokerError."""
     found: list[HeldTask] = []
     for part in in_parts(list(dict.fromkeys(ids)), _PAGE):
         rows: list[Any] = yield from send_all(
@@ -101,7 +104,7 @@ def find(queue: QueueKeys, ids: Iterable[str]) -> Operation[list[HeldTask]]:
 
 
 def _with_consumers(queue: QueueKeys, tasks: Sequence[HeldTask]) -> Operation[list[HeldTask]]:
-    """Leaves out the tasks that have just ended."""
+    """Returns active tasks with their ``consumer`` filled in, and omits the tasks that have just ended."""
     replies: list[Any] = yield from send_all(
         [redis_command("XPENDING", queue.stream, GROUP, task.entry, task.entry, 1) for task in tasks]
     )
@@ -128,12 +131,12 @@ def _held(queue: QueueKeys, task_id: str, row: Sequence[Any]) -> HeldTask | None
 
 
 def is_adapted(raw: Raw | None) -> bool:
-    """Whether a stored message carries that of an adapter's library."""
+    """Whether a task's stored message carries a message of an adapted library, such as Celery."""
     return _decoded(raw) is not None
 
 
 def _decoded(raw: Raw | None) -> tuple[Message, dict[str, str]] | None:
-    """The message and its arguments; None if it is damaged, or not an adapter's."""
+    """Decodes an adapted task's message and its arguments; None if it is damaged or not adapted."""
     if not isinstance(raw, bytes):
         return None
     try:

@@ -1,16 +1,17 @@
-"""Counts of attempts, wait times and run times, minute by minute: for the console's charts and its kinds.
+"""Counts of attempts, wait times and run times per minute, for the console's charts and its list of kinds.
 
-Every daemon adds what it has counted, so Redis holds the sums over all daemons. One hash has the minutes of
-an hour, another the quarters of an hour of a day. ``17`` is the number of the minute or quarter in::
+Every daemon adds its counts, so Redis holds the sums over all daemons. The counts of one period are a
+*point*. One hash holds the minutes of an hour, and another the quarters of an hour of a day. In these
+examples of a hash's fields, ``17`` is the number of the minute or quarter::
 
-    17 ended mail     attempts that have ended in the queue ``mail``
-    17 failed mail    those of them that have failed
-    17 wait 0.025     tasks that started after at most so many seconds, and not within the next lower bound
-    17 reports        how often a daemon has added to it: without any it is not known what has ended
-    17 began 1020.5   a daemon began to count at this unix time
+    17 ended mail     the attempts that have ended in the queue ``mail``
+    17 failed mail    the attempts that have failed in that queue
+    17 wait 0.025     tasks that waited at most 0.025 seconds to start, but longer than the next lower bound
+    17 reports        how often a daemon has added to the point; without a report, its counts are unknown
+    17 began 1020.5   a daemon began to count at this Unix time
     17 reloads        successful reloads and rolling restarts; 1.1.0 and earlier neither write nor read it
     kind 17 resize    the `KindCounts` of the kind ``resize``, separated by spaces; earlier releases ignore it
-    by <daemon>       the time of this daemon's newest report (unix time / 60), so that none is added twice
+    by <daemon>       the time of this daemon's newest report (Unix time / 60), so that none is added twice
 
 A daemon adds new counts with each announcement. Version 0.5 and earlier add a minute only after its end.
 """
@@ -43,38 +44,44 @@ MINUTE_S = 60
 QUARTER_S = 900
 
 _HASHES = {MINUTE_S: (3600, 6 * 3600), QUARTER_S: (86400, 8 * 86400)}
-"""By seconds of a point: how many seconds one hash has, and for how many it is kept after its end."""
+"""The span of one hash and how long it is kept after its end, keyed by a point's length; all in seconds."""
 
 _LATE_S = 10
-"""By then every daemon has written what it counted in a minute."""
+"""The time after a minute's end by which every daemon has written its counts for that minute."""
 _FINISHED_S = 300
-"""By then also one that had lost its connection."""
+"""The time after a minute's end by which even a daemon that lost its connection has written its counts."""
 
 _BEGAN = re.compile(r"\d+ began (\d+\.\d)")
 
 MAX_NAMED_KINDS = 100
-"""How many kinds a daemon names in one report: the busiest. The rest are added up under the empty name."""
+"""The maximum number of kinds that a daemon counts by name in one report.
+
+The busiest kinds are named, and the rest are added up under the empty name.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class KindCounts:
-    """The attempts of one kind, in all queues."""
+    """The counts and run times of the attempts of one kind, summed over all queues."""
 
     ended: int = 0
     failed: int = 0
     run_ms: int = 0
-    """The sum of the run times."""
+    """The sum of the attempts' run times, in milliseconds."""
     run_times: tuple[int, ...] = ()
-    """A histogram with the buckets of the metric ``chronos_task_duration_seconds``; not cumulative."""
+    """A non-cumulative histogram of run times, with the buckets of ``chronos_task_duration_seconds``."""
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """All counts, in their stored order."""
+        """All counts as a flat tuple, in the order in which they are stored."""
         return self.ended, self.failed, self.run_ms, *self.run_times
 
     @property
     def mean_s(self) -> float | None:
-        """The mean run time, including failed attempts; None if none was timed, as when all have crashed."""
+        """The mean run time, including failed attempts.
+
+        It is None if no attempt was timed, as when all of them crashed.
+        """
         timed = sum(self.run_times)
         return self.run_ms / 1000 / timed if timed else None
 
@@ -85,13 +92,13 @@ class KindCounts:
 
     @classmethod
     def of(cls, numbers: Iterable[int]) -> KindCounts:
-        """The reverse of `numbers`."""
+        """Creates the counts from a flat sequence in the stored order, as `numbers` returns it."""
         rest = iter(numbers)
         return cls(next(rest, 0), next(rest, 0), next(rest, 0), tuple(rest))
 
     @classmethod
     def total(cls, parts: Iterable[KindCounts]) -> KindCounts:
-        """The sum of the parts."""
+        """Adds up several `KindCounts`, field by field."""
         return cls.of(map(sum, zip_longest(*(part.numbers for part in parts), fillvalue=0)))
 
     def __sub__(self, earlier: KindCounts) -> KindCounts:
@@ -101,22 +108,27 @@ class KindCounts:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """What was counted within some time."""
+    """The counts of attempts, wait times and reloads within some period."""
 
     ended: Counter[str] = field(default_factory=Counter)
-    """Attempts that have ended, by queue. The empty name has those of queues that are not counted by name."""
+    """The number of attempts that ended, keyed by queue.
+
+    Queues that are not counted by name are added up under the empty name.
+    """
     failed: Counter[str] = field(default_factory=Counter)
-    """Those of them that have failed, by queue."""
+    """The number of attempts that failed, keyed by queue."""
     waits: Counter[float] = field(default_factory=Counter)
-    """How many tasks have started, by the upper bound in seconds of the time that they had waited."""
+    """A histogram of how long tasks waited to start: counts, keyed by a bucket's upper bound in seconds."""
     kinds: dict[str, KindCounts] = field(default_factory=dict, kw_only=True)
-    """By kind; the empty name has the kinds that are not counted by name. Daemons of earlier releases count
-    no kinds."""
+    """The counts of each kind. Kinds that are not counted by name are added up under the empty name.
+
+    Daemons of earlier releases count no kinds.
+    """
     reloads: int = field(default=0, kw_only=True)
-    """Successful reloads and rolling restarts. Daemons of 1.1.0 and earlier count none."""
+    """The number of successful reloads and rolling restarts. Daemons of 1.1.0 and earlier count none."""
 
     def since(self, earlier: Counts) -> Counts:
-        """The increase since an earlier reading of the same counters."""
+        """Returns the increase of the counts since an earlier reading of the same counters."""
         kinds = {kind: counts - earlier.kinds.get(kind, KindCounts()) for kind, counts in self.kinds.items()}
         return Counts(
             self.ended - earlier.ended,
@@ -129,21 +141,21 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class HistoryPoint(Counts):
-    """What all daemons have counted within a minute or a quarter of an hour."""
+    """The counts of all daemons for one minute or one quarter of an hour."""
 
     at: int = 0
-    """When it began: unix seconds by the server's clock."""
+    """When the point's period began, in Unix seconds by the server's clock."""
     seconds: int = MINUTE_S
-    """60 or 900."""
+    """The length of the point's period: 60 or 900."""
     is_known: bool = False
-    """Whether any daemon has written what it counted."""
+    """Whether any daemon has written its counts for the point's period."""
     starts: int = field(default=0, kw_only=True)
-    """How many daemons began to count, which they do when they start."""
+    """The number of daemons that started, and thus began to count, within the point's period."""
 
     def wait_s(self, share: float) -> float | None:
-        """The time within which this share of the tasks has started: 0.5 for the median.
+        """Returns the wait time within which ``share`` of the tasks started, such as 0.5 for the median.
 
-        None if no task has started; infinite if it is beyond the highest bound.
+        The result is None if no task has started, and infinite if the time is beyond the highest bucket.
         """
         wanted, seen = share * self.waits.total(), 0
         for bound in sorted(self.waits):
@@ -155,22 +167,25 @@ class HistoryPoint(Counts):
 
 @dataclass(frozen=True, slots=True)
 class LiveHistory:
-    """The history up to now. Instants are unix seconds by the server's clock."""
+    """The daemons' counts over time, including the periods that are still being counted.
+
+    Times are in Unix seconds by the server's clock.
+    """
 
     complete: tuple[HistoryPoint, ...] = ()
     current: tuple[HistoryPoint, ...] = ()
-    """The points to which daemons still add: one, or two in the first seconds of a point."""
+    """The points to which daemons are still adding counts: one, or two in the first seconds of a period."""
     began_at: float = 0.0
-    """When the daemons began to count; 0 if that was before the first point, or is unknown."""
+    """When the daemons began to count; 0 if that was before the history's first point, or is unknown."""
     counted_until: float = float("inf")
 
     @property
     def points(self) -> tuple[HistoryPoint, ...]:
-        """All points, the oldest first."""
+        """All points of the history, complete and current, oldest first."""
         return self.complete + self.current
 
     def counted_s(self, points: Iterable[HistoryPoint]) -> float:
-        """For how long the daemons have counted within these points."""
+        """Returns the number of seconds within the points' periods during which daemons were counting."""
         # An idle daemon reports a point only at its end, so a current point counts even if it is unknown.
         current = {point.at for point in self.current}
         return sum(
@@ -189,12 +204,14 @@ def add_history(
     until: float | None = None,
     began_at: float | None = None,
 ) -> list[Command[None]]:
-    """Adds a daemon's counts to a minute (unix time / 60). Sent again, it changes nothing.
+    """Returns the commands that add a daemon's counts to the history of a minute (Unix time / 60).
+
+    Resending the commands changes nothing.
 
     Args:
-        until: when the counters were read, in unix seconds; by default the start of the minute. It must
+        until: when the counters were read, in Unix seconds; by default the start of the minute. It must
             increase with each report of a daemon.
-        began_at: in a daemon's first report, when it began to count.
+        began_at: when the daemon began to count; given only in its first report.
     """
     commands: list[Command[None]] = []
     position = minute if until is None else until / MINUTE_S
@@ -223,7 +240,7 @@ def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
 
 
 def _locate_point(at: int, seconds: int) -> tuple[int, int]:
-    """When the hash begins that has this instant, and the number of the point there."""
+    """Returns the start time of the hash that covers the time ``at``, and the point's index in that hash."""
     span, _ = _HASHES[seconds]
     begin = at // span * span
     return begin, (at - begin) // seconds
@@ -239,25 +256,31 @@ def _fields(counts: Counts) -> Iterator[tuple[str, int]]:
 
 
 Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
-"""Points that do not change any more: by their seconds and the begin of the hash, then by time."""
+"""A cache of the history's points that can no longer change.
+
+It is keyed by (a point's length in seconds, the start time of the hash), and then by the point's time.
+"""
 
 
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
-    """The complete points of `read_live_history`. Raises BrokerError."""
+    """Returns the history's points since ``since``, without those that are still being counted.
+
+    The arguments are as for `read_live_history`. Raises BrokerError.
+    """
     return (yield from read_live_history(namespace, since, finished)).complete
 
 
 def read_live_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[LiveHistory]:
-    """A point for every minute since then (unix seconds; default: an hour ago), or for every quarter of an
-    hour if minutes are not kept for so long.
+    """Reads the daemons' counts, with a point for every minute since ``since``. Raises BrokerError.
 
-    Pass the same ``finished`` again, and what is in it is not read again.
+    ``since`` is in Unix seconds, and defaults to an hour ago. If minutes are not kept for that long, each
+    point covers a quarter of an hour instead.
 
-    Raises BrokerError.
+    ``finished`` is a cache: if the same dict is passed again, the points in it are not read again.
     """
     now = yield from send(server_time())
     begin = now - 3600 if since is None else since
@@ -266,7 +289,7 @@ def read_live_history(
     first = int(max(begin, now - kept_s)) // seconds * seconds
     finished = {} if finished is None else finished
     oldest = now - max(kept for _, kept in _HASHES.values())
-    for key in list(finished):  # other threads may add to it
+    for key in list(finished):  # a copy, because other threads may add to the dict
         if not oldest <= key[1] < now - _FINISHED_S - _HASHES[key[0]][0]:  # the clock may have been set back
             finished.pop(key, None)
     hashes = range(first // span * span, int(now) + 1, span)
@@ -295,7 +318,10 @@ def read_live_history(
 
 
 def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint]) -> float:
-    """The earliest start of a daemon within the first known point, unless the period begins with that."""
+    """Returns when daemons began to count: the earliest start of a daemon within the first known point.
+
+    The result is 0 if there is no such start, or if that point is the first of ``points``.
+    """
     first = next((point for point in points if point.is_known), None)
     if first is None or first is points[0]:
         return 0.0
@@ -304,13 +330,16 @@ def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint
 
 
 def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
-    """The time of the newest report. A daemon that has skipped its last report had nothing to add."""
+    """Returns the time up to which daemons have counted, which is the time of the newest report.
+
+    It is at most one announcement interval ago, because a daemon skips a report if it has nothing to add.
+    """
     reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
     return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)
 
 
 def _points(fields: Mapping[str, Any], seconds: int, begin: int) -> dict[int, HistoryPoint]:
-    """The points of one hash, by time."""
+    """Parses the fields of one history hash into points, keyed by their start time."""
     found: defaultdict[int, defaultdict[str, Counter[str]]] = defaultdict(lambda: defaultdict(Counter))
     kinds: defaultdict[int, dict[str, KindCounts]] = defaultdict(dict)
     for name, value in fields.items():

@@ -1,4 +1,4 @@
-"""Tells daemons from in-process workers (`chronosd.Worker`) among the announcements in ``P:daemons``."""
+"""Distinguishes daemons from in-process workers (`chronosd.Worker`) in the announcements of ``P:daemons``."""
 
 from __future__ import annotations
 
@@ -9,26 +9,29 @@ from chronosd.broker.commands import Command, call, redis_command, text
 from chronosd.broker.keys import Namespace
 
 _IN_PROCESS = " guest"
-"""Follows the name of an in-process worker, in a member that it renews beside its usual announcement."""
+"""The suffix of the member of ``P:daemons`` that marks a name as an in-process worker.
+
+The worker renews this member in addition to its usual announcement.
+"""
 
 
 class AnnouncedDaemon(NamedTuple):
-    """A daemon that has run within the last hour."""
+    """A daemon that has announced itself within the last hour."""
 
     queues: frozenset[str]
     lease_s: float
-    """Its ``recover_min_idle``."""
+    """The daemon's ``recover_min_idle``, in seconds."""
     at: float
-    """Its last announcement, in unix seconds."""
+    """The time of the daemon's last announcement, in Unix seconds."""
 
 
 def announce_in_process(namespace: Namespace, name: str) -> Command[int]:
-    """Marks a run as an in-process worker. Returns the server's clock, in unix seconds."""
+    """Announces that ``name`` is an in-process worker. Returns the server's clock, in Unix seconds."""
     return call("announce", (namespace.daemons,), ["", name + _IN_PROCESS], lambda reply: int(reply[0]))
 
 
 def daemons_without_in_process(namespace: Namespace) -> Command[list[AnnouncedDaemon]]:
-    """The daemons that have announced their queues."""
+    """Returns the daemons that have announced their queues, excluding in-process workers."""
 
     def parse(reply: Any) -> list[AnnouncedDaemon]:
         members = [text(member) for member in reply[::2]]

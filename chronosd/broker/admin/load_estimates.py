@@ -1,6 +1,6 @@
-"""Estimates the work and the reply that each read asks of the server, so that a batch can be bounded.
+"""Estimates the server's work and the reply's size for each read, so that a round trip can be bounded.
 
-A command's *load* is about the number of tasks that it reads. Long messages count as several tasks.
+A command's *load* is roughly the number of tasks that it reads. A long message counts as several tasks.
 """
 
 from __future__ import annotations
@@ -16,25 +16,28 @@ from chronosd.broker.commands import BATCH_BYTES, Command, Operation
 T = TypeVar("T")
 
 TASK_BYTES = 2048
-"""The message bytes that count as a load of 1."""
+"""The number of message bytes that count as much as reading one task (a load of 1)."""
 
 _OF_SCRIPTS = {"stats": 5, "weigh_set": 20}
 _OF_OTHER_SCRIPTS = 100
 _OF_RANGES = 25
-"""These commands return up to a few hundred short entries."""
+"""The estimated load of a range or scan command, which returns up to a few hundred short entries."""
 _RANGES = frozenset(("HGETALL", "HSCAN", "SSCAN", "XPENDING", "XRANGE", "XREVRANGE", "ZRANGE"))
 
 _BUDGET_AT = {"list_ready": -3, "list_active": -2, "list_set": -3}
-"""Where `read_page` puts the message bytes that a reply may carry. The number of tasks is two words
-earlier, and the length of the longest message follows."""
+"""The position of the *budget* among the words of each listing script's command.
+
+The budget is the number of message bytes that the reply may carry. `read_page` puts the number of tasks two
+words before it, and the maximum length of one message right after it.
+"""
 _OF_ONE_TASK = ("read_brief", "read_task")
 
 
 def with_loads(operation: Operation[T]) -> Operation[T]:
-    """Runs an operation, and sets the ``load`` of its commands.
+    """Runs an operation, and sets the ``load`` (the estimated cost) of each command that it yields.
 
-    The length of messages is unknown until they are listed. So a page of tasks is first read with room for
-    short messages only, and again, with its true load, if that room was too small.
+    The lengths of messages are unknown until they are listed. A page of tasks is therefore first read with
+    room for short messages only. If that room was too small, the page is read again with its true load.
     """
     longest = 0
     with closing(operation):
@@ -53,7 +56,10 @@ def with_loads(operation: Operation[T]) -> Operation[T]:
 
 
 def _estimated(command: Command[Any], longest: int) -> Command[Any]:
-    """``longest`` is the size of the longest message that the operation has listed."""
+    """Returns a command with its estimated ``load`` set; a listing's reply is also limited to that load.
+
+    ``longest`` is the size of the longest message that the operation has listed so far.
+    """
     if command.load:
         return command
     words = command.words
@@ -70,7 +76,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 
 
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
-    """The pages that were read with less room than their commands asked for, and their indexes."""
+    """Returns (index, page) for each result that is a page of tasks read with a reduced size limit."""
     return [
         (index, result)
         for index, (command, result) in enumerate(zip(commands, results, strict=True))
@@ -79,7 +85,10 @@ def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tup
 
 
 def _load_if_cut(command: Command[Any], page: RowPage) -> int:
-    """The load of the whole page; 0 if no message was left out for lack of room."""
+    """Returns the load of reading a page again with all its messages.
+
+    The result is 0 if no message was omitted for lack of room.
+    """
     allowed = command.words[_BUDGET_AT[_name(command)] + 1]
     wanted = [(msg, size) for _, msg, size in page.rows if 0 < size <= allowed]
     if all(msg is not None for msg, _ in wanted):

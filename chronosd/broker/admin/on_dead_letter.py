@@ -1,8 +1,8 @@
-"""``on_dead_letter`` as daemons publish it, for programs that have no chronos.yaml.
+"""Publishes and reads the daemons' ``on_dead_letter`` setting, for programs that have no chronos.yaml.
 
-A program that cancels or deletes a member of a group archives the group's callback, and has to enqueue the
-task that follows in the same script; likewise for any task if cancellations are reported. The entries have no
-TTL, so this also works while no daemon runs.
+A program that cancels or deletes a member of a group archives the group's callback, and must enqueue the
+``on_dead_letter`` task in the same script. The same applies to any task if cancellations are reported. The
+published entries have no TTL, so this also works while no daemon runs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from chronosd.errors import BrokerRefused, BrokerUnavailable, InvalidTask
 
 
 def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | None) -> Command[int]:
-    """Stores what follows the dead letters of these queues; None deletes it."""
+    """Stores the ``on_dead_letter`` setting of these queues, or deletes it if ``letters`` is None."""
     if letters is None:
         return redis_command("HDEL", namespace.on_dead_letter, *queues)
     task = {"kind": letters.kind, "queue": letters.queue.name, **letters.options.to_json()}
@@ -38,17 +38,18 @@ def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | 
 def or_published(
     queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
 ) -> Operation[Afterwards]:
-    """What follows the callbacks that are archived when tasks with these messages are deleted from a queue.
+    """Returns the ``on_dead_letter`` setting to apply when deleting tasks archives their groups' callbacks.
 
-    That is ``given`` if the caller has a setting, else what is published for the callback's queue, else for
-    this queue. Redis is asked only if a task is a member of a group. Raises BrokerUnavailable.
+    ``messages`` are the messages of the tasks to be deleted from ``queue``. The setting is ``given`` if the
+    caller has one; otherwise the setting published for the callback's queue, or else for ``queue``. Redis is
+    read only if a task is a member of a group. Raises BrokerUnavailable.
     """
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
     try:
         entries = yield from send(redis_command("HGETALL", queue.namespace.on_dead_letter, parse=by_name))
     except BrokerRefused:
-        return given  # a key of another type, which doctor reports
+        return given  # the key has the wrong type, which doctor reports
 
     def following(home: QueueKeys, task_id: str, kind: str, error: str, payload: bytes) -> Sequence[NextTask]:
         published = _parse(queue.namespace, entries.get(home.name) or entries.get(queue.name))
@@ -58,10 +59,10 @@ def or_published(
 
 
 def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
-    """The setting that reports the cancellations in a queue; None if they are not reported.
+    """Returns a queue's ``on_dead_letter`` setting if it also reports cancellations, and otherwise None.
 
-    Raises BrokerUnavailable, except on a cluster, where only ``given`` counts then: a node that is down must
-    not block the queues of the others.
+    Raises BrokerUnavailable if the published setting cannot be read. On a cluster, ``given`` is used instead,
+    because a node that is down must not block the queues on other nodes.
     """
     read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
     (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])
@@ -75,7 +76,8 @@ def _in_effect(given: Afterwards, published: DeadLetters | None) -> Afterwards:
     if published is not None and given is no_successor:
         return published
     if published is not None and isinstance(given, DeadLetters) and given.kind == published.kind:
-        # no file has what the kind declares, and the daemon may have reloaded since the client read its file
+        # Prefer the published options: no configuration file has the options that the kind declares, and the
+        # daemon may have reloaded since the client read its file.
         return replace(given, options=published.options, also=published.also)
     return given
 

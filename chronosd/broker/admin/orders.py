@@ -21,28 +21,31 @@ READ_EVERY_S = 1.5
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """``user`` and ``source`` are for the log of actions."""
+    """An operator's order to a daemon, sent through Redis.
+
+    ``user`` and ``source`` are recorded in the action log.
+    """
 
     id: str
     command: str
-    """``quiet`` or ``resume``."""
+    """The action that the daemon is ordered to take: ``quiet`` or ``resume``."""
     user: str
     source: str
 
 
 def write_order(namespace: Namespace, daemon: str, order: Order, valid_s: float) -> Command[None]:
-    """Leaves an order for a daemon."""
+    """Stores an order for a daemon, which expires after ``valid_s``."""
     key, valid_ms = namespace.order(daemon), math.ceil(valid_s * 1000)
     return redis_command("SET", key, orjson.dumps(order), "PX", valid_ms, parse=lambda _: None)
 
 
 def read_order(namespace: Namespace, daemon: str) -> Command[Order | None]:
-    """The daemon's order; None if it has none, or the key holds anything else."""
+    """Reads the order that is stored for a daemon; None if there is none, or it is invalid."""
     return redis_command("GET", namespace.order(daemon), parse=_parse)
 
 
 def time_left(namespace: Namespace, daemon: str) -> Command[float]:
-    """Seconds until the daemon's order expires; negative without an order or a TTL."""
+    """Reads the seconds until a daemon's order expires; negative if there is no order, or it has no TTL."""
     return redis_command("PTTL", namespace.order(daemon), parse=lambda left_ms: left_ms / 1000)
 
 

@@ -1,4 +1,7 @@
-"""Reads what is left while a node of a cluster is down, which may have keys that all queues share."""
+"""Reads the data that is still available while a node of a cluster is down.
+
+The node that is down may hold keys that all queues share.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ T = TypeVar("T")
 
 
 def if_reachable(namespace: Namespace, steps: Operation[T]) -> Operation[T | None]:
-    """The result of the steps; None if they need a node of a cluster that is down. Raises BrokerError."""
+    """Runs an operation and returns its result, or None if it needs a cluster node that is down.
+
+    Raises BrokerError for other failures.
+    """
     if not namespace.is_cluster:
         return (yield from steps)
     try:
@@ -30,14 +36,20 @@ def if_reachable(namespace: Namespace, steps: Operation[T]) -> Operation[T | Non
 
 
 def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Operation[list[T | None]]:
-    """The results; None for a command whose node of a cluster is down. Raises BrokerError."""
+    """Sends commands and returns their results, with None for each command whose cluster node is down.
+
+    Raises BrokerError for other failures.
+    """
     results = yield from send_each(_partial(commands))
     tolerated = BrokerUnavailable if namespace.is_cluster else ()
     return checked([None if isinstance(result, tolerated) else result for result in results])
 
 
 def with_omissions(steps: Operation[T]) -> Operation[tuple[T, set[str]]]:
-    """The result of the steps, and the errors of the nodes whose data it lacks. Raises BrokerError."""
+    """Runs an operation, and returns its result with the errors of the nodes whose data is missing.
+
+    Raises BrokerError.
+    """
     errors: set[str] = set()
     try:
         commands = next(steps)

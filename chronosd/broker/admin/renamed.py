@@ -1,4 +1,4 @@
-"""The previous kinds of renamed functions as daemons publish them, for programs that have no chronos.yaml."""
+"""Publishes and reads the previous kinds of renamed functions, for programs that have no chronos.yaml."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from chronosd.broker.tasks.options import Declared
 
 
 def renamed_kinds(declared: Declared) -> dict[str, str]:
-    """For each previous kind, the kind that its function declares."""
+    """Returns a mapping from each previous kind of a renamed function to the function's current kind."""
     return {kind: facts["renamed_to"] for kind, facts in declared.items() if "renamed_to" in facts}
 
 
 def publish(namespace: Namespace, queues: Iterable[str], renamed: Mapping[str, str]) -> Command[int]:
-    """Stores `renamed_kinds` for these queues, or deletes their entries if there are none."""
+    """Stores the mapping from previous to current kinds for these queues; an empty mapping deletes it."""
     if not renamed:
         return redis_command("HDEL", namespace.renamed, *queues)
     entry = orjson.dumps(renamed)
@@ -27,5 +27,5 @@ def publish(namespace: Namespace, queues: Iterable[str], renamed: Mapping[str, s
 
 
 def published(queue: QueueKeys) -> Command[Mapping[str, Any]]:
-    """What `publish` has stored for a queue."""
+    """Reads the mapping from previous to current kinds that daemons have published for a queue."""
     return redis_command("HGET", queue.namespace.renamed, queue.name, parse=json_object)

@@ -1,7 +1,7 @@
-"""Finds stored schedules that have outlived their queue, their function or its parameters.
+"""Finds stored schedules whose queue, function or parameters no longer exist.
 
-A reload has imported the handlers, and validates the arguments. ``doctor`` and the listings import nothing,
-and go by the queues and the parameters' names that daemons have published.
+A reload has imported the handlers, so it validates the schedules' arguments. ``doctor`` and the listings
+import nothing, and rely on the queues and parameter names that daemons have published.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.schedule import Schedule
 
 SCAN_S = 2.0
-"""How long a search may delay a reload or ``doctor``."""
+"""The time limit for checking stored schedules, so that it does not hold up a reload or ``doctor``."""
 
 
 class Defect(NamedTuple):
-    """Why a stored schedule does not do its work."""
+    """A reason why a stored schedule does not work as intended, with its remedy."""
 
     code: str
-    """As in a finding of ``doctor``; empty if only a reload finds it."""
+    """The code under which ``doctor`` reports the defect; empty if only a reload can find it."""
     problem: str
     remedy: str
 
@@ -44,14 +44,14 @@ def wrong_arguments(kind: str, problem: str) -> Defect:
 
 @dataclass(frozen=True, slots=True)
 class Deployed:
-    """What the running daemons serve."""
+    """The queues that the running daemons serve, and the kinds that they handle."""
 
     queues: Collection[str]
     kinds: Mapping[str, PublishedKind]
-    """Empty if no daemon has published any."""
+    """The published kinds, keyed by name; empty if no daemon has published any."""
 
     def defect(self, schedule: Schedule) -> Defect | None:
-        """Why the tasks of a schedule would fail, as far as that is known."""
+        """Returns why a schedule's tasks would fail, judging by the published kinds; None if unknown."""
         if (kind := self.kinds.get(schedule.kind)) is None:
             return no_handler(schedule.kind) if self.kinds else None
         given = json_object(schedule.payload).keys()
@@ -62,14 +62,17 @@ class Deployed:
         return None
 
     def problem(self, schedule: Schedule) -> str:
-        """For listings; empty if there is none."""
+        """Returns a description of a stored schedule's problem, for listings; empty if there is none."""
         if schedule.queue not in self.queues:
             return "no daemon serves its queue"
         return defect.problem if (defect := self.defect(schedule)) else ""
 
 
 def read_deployed(namespace: Namespace, silent_s: float) -> Operation[Deployed]:
-    """A daemon counts until it has been silent for so long. Raises BrokerError."""
+    """Reads the queues that the running daemons serve, and the kinds that they handle.
+
+    A daemon's queues count until it has not announced itself for ``silent_s``. Raises BrokerError.
+    """
     now = yield from send(server.time())
     # `served_queues` would still name a queue that a reload has just removed
     by_daemon = yield from send(server.announced_limits(namespace, now - silent_s))
@@ -79,11 +82,11 @@ def read_deployed(namespace: Namespace, silent_s: float) -> Operation[Deployed]:
 
 @dataclass(slots=True)
 class Affected:
-    """The schedules of one kind that have the same type of defect."""
+    """A summary of the stored schedules of one kind that have the same type of defect."""
 
     name: str
     defect: Defect
-    """These two are those of the first schedule."""
+    """The defect of the first affected schedule, whose name is in ``name``."""
     count: int = 0
 
     @property
@@ -95,9 +98,10 @@ class Affected:
 def find_defects(
     queue: QueueKeys, defect_of: Callable[[Schedule], Defect | None], until: float
 ) -> Operation[tuple[list[Affected], bool]]:
-    """Checks the schedules of a queue, also paused ones. Also returns whether it has checked them all.
+    """Checks a queue's stored schedules, including paused schedules, with ``defect_of``.
 
-    It begins no further batch after the monotonic instant ``until``. Raises BrokerError.
+    Returns the defects, grouped by kind and type, and whether all schedules were checked. No further batch is
+    started after the monotonic time ``until``. Raises BrokerError.
     """
     found: dict[tuple[str, str], Affected] = {}
     start = b"-"
