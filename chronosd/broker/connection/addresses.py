@@ -1,11 +1,11 @@
-"""Looks up the numeric addresses of a host name, and remembers them for when the name service fails.
+"""Resolves host names to numeric addresses, and caches the addresses in case the name service fails.
 
-Every new connection looks the name up, since it may have another address after a failover. If that fails, or
-has no answer after a second, the last known addresses are used: Redis may well be there while the name
-service is not.
+Every new connection looks the name up, because the host may have another address after a failover. If the
+lookup fails, or has no answer after a second, the last known addresses are used, because Redis may be
+reachable while the name service is not.
 
-A look-up itself has no timeout. So it runs in a thread of its own, for which callers wait as long as they
-like, and a process has never more than one look-up of the same name under way.
+A lookup has no timeout of its own. It therefore runs in a separate thread, and each caller decides how long
+to wait for it. A process never has more than one lookup of the same name in progress.
 
 Workers inherit the addresses that their supervisor knows, because it forks them.
 """
@@ -32,28 +32,31 @@ Address = tuple[str, int]
 
 
 class ResolvedAddress(NamedTuple):
-    """Where a server was found."""
+    """A server's host name and port, and the numeric address at which it was found."""
 
     host: str
-    """The name, which TLS checks."""
+    """The server's host name, against which TLS checks the certificate."""
     port: int
     address: str
-    """The numeric address."""
+    """The server's numeric IP address."""
 
 
 _known: dict[Address, list[str]] = {}
 _under_way: dict[Address, Future[list[str]]] = {}
 if hasattr(os, "register_at_fork"):  # Windows cannot fork
-    os.register_at_fork(after_in_child=_under_way.clear)  # their threads are the parent's
+    os.register_at_fork(after_in_child=_under_way.clear)  # their threads exist only in the parent
 
 
 def remember(host: str, port: int, addresses: Iterable[str]) -> None:
-    """Stores the numeric addresses of a host."""
+    """Caches the numeric addresses of a host, as a fallback for when a later lookup fails."""
     _known[host, port] = list(addresses)
 
 
 def look_up(host: str, port: int, timeout_s: float) -> list[str]:
-    """The numeric addresses of a host. Raises OSError if none was ever found; TimeoutError is one."""
+    """Resolves a host to its numeric addresses, and falls back on the cached addresses if that fails.
+
+    Raises OSError, which includes TimeoutError, if the lookup fails and no addresses are cached.
+    """
     if is_numeric(host):
         return [host]
     known = _known.get((host, port))
@@ -66,13 +69,16 @@ def look_up(host: str, port: int, timeout_s: float) -> list[str]:
 
 
 def remembered() -> dict[Address, list[str]]:
-    """The numeric addresses of all known hosts."""
+    """Returns a copy of the cached numeric addresses, keyed by host and port."""
     return dict(_known)
 
 
 async def resolve(host: str, port: int) -> list[str]:
-    """As :func:`look_up`, for coroutines. The caller sets the time limit if none is known yet."""
-    import asyncio  # commands do without it
+    """Resolves a host without blocking, and falls back on the cached addresses if that fails.
+
+    If no addresses are cached yet, the caller must set the time limit, and a failure raises OSError.
+    """
+    import asyncio  # imported late, because CLI commands do not need it
 
     if is_numeric(host):
         return [host]
@@ -87,9 +93,9 @@ async def resolve(host: str, port: int) -> list[str]:
 
 
 def in_thread(call: Callable[[], T]) -> Future[T]:
-    """Makes a blocking call in a thread of its own, which does not keep the process from ending."""
+    """Runs a blocking call in a new daemon thread, which does not keep the process from exiting."""
     future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # from now on no caller that gives up can cancel it for others
+    future.set_running_or_notify_cancel()  # so that one caller cannot cancel the future for the others
 
     def run() -> None:
         try:

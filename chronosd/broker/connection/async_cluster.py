@@ -1,4 +1,7 @@
-"""Runs commands of coroutines on a Redis Cluster; see :mod:`chronosd.broker.connection.sync_cluster`."""
+"""Runs commands on a Redis Cluster for async callers.
+
+See :mod:`chronosd.broker.connection.sync_cluster`.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,19 @@ T = TypeVar("T")
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
 _TICKS = 20
-"""More iterations of an event loop than it takes to connect, log in and get a reply."""
+"""The number of ticks into which a stall timeout is divided.
+
+It exceeds the iterations of the event loop that it takes to connect, log in and get a reply.
+"""
 
 
 @asynccontextmanager
 async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterator[None]:
-    """Like ``asyncio.timeout(stall_timeout_s)``, but a pause of the event loop counts only as one short tick.
+    """A timeout of ``stall_timeout_s`` in which a blocked event loop counts as only one short tick.
 
-    Otherwise a task that blocks the thread would make a healthy node seem stalled. The pauses may take half
-    of the time up to the loop's instant ``until``; the other nodes of the call need the rest.
+    With a plain ``asyncio.timeout``, a task that blocks the thread would make a healthy node seem stalled.
+    Such pauses may use half of the time until ``until``, on the loop's clock, because the call's other nodes
+    need the rest.
     """
     loop = asyncio.get_running_loop()
     last_tick_at = (loop.time() + until) / 2 + stall_timeout_s
@@ -51,12 +58,12 @@ async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterat
 
 
 class AsyncClusterRunner(AsyncRunner):
-    """An :class:`AsyncRunner` whose URL names nodes of a cluster, with one connection to each node.
+    """An :class:`AsyncRunner` for a Redis Cluster, with one connection to each node.
 
-    Errors are those of :class:`~chronosd.broker.connection.sync_cluster.SyncClusterRunner`.
+    It reports errors as :class:`~chronosd.broker.connection.sync_cluster.SyncClusterRunner` does.
 
     Args:
-        nodes: what another runner knows of the same cluster.
+        nodes: the slot map and node states of another runner for the same cluster, to be shared.
     """
 
     def __init__(
@@ -74,7 +81,10 @@ class AsyncClusterRunner(AsyncRunner):
         resend: bool = True,
         confirm: Confirm | None = None,
     ) -> list[Any]:
-        """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
+        """Sends commands to their nodes in one round trip, and returns each result or BrokerError.
+
+        Without ``resend``, waiting for a stalled node is left to the caller.
+        """
         if not commands:
             return []
         until = monotonic() + (self.timeout_s if timeout_s is None else timeout_s)
@@ -88,7 +98,7 @@ class AsyncClusterRunner(AsyncRunner):
             await runner.aclose()
 
     def for_blocking(self, keys: int) -> Sequence[AsyncRunner]:
-        """A runner for each key. All know the nodes from this one."""
+        """Returns ``keys`` new runners for blocking reads, one per key, which share the known slot map."""
         target, name, nodes = self.target, self._client_name, self._nodes
         return [
             AsyncClusterRunner(target, timeout_s=self.timeout_s, client_name=name, nodes=nodes)
@@ -96,7 +106,7 @@ class AsyncClusterRunner(AsyncRunner):
         ]
 
     def node_of(self, key: str) -> AsyncRunner:
-        """The runner of the node that has a key."""
+        """Returns the runner for the node that holds a key; this runner while the slot map is unknown."""
         slots = self._nodes.slots
         return self._runner(slots.owner(slot_of(key))) if slots.owners else self
 
@@ -106,7 +116,10 @@ class AsyncClusterRunner(AsyncRunner):
         return self._runners[node]
 
     async def _drive_nodes(self, steps: Routing[T], until: float, waits: bool = False) -> T:
-        """``until`` is monotonic; the methods below take instants of the event loop's clock."""
+        """Performs the round trips and pauses that a routing generator asks for, and returns its result.
+
+        ``until`` is a monotonic time, whereas the methods that this one calls use the event loop's clock.
+        """
         loop = asyncio.get_running_loop()
         try:
             step = next(steps)
@@ -136,7 +149,7 @@ class AsyncClusterRunner(AsyncRunner):
                 except BrokerError as error:
                     answers[node] = error
         finally:
-            # Also those that have failed: asyncio would log the errors that a cancelled caller has not read.
+            # Cancel failed futures too, or asyncio would log the errors that a cancelled caller has not read.
             for _, replies in under_way.values():
                 replies.cancel()
         return answers
@@ -153,13 +166,17 @@ class AsyncClusterRunner(AsyncRunner):
                     connection = await runner.connected(until, self._nodes.stall_timeout_s)
         except OSError as error:
             raise no_answer(error, runner.target) from error
-        self._connection = connection  # whose client_id is asked for
+        self._connection = connection  # so that `client_id` refers to this connection
         return connection, connection.ask(commands, until, waits)
 
     async def _receive_from(
         self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float, waits: bool
     ) -> list[Any]:
-        """The results. A node that takes long, and not to wait for work, has to answer others meanwhile."""
+        """Waits for a node's replies, and returns the results of the commands.
+
+        If the node is slow, and the command is not a blocking read, the node must answer PING on another
+        connection meanwhile. Otherwise the call times out, unless it waits for stalled nodes.
+        """
         connection, asked = call
         try:
             while not asked.done() and not is_blocking(commands):
@@ -179,7 +196,11 @@ class AsyncClusterRunner(AsyncRunner):
     async def _keeps_waiting(
         self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
-        """Whether a node answers soon over another connection, or the call waits for the stalled node."""
+        """Whether to continue waiting for a slow node's reply.
+
+        That is so if the node promptly answers PING on another connection, or if the call waits for the
+        stalled node.
+        """
         try:
             await self._ping(node, until)
             return True
@@ -190,7 +211,7 @@ class AsyncClusterRunner(AsyncRunner):
             return await self._drive_nodes(decision, monotonic() + self._nodes.stall_timeout_s)
 
     async def _ping(self, node: str, until: float) -> None:
-        """Raises BrokerError unless a node answers soon over a new connection."""
+        """Raises BrokerError unless a node promptly answers PING on a new connection."""
         other, stall_timeout_s = self._runner_for_node(self._runner(node).target), self._nodes.stall_timeout_s
         await self._hold_login(until)
         loop = asyncio.get_running_loop()

@@ -1,15 +1,15 @@
-"""Which node of a Redis Cluster has which keys, and which nodes do not answer. Makes no calls itself.
+"""Routes commands to the nodes of a Redis Cluster, and tracks unresponsive nodes. Performs no I/O.
 
-A hash slot that moves to another node does so key by key. A script would find some of its keys gone, and take
-tasks for deleted. So every script is given one more key, which never exists: because a key is missing, the
-server refuses the script for as long as the hash slot is on its way.
+A hash slot migrates to another node key by key. During a migration, a script would find some of its keys
+missing, and mistake tasks for deleted. Every script is therefore given an extra key that never exists.
+Because a key is missing, the server rejects the script for as long as the hash slot is migrating.
 
-A node that does not answer PING in time has stalled. The daemon then fails its commands, and serves the other
-nodes. A client instead waits for the stalled node until its deadline, as it would for a single server. A
-request that it has sent stays open meanwhile, because the node will execute it when it continues, and a
-second copy would get a wrong answer, such as "no such task" for a cancellation.
+A node that does not answer PING in time has *stalled*. The daemon then fails that node's commands, and serves
+the other nodes. A client instead waits for the stalled node until its deadline, as it would for a single
+server. A request that it has sent stays open meanwhile, because the node will execute it when it continues,
+and a second copy would get a wrong answer, such as "no such task" for a cancellation.
 
-The runners measure that time so that a task which blocks their thread does not use it up.
+The runners measure the time to a stall in such a way that a task that blocks their thread does not use it up.
 """
 
 from __future__ import annotations
@@ -32,19 +32,22 @@ from chronosd.errors import BrokerError, BrokerUnavailable, ErrorClass
 T = TypeVar("T")
 
 SILENT_S = 0.25
-"""After so long without a reply, and the time of a few round trips, a node is asked whether it is there."""
+"""How long to wait for a node's reply, beyond a few round trips, before checking the node with PING."""
 
 FIRST_S = 1.0
-"""The same as long as the time of a round trip is unknown."""
+"""How long to wait for a node's reply before checking it with PING, while the latency is unknown."""
 
 BACKOFF_S = 0.5
-"""For so long a node that does not answer is not asked again: commands for other nodes would wait too."""
+"""How long an unresponsive node is sent no commands, which would also delay those for other nodes."""
 
 _PAUSE_S = 0.05
-"""Between the attempts of a call that waits for a stalled node."""
+"""The pause between the attempts of a call that waits for a stalled node."""
 
 _SAME_STALL_S = 5.0
-"""Failures of a node that are further apart are separate stalls: it may have recovered in between."""
+"""The longest gap between a node's timeouts for which they count as one stall.
+
+After a longer gap, the node may have recovered in between.
+"""
 
 MOVING = "these keys are being moved to another node of the cluster"
 
@@ -56,17 +59,20 @@ _FOR_ANY_NODE = ("INFO", "TIME")
 
 @dataclass(frozen=True, slots=True)
 class SlotMap:
-    """The reply to CLUSTER SLOTS. Nodes are named by their URLs."""
+    """The assignment of hash slots to nodes, parsed from CLUSTER SLOTS. Nodes are named by their URLs."""
 
     starts: list[int] = field(default_factory=list)
-    """The first hash slots of all ranges, ascending."""
+    """The first hash slot of each range, in ascending order."""
     owners: list[str] = field(default_factory=list)
-    """The primary of each range."""
+    """The URL of the primary of each range of hash slots, in the order of ``starts``."""
     replicas: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, reply: Any, url: str, asked: str) -> SlotMap:
-        """``asked`` is the URL of the node that has replied."""
+        """Parses a reply to CLUSTER SLOTS.
+
+        ``url`` is the cluster's URL, and ``asked`` is the URL of the node that replied.
+        """
         ((asked_host, _),) = servers_of(asked, 0)
 
         def node(host: bytes | None, port: int, *_: Any) -> str:
@@ -83,52 +89,61 @@ class SlotMap:
         return slots
 
     def owner(self, slot: int) -> str:
-        """The primary that has a hash slot. For one that has none it is another node, which says so."""
+        """Returns the URL of the primary that serves a hash slot.
+
+        For an unassigned hash slot, it returns another node, which will reply with an error.
+        """
         return self.owners[bisect_right(self.starts, slot) - 1]
 
     @property
     def primaries(self) -> list[str]:
-        """Every node that has hash slots."""
+        """The URLs of all nodes that serve hash slots, sorted."""
         return sorted(set(self.owners))
 
 
 class _SilentNode(NamedTuple):
-    """A node that does not answer."""
+    """The state of a cluster node that does not answer."""
 
     until: float
-    """It is not asked before this instant."""
+    """The monotonic time before which the node is sent no commands."""
     error: str
-    """The error of the call that noticed it."""
+    """The error message of the call that found the node unresponsive."""
     stalled_at: float | None = None
-    """When it first timed out; None for other errors, such as a refused connection."""
+    """When the node first timed out (monotonic); None for other errors, such as a refused connection."""
 
 
 _ANSWERS = _SilentNode(0.0, "")
 
 
 class _Part(NamedTuple):
-    """What one node is asked."""
+    """The commands of one call that go to one node."""
 
     indexes: list[int]
-    """Where the results go."""
+    """The position of each of these commands in the whole call, and thus of its result."""
     commands: list[Command[Any]]
 
 
 Asked = dict[str, list[Command[Any]]]
-"""What every node is asked, by its URL; all at once."""
+"""The commands to send to each node in one round trip, keyed by the node's URL."""
 
 Answers = dict[str, list[Any] | BrokerError]
-"""The results by node, or why there are none. A node that was not asked is left out."""
+"""Each node's results, or the error that prevented them, keyed by the node's URL.
+
+Nodes that were sent no commands are omitted.
+"""
 
 Routing = Generator[Asked | float, Answers, T]
-"""A call on a cluster: yields what to ask, or the seconds to pause."""
+"""A generator that routes a call on a cluster, while a runner performs the I/O.
+
+It yields either the commands for each node, and is then sent their `Answers`, or a pause in seconds.
+"""
 
 
 class Nodes:
-    """What a runner knows of the nodes.
+    """A runner's view of a cluster's nodes (the slot map, and which nodes answer), which routes its calls.
 
     Args:
-        url: of the cluster.
+        url: the cluster's URL.
         timeout_s: how long a call may take.
     """
 
@@ -138,13 +153,17 @@ class Nodes:
         self._known = dict.fromkeys(node_urls(url))
         self._silent: dict[str, _SilentNode] = {}
         self._source = ""
-        """The node that has given the map."""
+        """The URL of the node from which the current slot map was read."""
         self._suspicion: Counter[str] = Counter()
-        """Highest for the node that, or whose map, last led to CLUSTERDOWN: it may be cut off."""
+        """A score for each node; nodes with a higher score are asked for the slot map later.
+
+        It is highest for the node that last replied CLUSTERDOWN and for the source of the map that led there,
+        because those nodes may be cut off from the cluster.
+        """
         self._is_stale = True
         self.slots = SlotMap()
         self.stall_timeout_s = min(FIRST_S, timeout_s / (len(self._known) + 1))
-        """How long to wait for a reply before the node is asked whether it is there."""
+        """How long to wait for a node's reply before checking the node with PING."""
 
     def run(
         self,
@@ -154,14 +173,15 @@ class Nodes:
         wait_until: float = 0.0,
         resend: bool = True,
     ) -> Routing[list[Any]]:
-        """Finds out what to ask of which node; returns for each command its result or its BrokerError.
+        """Routes commands to their nodes, and returns each command's result or BrokerError.
 
-        What a node refuses because the hash slot has moved is sent to the other node. So is a command
-        that any node can answer, if its node does not.
+        A command that a node rejects because its hash slot has moved is sent to the new node. A command that
+        any node can answer is sent to another node if the first does not answer.
 
         Args:
             wait_until: the monotonic time until which the call waits for stalled nodes.
-            resend: False if the caller sends unanswered commands again itself; only the map is awaited then.
+            resend: False if the caller resends unanswered commands itself; the call then waits only for the
+                slot map.
 
         Raises BrokerError if no node answers.
         """
@@ -184,15 +204,19 @@ class Nodes:
 
     @property
     def unavailable(self) -> list[str]:
-        """The error of each primary that did not answer when it was last asked."""
+        """The error message of each primary that did not answer when it was last asked."""
         return [error for node in self.slots.primaries if (error := self._silent.get(node, _ANSWERS).error)]
 
     def _any_primary(self) -> str:
-        """The first that answers, so that times come from one clock; else the one that failed first."""
+        """Chooses the primary for commands without a key.
+
+        It is the first responsive primary, so that all times come from one clock; if there is none, it is the
+        primary whose backoff ends first.
+        """
         return min(self.slots.owners, key=lambda node: self._silent.get(node, _ANSWERS).until)
 
     def read_slots(self, wait_until: float = 0.0) -> Routing[None]:
-        """Reads the map, if the one that is known may be old.
+        """Reads the cluster's slot map, if the known map may be outdated.
 
         If no node answers but some have only stalled, tries again until the monotonic time ``wait_until``.
         """
@@ -207,7 +231,10 @@ class Nodes:
             yield _PAUSE_S
 
     def _ask_for_slots(self, until: float) -> Routing[None]:
-        """Asks one node after the other; after the monotonic time ``until``, no further one."""
+        """Asks the known nodes for the slot map, one at a time, until one provides it. Raises BrokerError.
+
+        No further node is asked after the monotonic time ``until``.
+        """
         error: BrokerError = BrokerUnavailable("no node of the cluster has any slots yet")
         known = sorted(self._known, key=lambda node: (self._suspicion[node], node in self._silent))
         for node in [node for node in known if not self._is_in_backoff(node)] or known:
@@ -227,14 +254,20 @@ class Nodes:
         raise error
 
     def keeps_waiting(self, node: str, commands: Sequence[Command[Any]], error: BrokerError) -> Routing[bool]:
-        """Whether a call that waits for a stalled node leaves its request open: not after a failover."""
+        """Records that a node did not answer, and returns whether a call should continue to wait for it.
+
+        The call waits only for a stalled node whose replies it needs, and not after a failover.
+        """
         if not self._is_awaited(self._lost(node, error), commands):
             return False
         yield from self._poll_for_failover()
         return node in self.slots.owners
 
     def _poll_for_failover(self) -> Routing[None]:
-        """Asks one node for the map. If that fails, the known map stays, and the call keeps waiting."""
+        """Asks one node for the slot map, if it may be outdated, to detect a failover.
+
+        If that fails, the known map is kept, and the call continues to wait.
+        """
         if self._is_stale:
             with suppress(BrokerError):
                 yield from self._ask_for_slots(until=0.0)
@@ -248,9 +281,10 @@ class Nodes:
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
 
     def _to_resend(self, node: str, part: _Part, silent: _SilentNode, *, was_sent: bool) -> list[int]:
-        """The indexes of the unanswered commands that a call resends if it waits for a stalled node.
+        """Returns the indexes of a stalled node's unanswered commands that a waiting call should resend.
 
-        The node may yet execute those that it was sent, so they go only to a node that has replaced it.
+        The node may still execute the commands that it was sent, so those are resent only to a node that has
+        replaced it.
         """
         if silent.stalled_at is None:
             return []
@@ -266,22 +300,27 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).stalled_at is not None
 
     def round_trip_deadline(self, until: float) -> float:
-        """The deadline of the next round trip, for a call that waits for a stalled node.
+        """Returns the deadline of the next round trip of a call that waits for a stalled node.
 
-        After one node has used up its time, the others must not seem stalled too.
+        It may be later than ``until``, so that the other nodes do not seem stalled as well after one node has
+        used up the call's time.
         """
         return max(until, monotonic() + min(self.stall_timeout_s, self._timeout_s))
 
     def _learn(self, slots: SlotMap, took_s: float) -> None:
         if not self.slots.owners:
-            # It took several round trips, and perhaps pauses of this process, which must not count for ever.
+            # `took_s` covers several round trips, and perhaps pauses of this process. It is capped, so that
+            # such a pause does not lengthen the timeout permanently.
             self.stall_timeout_s = SILENT_S + min(took_s, FIRST_S)
         self.slots, self._is_stale = slots, False
-        # those of the URL later: they may have left the cluster
+        # The current primaries come before the nodes in the URL, which may have left the cluster.
         self._known = dict.fromkeys((*slots.owners, *self._known, *slots.replicas))
 
     def _suspect(self, node: str) -> None:
-        """The cluster may be healthy without this node: others are asked for the map."""
+        """Records that a node replied CLUSTERDOWN, so that the slot map is read again from other nodes.
+
+        The node may be cut off from a cluster that is otherwise healthy.
+        """
         self._is_stale = True
         self._suspicion[node] = self._suspicion[self._source] = max(self._suspicion.values(), default=0) + 1
 
@@ -289,10 +328,11 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).until > monotonic()
 
     def _lost(self, node: str, error: BrokerError) -> _SilentNode:
-        """Puts a node that does not answer in backoff. Another node may have its hash slots soon.
+        """Puts an unresponsive node into backoff, and returns the node's state.
 
-        One that has only closed a connection is asked again at once, over a new one. Callers decide by the
-        result, because a concurrent call may find the node answering at any time.
+        The slot map becomes stale, because another node may soon take over the hash slots. A node that has
+        only closed a connection gets no backoff, and is asked again over a new connection. Callers must use
+        the returned state, because a concurrent call may clear the stored state at any time.
         """
         self._is_stale = True
         now, earlier = monotonic(), self._silent.get(node, _ANSWERS)
@@ -313,7 +353,10 @@ class Nodes:
         wait_until: float,
         resend: bool,
     ) -> Routing[list[Any]]:
-        """Asks the nodes, and until ``wait_until`` again for what stalled nodes have left unanswered."""
+        """Sends commands to their nodes, and returns the results.
+
+        With ``resend``, commands that stalled nodes have left unanswered are retried until ``wait_until``.
+        """
         yield from self.read_slots(wait_until)
         results, left = yield from self._ask_once(commands, confirm, timeout_s)
         while resend and left and monotonic() + _PAUSE_S < wait_until:
@@ -330,7 +373,10 @@ class Nodes:
     def _ask_once(
         self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float
     ) -> Routing[tuple[list[Any], list[int]]]:
-        """The results of one round trip, and the indexes of the commands to resend after a stall."""
+        """Performs one round trip, and returns its results and the indexes of the commands to resend.
+
+        Commands are resent only after a stall.
+        """
         parts = self._split(commands)
         in_backoff = {
             node: silent for node, silent in self._silent.copy().items() if silent.until > monotonic()
@@ -360,9 +406,10 @@ class Nodes:
         return results, sorted(left)
 
     def _review(self, results: list[Any]) -> list[int]:
-        """The indexes of commands whose hash slot is at another node by now.
+        """Handles the errors in ``results``, and returns the indexes of commands whose hash slot has moved.
 
-        An error of one node leaves the connections to the others as they are.
+        It marks the slot map as stale if necessary, and makes the errors retryable in place, so that one
+        node's error does not close the connections to the other nodes.
         """
         moved = []
         for i, result in enumerate(results):
@@ -379,7 +426,10 @@ class Nodes:
         return moved
 
     def _split(self, commands: Sequence[Command[Any]]) -> dict[str, _Part]:
-        """The commands by node, in order. One without a key goes with the first that has one."""
+        """Groups commands by node, keeping their order.
+
+        A command without a key goes to the node of the first command that has a key.
+        """
         routed = [_with_slot(command) for command in commands]
         first = next((slot for slot, _ in routed if slot is not None), None)
         anchor = self._any_primary() if first is None else self.slots.owner(first)
@@ -396,7 +446,10 @@ class Nodes:
         return parts
 
     def _scan(self, command: Command[Any]) -> tuple[str, Command[Any]]:
-        """SCAN over one primary after the other: their number is a part of the cursor."""
+        """Returns the node and the command for one step of a SCAN that covers all primaries in turn.
+
+        The index of the current primary is part of the cursor.
+        """
         nodes = self.slots.primaries
         cursor, _, number = text(command.words[1]).partition("@")
         position = min(int(number or 0), len(nodes) - 1)
@@ -411,7 +464,7 @@ class Nodes:
 
 
 def is_blocking(commands: Sequence[Command[Any]]) -> bool:
-    """Whether a node is asked to wait for work, so that its silence means nothing."""
+    """Whether the commands begin with a blocking read, so that a long silence does not indicate a stall."""
     return bool(commands[0].words[0] in ("XREADGROUP", "XREAD"))
 
 
@@ -420,7 +473,7 @@ def _is_timeout(error: BrokerError) -> bool:
 
 
 def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]:
-    """The results of commands whose node does not answer, or refuses the login."""
+    """Returns one error per command, for commands whose node does not answer or rejects the login."""
     if not isinstance(error, BrokerUnavailable):
         return [error for _ in commands]
     sent = error.maybe_enqueued
@@ -428,12 +481,15 @@ def _failed(commands: Sequence[object], error: BrokerError) -> list[BrokerError]
 
 
 def slot_of(key: str) -> int:
-    """The hash slot that a key is in."""
+    """Returns the hash slot of a key."""
     return _slot_and_missing_key(_tagged(key))[0]
 
 
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
-    """A command's hash slot, None for any, and the command. A script gets the key that never exists."""
+    """Returns a command's hash slot (None if any node will do), and the command to send.
+
+    A script is given an extra key that never exists, so that the server rejects it during a migration.
+    """
     words = command.words
     name = words[0]
     if name == "EVALSHA":
@@ -441,7 +497,7 @@ def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
         if not count:
             return None, command
         slot, missing = _slot_and_missing_key(_tagged(words[3]))
-        end = 3 + count - bool(command.caller)  # once.lua takes the last key for the caller's
+        end = 3 + count - bool(command.caller)  # once.lua expects the caller's key to come last
         return slot, replace(command, words=(name, words[1], count + 1, *words[3:end], missing, *words[end:]))
     if name in _WITHOUT_KEY or name == "SCAN":
         return None, command
@@ -451,9 +507,9 @@ def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
 
 
 def _tagged(key: str) -> str:
-    """The part of a key that decides its hash slot, with what precedes it.
+    """Returns a key up to the end of its hash tag, or the whole key if it has no hash tag.
 
-    It is the same for all keys of a queue.
+    The result determines the hash slot, and is the same for all keys of a queue.
     """
     head, brace, _ = key.partition("}")
     return head + brace if brace and "{" in head[:-1] else key
@@ -461,7 +517,7 @@ def _tagged(key: str) -> str:
 
 @lru_cache(maxsize=4096)
 def _slot_and_missing_key(tagged: str) -> tuple[int, str]:
-    """The hash slot, and a key in it that never exists."""
+    """Returns the hash slot of a key, and the name of another key in that slot that never exists."""
     if tagged.endswith("}"):
         return key_slot(tagged), f"{tagged}:!"
     return key_slot(tagged), f"{tagged.rpartition(':')[0]}:{{{tagged}}}:!"

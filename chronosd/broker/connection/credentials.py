@@ -13,21 +13,24 @@ from chronosd.config.passwords import mask
 from chronosd.errors import BrokerUnavailable, ConfigError
 
 _HOLD_S = 2.0
-"""How long connections share one result of a function."""
+"""How long new connections reuse a login that a password function has returned."""
 
 _SLOW_S = 0.5
-"""The result of a function that takes longer is shared: it may outlast the time limit of a short call."""
+"""The duration above which a password function counts as slow, so that its result is reused.
+
+Calling such a function again might exceed the time limit of a short call.
+"""
 
 
 class NoPassword(BrokerUnavailable):
-    """The password file cannot be read, or the function or provider has raised an exception."""
+    """Raised if the password file cannot be read, or the password function or provider has failed."""
 
 
 class CredentialProvider(Protocol):
-    """As ``redis.CredentialProvider``."""
+    """An object that supplies the Redis login, with the interface of ``redis.CredentialProvider``."""
 
     def get_credentials(self) -> tuple[str] | tuple[str, str]:
-        """``(password,)`` or ``(user, password)``."""
+        """Returns ``(password,)`` or ``(user, password)``."""
 
 
 _Supplied = str | tuple[str, str] | None
@@ -36,28 +39,34 @@ Password = str | Callable[[], _Supplied | Awaitable[_Supplied]] | CredentialProv
 
 
 class Login(NamedTuple):
-    """The arguments of AUTH."""
+    """The username and password that are sent with AUTH."""
 
     username: str | None
     password: str | None
 
     def __repr__(self) -> str:
-        return "Login(***)"  # a URL without its colon makes the password the user
+        return "Login(***)"  # in a URL that lacks the colon, the username is the password
 
     def stripped(self, refusal: Exception) -> Login | None:
-        """The login to try after a refusal: white space around a password is usually an editor's."""
+        """Returns the login with whitespace stripped from its password, to try after a WRONGPASS error.
+
+        Such whitespace is usually added by an editor. The result is None if there is nothing else to try.
+        """
         if self.password and self.password != self.password.strip() and "WRONGPASS" in str(refusal):
             return Login(self.username, self.password.strip())
         return None
 
 
 def is_provider(value: object) -> bool:
-    """Whether it is a `CredentialProvider`."""
+    """Whether a value is a `CredentialProvider`."""
     return hasattr(value, "get_credentials")
 
 
 class Credentials:
-    """Gets logins. Its methods raise BrokerUnavailable if the function or the provider fails."""
+    """The source of the login for new connections: a fixed password, a function or a provider.
+
+    Its methods raise BrokerUnavailable if the function or the provider fails.
+    """
 
     def __init__(self, username: str | None, password: Password) -> None:
         self._username = username
@@ -67,22 +76,25 @@ class Credentials:
         self._logged_error = ""
 
     def get(self, timeout_s: float) -> Login:
-        """The login. The time limit applies to an async function; a sync one cannot be interrupted."""
+        """Returns the login for a new connection, calling the password function or provider if necessary.
+
+        The time limit applies only to an async function, because a sync function cannot be interrupted.
+        """
         if (began_at := monotonic()) < self._held_until:
             return self._held
         try:
             found = _call(self._password)
             if isinstance(found, Awaitable):
-                import asyncio  # commands do without it
+                import asyncio  # imported late, because CLI commands do not need it
 
-                # in a thread, because this one may be running an event loop
+                # Use another thread, because this thread may be running an event loop.
                 found = in_thread(partial(asyncio.run, asyncio.wait_for(found, timeout_s))).result()
             return self._login(found, began_at)
         except Exception as error:
             raise self._failed(error) from _cause(error)
 
     async def aget(self, timeout_s: float) -> Login:
-        """The login, without blocking the event loop."""
+        """Returns the login for a new connection, without blocking the event loop."""
         import asyncio
 
         if (began_at := monotonic()) < self._held_until:
@@ -99,18 +111,25 @@ class Credentials:
             raise self._failed(error) from _cause(error)
 
     def hold(self, login: Login) -> None:
-        """Keeps a login for the next connections. A node of a cluster has to answer within a fraction of a
-        second, and a function may need longer."""
+        """Caches a login briefly, so that the next connections reuse it.
+
+        A node of a cluster must answer within a fraction of a second, and a password function may take
+        longer.
+        """
         if login is not self._held:
             self._held, self._held_until = login, monotonic() + _HOLD_S
 
     def forget(self) -> None:
-        """The server has refused the login."""
+        """Discards the cached login, after the server has rejected it."""
         self._held_until = 0.0
 
     def _failed(self, error: Exception) -> BrokerUnavailable:
-        """Errors are stored and published, so only the log gets a provider's text: it may have a token."""
-        if isinstance(error, ConfigError):  # the password file may just be written
+        """Returns the error to raise when getting the password has failed.
+
+        A provider's own error message is only logged, because it may contain a token, and raised errors are
+        stored and published.
+        """
+        if isinstance(error, ConfigError):  # the password file may be being rewritten
             return NoPassword(str(error))
         if isinstance(error, TimeoutError):
             return BrokerUnavailable("cannot get the Redis password: timed out")
@@ -137,12 +156,19 @@ class Credentials:
 
 
 def _cause(error: Exception) -> TimeoutError | None:
-    """A dead letter stores the causes of its error too. A cluster's client must recognise a timeout."""
+    """Returns the cause to attach to a failure to get the password: a bare TimeoutError, or None.
+
+    The original error is withheld, because a dead letter also stores the causes of its error. A cluster's
+    client must still be able to recognize a timeout.
+    """
     return TimeoutError() if isinstance(error, TimeoutError) else None
 
 
 def _call(source: Any) -> Any:
-    """What a source supplies, or an awaitable of it. A function may also return another source."""
+    """Calls a password function or provider, and returns its result, which may be an awaitable.
+
+    A plain password is returned unchanged. A function may also return another function or a provider.
+    """
     for _ in range(2):
         if callable(source) and not is_provider(source):
             source = source()

@@ -1,8 +1,8 @@
-"""TLS handshakes that the other side closes, which is how a full server rejects a client.
+"""Handles TLS handshakes that the peer closes, which is how a server at ``maxclients`` rejects a client.
 
-Without TLS the server gives its reason, and callers retry until their timeout. A closed handshake has no
-reason, and a proxy without a server closes it too. So callers retry only briefly; after that they fail at
-once and look for the server again, as after a refused connection.
+Without TLS, the server gives its reason, and callers retry until their timeout. A closed handshake carries no
+reason, and a proxy without a server behind it closes the handshake too. Callers therefore retry only briefly.
+After that they fail immediately and look for the server again, as after a refused connection.
 """
 
 from __future__ import annotations
@@ -15,20 +15,23 @@ from time import monotonic
 from chronosd.broker.connection.tls import is_untrusted
 
 FULL_SERVER_S = 2.0
-"""For how long closed handshakes are retried while the server answers no call."""
+"""How long closed TLS handshakes are retried while the server answers no call."""
 _FORGET_S = 10.0
-"""After a longer pause, a closed handshake begins a new series."""
+"""The gap after which another closed TLS handshake starts a new series of retries."""
 
 _CLOSED = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
 class HandshakeClosed(ConnectionError):
-    """It is an OSError, so that the other addresses of the host are tried."""
+    """Raised when the peer closes the connection during the TLS handshake.
+
+    It is an OSError, so that the host's other addresses are tried.
+    """
 
 
 @contextmanager
 def handshaking() -> Iterator[None]:
-    """Surrounds a handshake. Raises `HandshakeClosed` if the other side ends it without a reason."""
+    """Returns a context for a TLS handshake, which raises `HandshakeClosed` if the peer just closes it."""
     try:
         yield
     except _CLOSED as error:
@@ -39,7 +42,7 @@ def handshaking() -> Iterator[None]:
 
 
 def tls_remedy(error: BaseException | None) -> str:
-    """What to do about a closed handshake or an untrusted certificate; empty for other errors."""
+    """Returns advice for a closed TLS handshake or an untrusted certificate; empty for other errors."""
     if isinstance(error, HandshakeClosed):
         return "raise maxclients or use fewer connections, or start the server behind the proxy"
     if error is not None and is_untrusted(error):
@@ -51,18 +54,28 @@ def tls_remedy(error: BaseException | None) -> str:
 
 
 def most_informative(errors: Sequence[OSError]) -> OSError:
-    """Of the errors of a host's addresses, the last; but a dead address does not hide a full server."""
+    """Chooses the error to report after all addresses of a host have failed.
+
+    It is the last error, unless one is a `HandshakeClosed`, because a dead address must not hide a full
+    server.
+    """
     return next((error for error in errors if isinstance(error, HandshakeClosed)), errors[-1])
 
 
 class ClosedHandshakes:
-    """The current series of closed handshakes of one runner. Instants are monotonic."""
+    """Tracks one runner's current series of closed TLS handshakes, to decide how long to retry them.
+
+    Times are monotonic.
+    """
 
     def __init__(self) -> None:
         self._first_at = self._last_at = float("-inf")
 
     def may_be_full(self, error: OSError, answered_at: float) -> bool:
-        """Notes an error, and returns whether to retry. ``answered_at`` is when the server last answered."""
+        """Records a connection error, and returns whether to retry because the server may just be full.
+
+        ``answered_at`` is when the server last answered.
+        """
         if not isinstance(error, HandshakeClosed):
             return False
         now = monotonic()

@@ -1,7 +1,7 @@
-"""Limits the connections of blocking callers: how many calls have one at a time, and how long it stays idle.
+"""Limits the connections of blocking callers: how many are in use at a time, and how long they stay idle.
 
-Both classes create the primitives that block only when they need them. In a program that gevent or eventlet
-patches after it has made its client, a waiting greenlet therefore lets the others run.
+Both classes create their blocking primitives only when they need them. If gevent or eventlet patches a
+program after it has created its client, a waiting greenlet therefore still lets other greenlets run.
 """
 
 from __future__ import annotations
@@ -16,40 +16,43 @@ from typing import Final
 from chronosd.broker.connection.sync_connection import SyncConnection
 
 MAX_CONNECTIONS: Final = 8
-"""The default limit. Threads share the interpreter lock, so on a local network more would gain nothing."""
+"""The default limit on the connections that a blocking client uses at a time.
+
+Threads share the interpreter lock, so on a local network more connections would gain nothing.
+"""
 
 MAX_CONFIRMING: Final = 32
-"""The limit for confirmed writes, each of which waits on its connection."""
+"""The limit on connections for confirmed writes, each of which occupies a connection while it waits."""
 
 IDLE_S = 5.0
-"""A surplus connection is closed after it has been unused for between one and two times this."""
+"""The idle time after which a surplus connection is closed; the closing can take up to twice as long."""
 
 
 class FairSemaphore:
-    """Lets ``limit`` threads make a call at a time. The others wait, and go in the order of their arrival.
+    """A semaphore that lets ``limit`` threads call Redis at a time; the others wait in order of arrival.
 
-    It counts threads and not connections: a call that needs a second connection, as on a cluster or from a
-    signal handler, must not wait for itself.
+    It counts threads rather than connections, because a call that needs a second connection, as on a cluster
+    or from a signal handler, must not wait for itself.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.answered_at = 0.0
-        """When the server last answered a call; monotonic."""
+        """The monotonic time at which the server last answered a call."""
         self._mutex = threading.RLock()  # re-entrant: a signal handler may enqueue
         self._holders: set[int] = set()
         self._waiters: dict[int, threading.Lock] = {}
 
     def is_nested(self) -> bool:
-        """Whether the current thread is within a call already, with a permit or waiting for one."""
+        """Whether the current thread is already inside a call, holding a permit or waiting for one."""
         thread = threading.get_ident()
         return thread in self._holders or thread in self._waiters
 
     def acquire(self, timeout_s: float) -> float:
-        """Waits for a permit. Returns the monotonic time by which the call has to be over.
+        """Waits for a permit, and returns the monotonic deadline of the call that may then be made.
 
-        Waiting behind calls that the server answers does not count towards the timeout, so the limit makes no
-        call fail on a healthy server. Call `release` in any case.
+        Time spent behind calls that the server answers does not count towards the timeout, so the limit never
+        makes a call fail on a healthy server. Always call `release` afterwards, even after an error.
 
         Raises:
             TimeoutError: the server has answered no call for ``timeout_s``.
@@ -79,7 +82,10 @@ class FairSemaphore:
 
     @contextlib.contextmanager
     def released_while_waiting(self, until: float) -> Iterator[None]:
-        """Frees the current thread's permit for calls to other nodes, while it waits for a stalled node."""
+        """Returns a context that releases the thread's permit, and reacquires it at the end.
+
+        Calls to other nodes can thus continue while this thread waits for a stalled node.
+        """
         had_permit = threading.get_ident() in self._holders
         if had_permit:
             self.release()
@@ -87,15 +93,15 @@ class FairSemaphore:
             yield
         finally:
             if had_permit:
-                with contextlib.suppress(TimeoutError):  # the call notices that its time is up
+                with contextlib.suppress(TimeoutError):  # the call itself will notice that its time is up
                     self.acquire(until - monotonic())
 
 
 class IdleConnections:
-    """The connections between calls. The most recently used one is taken first, and is kept indefinitely.
+    """A stack of idle connections. The most recently used is taken first, and is kept open indefinitely.
 
-    A timer closes the others. It starts only after several threads have had a connection at the same time, so
-    a process with one thread never gets a second.
+    A timer closes the others. It starts only after several threads have used connections at the same time, so
+    a single-threaded process never gets a second thread.
     """
 
     def __init__(self) -> None:
@@ -107,21 +113,21 @@ class IdleConnections:
         return len(self._stack)
 
     def take(self) -> SyncConnection | None:
-        """Removes the most recently used connection; None if there is none."""
+        """Removes and returns the most recently used idle connection; None if there is none."""
         try:
             return self._stack.pop()[0]
         except IndexError:
             return None
 
     def put(self, connection: SyncConnection) -> None:
-        """Keeps a connection that has no reply outstanding."""
+        """Adds a connection to the idle connections; it must have no reply outstanding."""
         self._stack.append((connection, monotonic()))
         previous, self._last_thread = self._last_thread, threading.get_ident()
         if self._timer is None and previous != self._last_thread:
             self._start_timer()
 
     def close(self) -> None:
-        """Closes all of them."""
+        """Closes all idle connections, and cancels the timer."""
         while connection := self.take():
             connection.close()
         timer, self._timer = self._timer, None
@@ -129,7 +135,7 @@ class IdleConnections:
             timer.cancel()
 
     def forget(self) -> None:
-        """For a forked child: the connections and the timer's thread are the parent's."""
+        """In a forked child, drops the idle connections and the timer, which belong to the parent."""
         self._timer = None
         self.close()
 
@@ -144,7 +150,7 @@ class IdleConnections:
             self._timer = None
 
     def _close_surplus(self) -> None:
-        with contextlib.suppress(IndexError):  # calls have taken them meanwhile
+        with contextlib.suppress(IndexError):  # calls have taken the connections meanwhile
             while len(self._stack) > 1 and self._stack[0][1] <= monotonic() - IDLE_S:
                 self._stack.popleft()[0].close()
         self._timer = None

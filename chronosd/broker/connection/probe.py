@@ -1,4 +1,4 @@
-"""Finds a server that answers, for a process that must not wait for that itself."""
+"""Finds a Redis server that answers, on behalf of the supervisor, which must not block on that search."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from chronosd.errors import BrokerError
 
 
 def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | None:
-    """Asks the sentinels if there are any, looks the host up, connects, logs in and sends PING.
+    """Checks that Redis answers PING, and returns the address at which it did.
 
-    Returns where the server answered; None for a unix socket and for a cluster, of which any node may answer.
-    Raises BrokerError, ConfigError.
+    It asks the sentinels if there are any, resolves the host, connects and logs in. The result is None for a
+    Unix socket, and for a cluster, where any node may answer. Raises BrokerError, ConfigError.
     """
     target = parse(url, password)
     until = time.monotonic() + timeout_s
@@ -43,7 +43,8 @@ def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | N
     failure: BrokerError = no_answer(OSError("no address"), target)
     for left in range(len(addresses), 0, -1):
         address = addresses[-left]
-        timeout_s = (until - time.monotonic()) / left  # a silent address leaves the others their share
+        # Divide the time, so that an unresponsive address does not use up the time of the others.
+        timeout_s = (until - time.monotonic()) / left
         runner = SyncRunner(url, password, timeout_s=timeout_s, resolved_address=address)
         try:
             runner.run(redis_command("PING"))
@@ -56,7 +57,10 @@ def probe(url: str, password: Password, timeout_s: float) -> ResolvedAddress | N
 
 
 def wait_for_failover(service: Service, address: ResolvedAddress, timeout_s: float) -> None:
-    """Returns when the sentinels name another server. The timeout is for asking them once."""
+    """Blocks until the sentinels name a primary other than ``address``.
+
+    ``timeout_s`` limits each query of the sentinels, not the whole wait.
+    """
     with closing(PrimaryTracker(service)) as tracker:
         while True:
             with suppress(BrokerError):

@@ -1,4 +1,4 @@
-"""Chooses the runner for a URL: of one server, or of a cluster."""
+"""Creates the right runner for a URL: for a single server, or for a cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def sync_runner(url: str, password: Password = None, **options: Any) -> SyncRunner:
-    """For blocking callers; the options are those of :class:`SyncRunner`. Raises ConfigError."""
+    """Creates a runner for blocking callers; ``options`` go to :class:`SyncRunner`. Raises ConfigError."""
     if not is_cluster(url):
         return SyncRunner(url, password, **options)
     from chronosd.broker.connection.sync_cluster import SyncClusterRunner  # most producers never need it
@@ -21,8 +21,8 @@ def sync_runner(url: str, password: Password = None, **options: Any) -> SyncRunn
 
 
 def async_runner(url: str, password: Password = None, **options: Any) -> AsyncRunner:
-    """For coroutines; the options are those of :class:`AsyncRunner`. Raises ConfigError."""
-    # only here, because commands do without asyncio
+    """Creates a runner for coroutines; ``options`` go to :class:`AsyncRunner`. Raises ConfigError."""
+    # Imported late, because CLI commands do not need asyncio.
     from chronosd.broker.connection.async_cluster import AsyncClusterRunner
     from chronosd.broker.connection.async_runner import AsyncRunner
 

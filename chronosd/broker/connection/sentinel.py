@@ -1,10 +1,11 @@
 """Asks sentinels which server is the primary of a service.
 
-After ``SENTINEL FAILOVER`` the old primary accepts writes for another ten seconds, and then discards them.
-It gives no sign of that. So before a call, a runner asks again unless the last answer is recent.
+After ``SENTINEL FAILOVER``, the old primary accepts writes for another ten seconds, and then silently
+discards them. Before each call, a runner therefore asks the sentinels again, unless their last answer is
+recent.
 
-Every sentinel is asked, and the highest configuration epoch wins: one that was cut off still names the old
-primary. During a failover, only the sentinel that leads it knows which replica takes over.
+Every sentinel is asked, and the highest configuration epoch wins, because a sentinel that was cut off still
+names the old primary. During a failover, only the sentinel that leads it knows which replica takes over.
 """
 
 from __future__ import annotations
@@ -23,23 +24,28 @@ from chronosd.broker.connection.target import Service, Target
 from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, ErrorClass
 
 FRESH_S = 0.4
-"""How long an answer is used."""
+"""How long the sentinels' answer about the primary is used before they are asked again."""
 
 _ANSWER_S = 0.5
-"""How long to wait for one sentinel."""
+"""How long to wait for the answer of one sentinel."""
 
 _OTHERS_S = 0.1
-"""How long to wait for each of the others, once a majority has answered. A new connection gets `_ANSWER_S`
-all the same, because TCP, TLS and the login take several round trips."""
+"""How long to wait for each remaining sentinel, once a majority has answered.
+
+A new connection still gets `_ANSWER_S`, because TCP, TLS and the login take several round trips.
+"""
 
 
 class _SentinelView(NamedTuple):
-    """What one sentinel says. The greatest is the most recent."""
+    """One sentinel's answer about the primary. The view that compares greatest is the most recent."""
 
     epoch: int
     is_promoted: bool
     is_settled: bool
-    """False during a failover, whose leader gives the old address with the new epoch."""
+    """Whether no failover is in progress.
+
+    During a failover, its leader reports the old address with the new epoch.
+    """
     is_up: bool
     server: Address
 
@@ -51,12 +57,12 @@ class _Sentinel:
         self.label = target.label
         self.connection = SyncConnection(target)
         self.is_silent = False
-        """Its last question timed out."""
+        """Whether the last query of this sentinel timed out."""
         self._target = target
         self._probe: Future[None] | None = None
 
     def probe(self, service: str) -> None:
-        """Finds out in a thread whether a silent sentinel answers again, so that no call waits for it."""
+        """Checks in a thread whether an unresponsive sentinel answers again, so that no call waits for it."""
 
         def ask() -> None:
             other = _Sentinel(self._target)
@@ -68,7 +74,10 @@ class _Sentinel:
             self._probe = in_thread(ask)
 
     def view(self, service: str, until: float) -> _SentinelView:
-        """Raises OSError, BrokerError."""
+        """Asks this sentinel for the primary of a service, or the replica that is being promoted.
+
+        Raises OSError, BrokerError.
+        """
         self.connection.deadline.at = until
         reply = self._ask("SENTINEL", "MASTER", service)
         if isinstance(reply, Exception):
@@ -99,24 +108,30 @@ class _Sentinel:
 
 
 class PrimaryTracker:
-    """Knows the primary of a service. Works in any thread and after a fork."""
+    """Finds and caches the current primary of a Sentinel service. Safe in any thread, and after a fork."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._known: _SentinelView | None = None
         self._last: _SentinelView | None = None
-        """The same, but never forgotten: a lost connection must not let a stale sentinel win."""
+        """The last accepted view of the primary, which `forget` does not clear.
+
+        It keeps a sentinel with an outdated view from winning after a lost connection.
+        """
         self._fresh_until = 0.0
         self._enter_process()
 
     @property
     def recent(self) -> Address | None:
-        """The primary; None if the sentinels have to be asked."""
+        """The primary's address, if it was confirmed recently; None if the sentinels must be asked again."""
         known = self._known
         return known.server if known is not None and monotonic() < self._fresh_until else None
 
     def primary(self, until: float) -> Address:
-        """The primary. One that works is kept while the sentinels are away. Raises BrokerUnavailable."""
+        """Returns the primary's address, and asks the sentinels unless their last answer is recent.
+
+        A primary that still works is kept while no sentinel answers. Raises BrokerUnavailable.
+        """
         if recent := self.recent:
             return recent
         if self._pid != os.getpid():
@@ -129,7 +144,7 @@ class PrimaryTracker:
             self._lock.release()
 
     def forget(self) -> None:
-        """The primary has failed: the next call needs an answer of the sentinels."""
+        """Forgets the primary after it has failed, so that the next call needs an answer from a sentinel."""
         self._known = None
 
     def close(self) -> None:
@@ -170,22 +185,23 @@ class PrimaryTracker:
         return known.server
 
     def _is_stale(self, best: _SentinelView, answers: int) -> bool:
-        """Whether its epoch is lower than an earlier one, and the sentinels have not been set up anew.
+        """Whether the best view is outdated, because its epoch is lower than that of an earlier view.
 
-        They have if all of them say so; a majority is enough once the primary has failed.
+        A lower epoch is accepted if the sentinels have been set up again. That is assumed if all of them have
+        answered, or if a majority has answered and the primary has failed.
         """
         count, last = len(self._sentinels), self._last
         is_new_setup = answers == count or (self._known is None and 2 * answers > count)
         return last is not None and best.epoch < last.epoch and not is_new_setup
 
     def _collect(self, sentinels: list[_Sentinel], until: float) -> tuple[list[_SentinelView], str]:
-        """The sentinels' views, and why some are missing."""
+        """Asks each sentinel, and returns their views and an error message that explains missing views."""
         views: list[_SentinelView] = []
         silent = refused = ""
         for i, sentinel in enumerate(sentinels):
             now, has_majority = monotonic(), 2 * len(views) > len(self._sentinels)
             is_brief = has_majority and (sentinel.is_silent or not sentinel.connection.is_closed())
-            # a silent one leaves the others, and the server itself, their share of the time
+            # Divide the time, so that a silent sentinel leaves enough for the others and for the server.
             share_s = min((until - now) / (len(sentinels) - i + 1), _OTHERS_S if is_brief else _ANSWER_S)
             try:
                 views.append(sentinel.view(self._service.name, now + share_s))

@@ -1,4 +1,4 @@
-"""Runs commands of blocking callers on a Redis Cluster."""
+"""Runs commands on a Redis Cluster for blocking callers."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ T = TypeVar("T")
 
 
 class SyncClusterRunner(SyncRunner):
-    """A :class:`SyncRunner` whose URL names nodes of a cluster, such as ``redis+cluster://host:port,host``.
+    """A :class:`SyncRunner` for a Redis Cluster, with a URL such as ``redis+cluster://host:port,host``.
 
-    It has a runner for each node, and asks all nodes concerned at once. A node that does not answer fails its
-    own commands, with errors in their places, and no others. A call raises only if no node answers.
+    It has a runner for each node, and sends to all nodes involved at once. If a node does not answer, only
+    its own commands fail, and get errors as their results. A call raises an exception only if no node
+    answers.
     """
 
     def __init__(self, url: str, password: Password = None, **options: Any) -> None:
@@ -32,7 +33,10 @@ class SyncClusterRunner(SyncRunner):
     def _run_until(
         self, commands: Sequence[Command[Any]], until: float, resend: bool, confirm: Confirm | None
     ) -> list[Any]:
-        """All commands, in one round trip. Without ``resend``, the caller waits for a stalled node itself."""
+        """Sends commands to their nodes in one round trip, and returns each result or BrokerError.
+
+        Without ``resend``, waiting for a stalled node is left to the caller.
+        """
         wait_until = until if self.waits_for_stalled_node else 0.0
         steps = self._nodes.run(commands, confirm, until - time.monotonic(), wait_until, resend)
         return self._drive_nodes(steps, until, waits=self.waits_for_stalled_node and resend)
@@ -43,7 +47,7 @@ class SyncClusterRunner(SyncRunner):
             runner.close()
 
     def primaries(self) -> Sequence[SyncRunner]:
-        """A runner for each node that has keys."""
+        """Returns a runner for each primary of the cluster that serves hash slots."""
         until = time.monotonic() + self.timeout_s
         self._drive_nodes(self._nodes.read_slots(until if self.waits_for_stalled_node else 0.0), until)
         return [self._runner(node) for node in self._nodes.slots.primaries]
@@ -89,7 +93,8 @@ class SyncClusterRunner(SyncRunner):
                 under_way[node] = runner.begin(commands, until)
             except BrokerError as error:
                 answers[node] = error
-        while under_way:  # in turns, so that a stalled node does not use up the time for the other replies
+        # Poll the nodes in turn, so that a stalled node does not use up the time for the other replies.
+        while under_way:
             for node, connection in list(under_way.items()):
                 try:
                     if not self._has_replied(node, connection, asked[node], waits):
@@ -103,7 +108,10 @@ class SyncClusterRunner(SyncRunner):
     def _has_replied(
         self, node: str, connection: SyncConnection, commands: Sequence[Command[Any]], waits: bool
     ) -> bool:
-        """Waits briefly for a reply. Raises BrokerUnavailable if the node is not waited for any longer."""
+        """Waits briefly for a node's reply, and returns whether it has begun to arrive.
+
+        Raises BrokerUnavailable if the call gives up on the node.
+        """
         runner, until = self._runner(node), connection.deadline.at
         is_stalled = waits and self._nodes.has_stalled(node)
         try:
@@ -123,15 +131,15 @@ class SyncClusterRunner(SyncRunner):
             raise no_answer(cause, runner.target, maybe_enqueued=True) from cause
 
     def _connect(self, runner: SyncRunner, until: float) -> None:
-        """Makes a connection, which must not take long either. Raises BrokerError."""
+        """Opens a connection to a node, which must answer promptly. Raises BrokerError."""
         try:
             self._check(runner, until)
         except BrokerUnavailable as error:
-            error.maybe_enqueued = False  # only a PING was sent, so the caller's commands may yet be
+            error.maybe_enqueued = False  # only a PING was sent, so the caller's commands can still be sent
             raise
 
     def _check(self, runner: SyncRunner, until: float) -> None:
-        """Raises BrokerError if a node does not answer soon."""
+        """Raises BrokerError unless a node promptly answers PING."""
         credentials = self.target.credentials
         credentials.hold(credentials.get(until - time.monotonic()))
         runner.ping(self._nodes.stall_timeout_s, until)

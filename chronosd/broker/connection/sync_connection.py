@@ -30,14 +30,14 @@ _SLACK_S = 0.001
 
 
 class Deadline:
-    """The monotonic instant ``at`` which the current call has to be over."""
+    """The deadline of a connection's current call; ``at`` is a monotonic time."""
 
     at = float("inf")
     max_wait_s = MAX_WAIT_S
-    """The limit for each of the call's waits: for the connection, the login, or a reply."""
+    """The time limit for each single wait within a call: for the connection, the login, or a reply."""
 
     def left_s(self) -> float:
-        """Seconds that the next wait may take. Raises TimeoutError if the deadline has passed."""
+        """Returns the time limit for the next wait. Raises TimeoutError if the deadline has passed."""
         left = self.at - time.monotonic()
         if left <= 0:
             raise TimeoutError("timed out")
@@ -45,14 +45,15 @@ class Deadline:
 
 
 class SyncConnection:
-    """Bytes out, replies in order. Not connected before :meth:`connect`; close it after any error.
+    """A blocking connection to Redis that sends encoded commands and returns their replies in order.
+
+    It is not connected until :meth:`connect` is called, and must be closed after any error. Its methods raise
+    OSError, and in particular TimeoutError at the deadline.
 
     Args:
-        server: host and port, if not those of the target.
-        address: a numeric address to use instead of looking the host up; TLS still checks the host's name.
-        client_name: empty for a connection to a sentinel, which is not greeted.
-
-    Raises: OSError; TimeoutError, which is one, at the deadline.
+        server: the host and port, if they differ from the target's.
+        address: a numeric address to use instead of resolving the host; TLS still checks the host's name.
+        client_name: empty for a connection to a sentinel, which is not sent the `greeting`.
     """
 
     __slots__ = (
@@ -82,7 +83,10 @@ class SyncConnection:
         """The socket's timeout; negative until it has been set."""
 
     def connect(self) -> None:
-        """Connects and logs in, unless it has. Raises BrokerError as well, if the login is refused."""
+        """Connects and logs in, unless already connected.
+
+        Raises OSError, or BrokerError if the login is rejected.
+        """
         if self._redis is not None:
             return
         self._log_in(self._target.credentials.get(self.deadline.left_s()))
@@ -93,22 +97,22 @@ class SyncConnection:
                 check_greeting(words, self.receive())
 
     def send(self, packed: bytes) -> None:
-        """Writes all of it."""
+        """Writes encoded commands to the socket, completely."""
         try:
             self._limited(self.deadline.left_s()).sendall(packed)
         except ConnectionError:
-            with contextlib.suppress(OSError):  # the server may have given its reason before it closed
+            with contextlib.suppress(OSError):  # the server may have sent its reason before closing
                 raise_if_full(self._socket.recv(200))
             raise
 
     def receive(self) -> Any:
-        """The next reply; an error of the server is returned as an exception, not raised."""
+        """Waits for the next reply and returns it. An error reply is returned as an exception, not raised."""
         while (reply := self._reader.gets()) is False:
             self._read(self.deadline.left_s())
         return reply
 
     def has_reply(self, timeout_s: float) -> bool:
-        """Whether anything arrives within this time."""
+        """Waits up to ``timeout_s``, and returns whether any data has arrived from the server."""
         if not self._reader.has_data():
             timeout_s = min(timeout_s, self.deadline.left_s())
             try:
@@ -118,10 +122,10 @@ class SyncConnection:
         return True
 
     def is_closed(self) -> bool:
-        """Whether the server has sent anything unasked, which mostly is the end of the connection.
+        """Whether the connection is unusable: it is closed, or the server has sent unsolicited data.
 
-        Ask before a write: writing to a closed connection succeeds, and then a resend may run a command
-        twice.
+        Check this before a write, because writing to a closed connection succeeds, and a resend may then run
+        a command twice.
         """
         if self._redis is None or self._reader.has_data():
             return True
@@ -131,24 +135,24 @@ class SyncConnection:
             self._read(0)
         except (BlockingIOError, TimeoutError):
             return False
-        except OSError as error:  # a record of TLS need not contain data
+        except OSError as error:  # a TLS record need not contain data
             return not isinstance(error, getattr(sys.modules.get("ssl"), "SSLWantReadError", ()))
         return True
 
     def nonblocking_socket(self) -> Any:
-        """The socket, for a caller that from now on reads and writes it directly."""
+        """Makes the socket non-blocking and returns it, for a caller that then uses it directly."""
         self._socket.setblocking(False)
         return self._socket
 
     def close(self) -> None:
-        """Disconnects. In a forked child it only closes the descriptor: the connection is the parent's."""
+        """Disconnects. A forked child only closes its descriptor, because the parent owns the connection."""
         connection, self._redis = self._redis, None
         if connection is not None:
             connection.disconnect()
-            self._buffer = bytearray()  # the traceback of an error may keep this object until a collection
+            self._buffer = bytearray()  # an error's traceback may keep this object alive for a while
 
     def __del__(self) -> None:
-        if self._redis is not None:  # a client that was never closed ends without a ResourceWarning
+        if self._redis is not None:  # avoids a ResourceWarning for a client that was never closed
             self._socket.close()
 
     def _read(self, timeout_s: float) -> None:
@@ -157,7 +161,10 @@ class SyncConnection:
         self._reader.feed(self._buffer, 0, length)
 
     def _limited(self, timeout_s: float) -> socket.socket:
-        """The socket, with this timeout or a slightly longer one: each change is a system call."""
+        """Returns the socket, with its timeout set to ``timeout_s`` or slightly more.
+
+        The tolerance saves a system call for each small change of the timeout.
+        """
         if not timeout_s <= self._timeout_s <= timeout_s + 2 * _SLACK_S or not timeout_s:
             self._timeout_s = timeout_s and timeout_s + _SLACK_S
             self._socket.settimeout(self._timeout_s)
@@ -202,7 +209,7 @@ class SyncConnection:
         names = target.certificate_names(host)
         errors: list[OSError] = []
         while addresses:
-            # a silent address leaves the others their share of the time
+            # Divide the time, so that an unresponsive address does not use up the time of the others.
             share_s = min(deadline.left_s() / len(addresses), target.connect_timeout_s)
             connection = TcpConnection(
                 login,

@@ -4,8 +4,8 @@ With ``CLIENT TRACKING`` the server remembers the keys that a connection has rea
 a key, by any program, it sends one notification and forgets the key. Notifications and replies arrive in the
 order in which the server produced them.
 
-A proxy may accept tracking and send nothing. The connection therefore proves itself: it writes a key that it
-has read, and expects the notification.
+A proxy may accept tracking and send nothing. The connection therefore tests itself with a *proof*: it writes
+a key that it has read, and expects the notification.
 """
 
 from __future__ import annotations
@@ -31,23 +31,25 @@ except ImportError:  # some builds of Python lack ssl
     _WOULD_BLOCK = (BlockingIOError,)
 
 _CHECK_S = 1.4
-"""How long a connection may be unused before it is tested."""
+"""How long a tracking connection may be unused before a command is sent to test it."""
 _SILENT_S = 1.9
-"""How long a reply, or the notification of a proof, may take."""
+"""How long a reply, or the notification for a test write, may take."""
 _PROBE_MS = 10_000
 
 
 class NoTracking(BrokerRefused):
-    """The server, its access list or a proxy does not provide notifications."""
+    """Raised if the server, its ACL or a proxy does not provide ``CLIENT TRACKING`` notifications."""
 
 
 class TrackingConnection:
-    """Close it after any error. Its methods raise OSError and BrokerError.
+    """A non-blocking connection on which the server reports writes to the keys that it has read.
+
+    Its methods raise OSError and BrokerError, and it must be closed after any error.
 
     Args:
-        connection: an open connection, which it takes over.
-        probe: a key on this server that it may write.
-        on_write: called with each key that was written; with None after a flush.
+        connection: an open connection, which this object takes over.
+        probe: a key on this server that may be written to test the notifications.
+        on_write: called with each key that was written, and with None after a flush.
         clock: returns monotonic seconds.
     """
 
@@ -71,25 +73,27 @@ class TrackingConnection:
         self._proof_by = math.inf
         self._is_tracking = False
         self.is_proved = False
-        """Whether a notification has arrived."""
+        """Whether the notification for a test write has arrived, which proves that tracking works."""
         self.send(redis_command("HELLO", 3), _raise_refusal)
         self.send(redis_command("CLIENT", "TRACKING", "ON"), self._begin)
 
     @property
     def is_ready(self) -> bool:
-        """Whether it is proved, and waits for no reply."""
+        """Whether tracking is proved to work, and no reply is outstanding."""
         return self.is_proved and not self._expected
 
     def send(self, command: Command[Any], handle: Callable[[Any], object] | None = None) -> None:
-        """Queues a command for `exchange`. ``handle`` gets its result or its BrokerError; without a handler,
-        an error is raised."""
+        """Queues a command, which `exchange` or `flush` will send.
+
+        ``handle`` is called with the command's result or BrokerError. Without ``handle``, an error is raised.
+        """
         if not self._expected:
             self._asked_at = self._clock()
         self._expected.append((command, handle or (lambda reply: checked([reply]))))
         self._unsent += pack(command.words)
 
     def prove(self) -> None:
-        """Provokes a notification. `check` raises NoTracking if it does not arrive."""
+        """Queues a test write that must cause a notification; `check` raises NoTracking if none arrives."""
         if self._is_tracking:
             self._proof_by = self._clock() + _SILENT_S
             self.send(redis_command("EXISTS", self._probe))
@@ -97,7 +101,11 @@ class TrackingConnection:
             self.send(redis_command("DEL", self._probe))
 
     def check(self) -> None:
-        """Raises if the server is silent, or is no longer the primary. To be called twice a second."""
+        """Raises an error if the server is unresponsive, sends no notifications, or rejects a test command.
+
+        A cluster node rejects the command once it is no longer the primary of the hash slot. Call this method
+        twice a second.
+        """
         self.exchange()  # first, because the caller may have been too busy to read
         now = self._clock()
         if self._expected:
@@ -110,9 +118,10 @@ class TrackingConnection:
             self.send(redis_command("EXISTS", self._probe))
 
     def exchange(self) -> None:
-        """Handles all that has arrived, and sends as much as the socket takes."""
+        """Processes all received replies and notifications, and sends as much as the socket accepts."""
         try:
-            while data := self.socket.recv(1 << 16):  # to the end: TLS buffers data that no selector sees
+            # Read everything, because TLS buffers data that no selector sees.
+            while data := self.socket.recv(1 << 16):
                 self._heard_at = self._clock()
                 self._parse(data)
             closed = "connection closed by server"
@@ -121,7 +130,7 @@ class TrackingConnection:
             self.flush()
 
     def flush(self) -> None:
-        """Sends as much as the socket takes."""
+        """Sends as much of the queued commands as the socket accepts, without blocking."""
         try:
             while self._unsent:
                 self._unsent = self._unsent[self.socket.send(self._unsent) :]
@@ -129,7 +138,7 @@ class TrackingConnection:
             pass
 
     def close(self) -> None:
-        """Disconnects. In a forked child it only closes the descriptor."""
+        """Disconnects. A forked child only closes its descriptor."""
         self._connection.close()
 
     def _parse(self, data: bytes) -> None:
