@@ -1,15 +1,17 @@
-"""Keeps the data current in a directory that a deployment has moved away, and that a rollback may bring back.
+"""Keeps the data current in a directory that a deployment has moved away, and that a rollback may restore.
 
-The server continues at its configured path. The moved directory gets hard links to its files, which show
-every write, also after a kill or after the deletion of the other directory. Their folder has another name, so
-copying the moved directory over the new one overwrites no data.
+The server continues at its configured path. The moved directory gets hard links to the server's files, so it
+sees every write, even after a kill or after the other directory is deleted. The folder of the links has a
+different name, so that copying the moved directory over the new directory overwrites no data.
 
-The two folders share two more files, which reach the other folder wherever it is by then:
+The two folders share two more hard-linked files, through which each reaches the other wherever it has been
+moved:
 
-- The note. A server locks it while it uses the data. It is empty until one side continues in other files;
-  that side writes into it, and takes a new note.
-- The next manifest. Redis and Valkey write each manifest into this file and then rename it, before they use
-  a new increment. So the server itself tells the moved directory of a rewrite, even if its owner is killed.
+- The *note*. A server locks it while it uses the data. It is empty until one side continues in other files.
+  That side then writes into the note, which marks the other side as outdated, and creates a new note for
+  itself.
+- The *next manifest*. Redis and Valkey write each manifest into this file and then rename it, before they use
+  a new increment. The server itself thus tells the moved directory of a rewrite, even if its owner is killed.
 """
 
 from __future__ import annotations
@@ -32,16 +34,19 @@ _CHUNK_BYTES = 1 << 20
 
 
 class LinkedData:
-    """The links between a server's data folder and a moved directory."""
+    """Maintains the hard links between a server's data folder and a state directory that was moved away."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._moved_fd: int | None = None
-        """The state directory that was moved last. It may be renamed again."""
+        """A descriptor of the state directory that was moved last, which survives further renames."""
         self.note_fd: int | None = None
 
     def claim(self) -> None:
-        """Locks the note, if any. Raises ChronosError if the data is outdated or in use, and OSError."""
+        """Locks the data folder's ``move-note`` file, if there is one, to claim the data for this server.
+
+        Raises ChronosError if the data is outdated or in use by a server in another directory; OSError.
+        """
         if self.note_fd is not None and not is_at(self.note_fd, self._folder / NOTE):
             self._close_note()
         if (self._folder / NOTE).exists():
@@ -50,9 +55,11 @@ class LinkedData:
                 self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Copies a moved directory's links to its data folder, and outdates the other one. Raises as `claim`.
+        """Creates the data folder of a directory that was moved, by copying the hard links left in it.
 
-        With links under the same names, ``cp`` would refuse to copy one directory over the other.
+        The other directory's data is marked as outdated. The files are copied, because ``cp`` would refuse to
+        copy one directory over the other if both had hard links under the same names. Raises ChronosError if
+        the data is outdated or in use; OSError.
         """
         links = self._folder.with_name(LINKS)
         if (links / NOTE).exists():
@@ -74,7 +81,11 @@ class LinkedData:
             shutil.rmtree(copy, ignore_errors=True)
 
     def mark_outdated(self, moved: Path | None) -> None:
-        """Marks the linked folder and a moved data folder: the server continues in a copy. Raises OSError."""
+        """Marks the data in moved directories as outdated, because the server continues in a copy.
+
+        This covers the folder that is already linked, and the newly ``moved`` data folder, which is also
+        renamed so that `link` can fill it. Raises OSError.
+        """
         self._write_note()
         if moved is None:
             return
@@ -90,16 +101,20 @@ class LinkedData:
                 self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
-        """Replaces the moved directory's data by links to a folder. If that fails, it stays outdated."""
+        """Replaces the moved directory's data with hard links to the files in ``current``.
+
+        If that fails, the moved directory's data stays marked as outdated.
+        """
         if self._moved_fd is None:
             return
         links = Path(f"/proc/self/fd/{self._moved_fd}", LINKS)
         with suppress(OSError):  # not every file system has hard links
-            if not links.exists():  # deleted, or in use again
+            if not links.exists():  # deleted, or in use as a data folder again
                 return
             (current / NOTE).touch()
             (current / _NEXT_MANIFEST).touch()
-            # The next manifest first, to record a rewrite meanwhile. The old note says "outdated" to the end.
+            # The next manifest is linked first, so that it records a rewrite that happens meanwhile. The note
+            # is linked last, so that the old note says "outdated" until the end.
             names = (_NEXT_MANIFEST, *listed_files(current), MANIFEST, NOTE)
             for name in names:
                 (links / "new").unlink(missing_ok=True)
@@ -110,7 +125,11 @@ class LinkedData:
             sync(links)
 
     def renew(self) -> None:
-        """Renews or outdates the links if the server has used up the next manifest. Raises as `claim`."""
+        """Links the moved directory to the server's files again after the server has written a manifest.
+
+        If the links cannot be renewed, that directory's data is marked as outdated. Raises ChronosError if
+        the data is outdated or in use; OSError.
+        """
         if self.note_fd is None:
             return
         if (self._folder / _NEXT_MANIFEST).exists():
@@ -141,9 +160,13 @@ class LinkedData:
 
 
 def _make_writable(*paths: Path) -> None:
-    """Undoes a ``chmod -R a-w`` of the moved directory, which also reaches the live files, for the owner."""
+    """Gives the owner write permission on the paths, ignoring errors.
+
+    This undoes a ``chmod -R a-w`` of the moved directory, which reaches the live files through the hard
+    links.
+    """
     for path in paths:
-        with suppress(OSError):  # the write that follows reports it
+        with suppress(OSError):  # the write that follows will report the error
             if not (mode := path.stat().st_mode) & stat.S_IWUSR:
                 path.chmod(mode | stat.S_IWUSR)
 
@@ -174,7 +197,10 @@ def _lock_note(folder: Path) -> int:
 
 
 def is_contained(folder: Path, current: Path) -> bool:
-    """Whether each data file in the folder is the beginning of a current file. Raises OSError."""
+    """Whether every data file in ``folder`` is a prefix of the file of the same name in ``current``.
+
+    Raises OSError.
+    """
     for name in listed_files(folder):
         if not ((folder / name).exists() and (current / name).exists()):
             return False

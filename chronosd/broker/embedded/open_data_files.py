@@ -1,9 +1,9 @@
 """Keeps a server's append-only files open, so that they can be copied after they have been deleted.
 
 A manifest lists a base file and numbered increments, and the server appends to the last increment. A rewrite
-opens the next increment, and later replaces all earlier files by a new base. Those earlier files and the new
-increment are still the complete data. The server's descriptors in ``/proc`` show which increment it writes,
-so neither outdated files nor those of another server pass for its data.
+opens the next increment, and later replaces all earlier files with a new base. Those earlier files and the
+new increment still hold the complete data. The server's descriptors in ``/proc`` show which increment it
+writes, so neither outdated files nor another server's files are mistaken for its data.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from chronosd.errors import ChronosError
 DATA = "appendonlydir"
 MANIFEST = "appendonly.aof.manifest"
 _LISTED = re.compile(r"^file (\S+) seq \d+ type [bi]\b.*\n", re.MULTILINE)
-"""A line for a base or an increment. Files of the type ``h`` are obsolete."""
+"""Matches a manifest's line for a base file or an increment, and captures the file's name.
+
+Files of the type ``h`` are obsolete, and do not match.
+"""
 _OPEN_INCREMENT = re.compile(r"/appendonly\.aof\.(\d+)\.incr\.aof( \(deleted\))?$")
 
 
 class _Increment(NamedTuple):
     number: int
     link: Path
-    """The server's descriptor, which can be opened even if the file has been deleted."""
+    """The path in ``/proc`` of the server's descriptor, which can be opened even if the file is deleted."""
 
 
 class OpenDataFiles:
-    """The last complete set of a server's files that was seen."""
+    """Holds open the last complete set of a server's append-only files, so that they survive a deletion."""
 
     def __init__(self) -> None:
         self._folder_fd: int | None = None
@@ -45,19 +48,25 @@ class OpenDataFiles:
         return self._manifest is not None
 
     def is_in(self, folder: Path) -> bool:
-        """Whether this very folder has these very files. A copy made of hard links would miss a rewrite."""
+        """Whether ``folder`` is the held folder itself, and still contains the same files that are held.
+
+        A copy of the folder that consists of hard links does not count, because it would miss a rewrite.
+        """
         if self._manifest is None or self._folder_fd is None or not is_at(self._folder_fd, folder):
             return False
         files = {MANIFEST: self._manifest, **self._files}
         return all(is_at(file.fileno(), folder / name) for name, file in files.items())
 
     def follow(self, folder: Path, pid: int) -> bool:
-        """Holds the files of a running server's latest rewrite. Returns False if the folder lacks them."""
+        """Updates the held files to a running server's current files, as after a rewrite.
+
+        Returns False if files are held but are not in ``folder``.
+        """
         if self.is_in(folder):
             return True
-        used = Path(f"/proc/{pid}/cwd", DATA)  # its directory may have been moved
+        used = Path(f"/proc/{pid}/cwd", DATA)  # the server's directory may have been moved
         with suppress(OSError):
-            while True:  # until no step of a rewrite has replaced the manifest meanwhile
+            while True:  # repeat while a rewrite keeps replacing the manifest
                 with open(used / MANIFEST, "rb") as manifest:
                     self.hold(used, pid)
                     if self.is_in(folder):
@@ -67,7 +76,10 @@ class OpenDataFiles:
         return not self.is_held
 
     def find(self) -> Path | None:
-        """The folder that has the data now, wherever it has been moved; None if a file has been deleted."""
+        """Returns the folder to which the held files have been moved, or in which they still are.
+
+        The result is None if a file has been deleted.
+        """
         if not self._files:
             return None
         increment = next(reversed(self._files.values())).fileno()
@@ -76,10 +88,10 @@ class OpenDataFiles:
         return path.parent if path in files and all(map(os.path.exists, files)) else None
 
     def hold(self, folder: Path, pid: int | None = None) -> None:
-        """Holds the files in the folder instead, if they are complete.
+        """Opens the data files in ``folder`` and holds them instead of the current set, if they are complete.
 
         Args:
-            pid: the running server, which must be writing to them.
+            pid: the pid of the running server, which must be writing to these files.
         """
         with suppress(OSError, ChronosError), ExitStack() as undo:
             folder_fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
@@ -88,7 +100,7 @@ class OpenDataFiles:
             listed = list(_LISTED.finditer(manifest.readall().decode(errors="replace")))
             files: dict[str, BinaryIO] = {}
             for name in (line[1] for line in listed):
-                # A server never reuses a name, so another file under a held name is not its own.
+                # A server never reuses a name, so a different file under a held name cannot be the server's.
                 source = os.dup(self._files[name].fileno()) if pid and name in self._files else folder / name
                 files[name] = undo.enter_context(open(source, "rb", buffering=0))
             # A rewrite opens the next increment before the manifest lists it.
@@ -99,9 +111,10 @@ class OpenDataFiles:
                 self._manifest, self._files, self._lines = manifest, files, [line[0] for line in listed]
 
     def catch_up(self, pid: int) -> None:
-        """Adds the increment of a rewrite whose manifest was deleted unseen.
+        """Adds the server's newest increment to the held files, if a rewrite has opened it unnoticed.
 
-        Raises ChronosError if the held files are not all of the running server's data, and OSError.
+        That happens if the rewrite's manifest was deleted before it was read. Raises ChronosError if the held
+        files do not contain all of the running server's data; OSError.
         """
         increment = max(_open_increments(pid))
         if _is_last(self._files, increment):
@@ -114,11 +127,14 @@ class OpenDataFiles:
 
     @property
     def size(self) -> int:
-        """In bytes."""
+        """The total size of the held data files, in bytes."""
         return sum(os.fstat(file.fileno()).st_size for file in self._files.values())
 
     def copy_to(self, folder: Path) -> None:
-        """Copies the files, or what has been appended since the last call, and syncs them. Raises OSError."""
+        """Copies the held files into ``folder``, writes their manifest, and syncs everything to disk.
+
+        A repeated call copies only the data that has been appended since. Raises OSError.
+        """
         for name, file in self._files.items():
             with open(folder / name, "ab") as copy:
                 file.seek(copy.tell())
@@ -136,7 +152,7 @@ class OpenDataFiles:
 
 
 def listed_files(folder: Path, manifest: str = MANIFEST) -> list[str]:
-    """The names of the data files in a folder's manifest; empty if it cannot be read."""
+    """Returns the names of the data files that a folder's manifest lists; empty if it cannot be read."""
     try:
         return _LISTED.findall((folder / manifest).read_text(errors="replace"))
     except OSError:
@@ -144,7 +160,7 @@ def listed_files(folder: Path, manifest: str = MANIFEST) -> list[str]:
 
 
 def sync(path: Path) -> None:
-    """Returns when a file, or a directory's list of files, is on the disk. Raises OSError."""
+    """Flushes a file, or a directory's list of files, to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -157,7 +173,10 @@ def _increment_name(number: int) -> str:
 
 
 def _open_increments(pid: int) -> list[_Increment]:
-    """A server's increment, and briefly also the previous one. Raises ChronosError or OSError."""
+    """Returns the incremental append-only files that a server has open.
+
+    There is normally one, and briefly also the previous one. Raises ChronosError if there is none; OSError.
+    """
     found = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # closed meanwhile

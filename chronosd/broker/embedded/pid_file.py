@@ -1,7 +1,8 @@
-"""Recognizes a state directory that was copied from under a running server, which may have continued.
+"""Recognizes a state directory that was copied while its server was running, and so may be outdated.
 
 The server creates its pid file, and deletes it when it shuts down. The file's name identifies the directory.
-A crash or a rename therefore leaves the directory's own name, and a copy has another directory's name.
+After a crash or a rename, the remaining pid file therefore has the directory's own name, whereas a copy
+contains a pid file with another directory's name.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from contextlib import suppress
 from pathlib import Path
 
 _FS_IOC_GETVERSION = 0x80087601
-"""On 64-bit Linux, reads the generation of an inode. See ``lsattr -v``."""
+"""The ioctl request that reads an inode's generation number on 64-bit Linux; see ``lsattr -v``."""
 
 
 def own_name(directory: Path) -> str:
-    """The name of the pid file of a server in this very directory. Raises OSError.
+    """Returns the name of the pid file for a server in ``directory``, derived from the directory's inode.
 
-    It omits the device's number, which may change at a reboot.
+    The device number is not used, because it may change at a reboot. Raises OSError.
     """
     import fcntl  # Windows lacks it
 
@@ -33,20 +34,23 @@ def own_name(directory: Path) -> str:
 
 
 def find_all(directory: Path) -> list[Path]:
-    """The pid files in a directory; none if it cannot be read."""
+    """Returns the servers' pid files in a directory; an empty list if it cannot be read."""
     try:
         return list(directory.glob("server-????????.pid"))
-    except OSError:  # whatever uses the directory next reports it
+    except OSError:  # the next use of the directory will report the error
         return []
 
 
 def find_copied(directory: Path) -> list[Path]:
-    """The pid files that servers have created in other directories. Raises OSError."""
+    """Returns the pid files in ``directory`` that were copied from other directories. Raises OSError."""
     return [path for path in find_all(directory) if path.name != own_name(directory)]
 
 
 def remove_copied(directory: Path) -> None:
-    """Deletes those files. If that fails, the next start merely repeats its warning."""
+    """Deletes the pid files in ``directory`` that were copied from other directories.
+
+    If that fails, the next start merely repeats its warning.
+    """
     with suppress(OSError):
         for path in find_copied(directory):
             path.unlink()
