@@ -1,7 +1,7 @@
 """Reports dead letters to the groups that have ``allow_failures``.
 
-Tasks are archived by many call sites, some without a decoded message. All of them add such a member to its
-queue's set ``failed``, in lua/parts/archiving.lua, and a daemon reports it from there.
+Many call sites archive tasks, some of them without a decoded message. All of them add a member of such a
+group to its queue's set ``failed``, in lua/parts/archiving.lua, and a daemon reports the member from there.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _PAGE: Final = 20  # each report repeats the callback, which may be long
 
 
 def report_failures(queue: QueueKeys) -> Operation[float | None]:
-    """Reports a page of them. Returns 0 if more may be left, else None. Raises BrokerError."""
+    """Reports a page of a queue's failed members to their groups, which have ``allow_failures``.
+
+    Returns 0 if more members may be left, and otherwise None. Raises BrokerError.
+    """
     ids = yield from send(
         redis_command("SRANDMEMBER", queue.failed, _PAGE, parse=lambda ids: [*map(text, ids)])
     )
@@ -35,7 +38,8 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
     then = yield from or_published(queue, [task.raw for task in tasks.values()], no_successor)
     reports: dict[str, MemberDone] = {}
     for (task_id, task), error in zip(tasks.items(), errors, strict=True):
-        with suppress(MessageError, InvalidTask):  # the message has the callback, so the group stays blocked
+        # The callback is in the message, so the group stays blocked if the message is unusable.
+        with suppress(MessageError, InvalidTask):
             message = decode(task.raw or b"")
             done = report_of_failure(queue.namespace, message, error or message.last_err)
             group, callback = done.group, done.group.callback
@@ -46,6 +50,6 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
 
 
 def report_failure(queue: QueueKeys, task_id: str, report: MemberDone | None) -> Command[None]:
-    """Takes a task out of the set, and delivers its report if it is still a dead letter."""
+    """Removes a task from the set ``failed``, and reports it to its group if it is still a dead letter."""
     args = [task_id, *follow_words([report] if report else [])]
     return call("report_failure", (queue.failed, queue.task(task_id)), args)

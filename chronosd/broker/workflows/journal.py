@@ -1,7 +1,8 @@
-"""A note for operators that each sleep stores: the task's calls, their children, and since when it waits.
+"""The *journal*: a note that lists a task's calls and their children, and says since when the task waits.
 
-A hash keeps no order, a child's result replaces its id, and the score of a sleeping task tells only when it
-is due. No replay reads the note.
+Each sleep stores it, for operators, because these facts are otherwise lost: a hash keeps no order, a child's
+result replaces the child's id, and the score of a sleeping task tells only when it is due. No replay reads
+the journal.
 """
 
 from __future__ import annotations
@@ -18,29 +19,41 @@ from chronosd.broker.tasks.steps import Wait, note_field
 JOURNAL_NOTE: Final = note_field("journal")
 
 MAX_BYTES: Final = 32 * 1024
-"""Each sleep writes the whole note, and version 0.5 counts it towards its 512 KiB for the errors of steps."""
+"""The maximum size of the list of calls in a task's journal, in bytes.
+
+Each sleep writes the whole journal, and version 0.5 counts it towards its 512 KiB for the errors of steps.
+"""
 
 _CHILD_BYTES: Final = 40
-"""The room for an id and its punctuation, which each call reserves."""
+"""The bytes that each call in the journal reserves for its child's id and the punctuation."""
 
 _MAX_WAITS: Final = 20
 
 
 class Journal(NamedTuple):
-    """The note as of the task's last sleep; empty if chronosd 0.5 or an earlier version has stored that."""
+    """The record of a task's calls and waits that was stored, for operators, when the task last slept.
+
+    It is empty if chronosd 0.5 or an earlier version stored that sleep.
+    """
 
     calls: Mapping[str, str] = MappingProxyType({})
-    """Its steps and waits in the order of their first calls: each name with its child's id, if any."""
+    """The names of the task's steps and waits, in the order of their first calls.
+
+    Each name maps to the id of its child, or to an empty string.
+    """
     last: str = ""
-    """The last call before that sleep."""
+    """The name of the last step or wait that the task called before its latest sleep."""
     since: float | None = None
-    """Unix seconds: when it first slept after that call."""
+    """When the task first slept after the call ``last``, in Unix seconds."""
     waits: tuple[str, ...] = ()
-    """The names of all its waits, so that lua/read_waits.lua need not search; empty if there are many."""
+    """The names of the task's unfinished waits, so that lua/read_waits.lua need not search for them.
+
+    It is empty if there are too many.
+    """
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
-        """From the field of a task's hash; empty if that holds anything else."""
+        """Parses the journal's field of a task's hash; the journal is empty if the field is invalid."""
         try:
             note = orjson.loads(stored or b"")
             calls = {name: str(child) for name, child in note["calls"].items()}
@@ -49,11 +62,11 @@ class Journal(NamedTuple):
             return cls()
 
     def fields_after(self, calls: Sequence[str], waits: Mapping[str, Wait], now: float) -> dict[str, bytes]:
-        """What to store with a sleep; nothing if the note would stay the same.
+        """Returns the hash fields that update the journal when the task sleeps; empty if nothing changes.
 
         Args:
-            calls: the calls of the attempt.
-            waits: those without a result, by name. The first is the one in which it sleeps.
+            calls: the names of the steps and waits that the attempt has called.
+            waits: the waits without a result, keyed by name. The task sleeps in the first of them.
         """
         if not calls:
             return {}
@@ -67,5 +80,8 @@ class Journal(NamedTuple):
         return {} if journal == self else {JOURNAL_NOTE: orjson.dumps(journal._asdict()) + b"\n"}
 
     def waiting_since(self, names: Sequence[str]) -> float | None:
-        """`since` for a task in these waits; None if an earlier version has continued the task meanwhile."""
+        """Returns the time since which the task has been sleeping in the waits ``names``, in Unix seconds.
+
+        The result is None if the journal has none of them, because an earlier version has continued the task.
+        """
         return self.since if any(name == self.last or name in self.calls for name in names) else None

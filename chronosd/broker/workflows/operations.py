@@ -1,4 +1,7 @@
-"""Shows or cancels a chain or group as a whole, by any of its ids. One without a record is searched."""
+"""Reads or cancels a whole chain or group, given any of its ids.
+
+If a workflow has no record, the queues are searched for its tasks.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,12 @@ from chronosd.wording import first_names
 
 
 def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None) -> Operation[Workflow]:
-    """The workflow that an id belongs to. Raises TaskNotFound, BrokerError.
+    """Returns the status of the workflow to which an id belongs. Raises TaskNotFound, BrokerError.
 
     Args:
-        scan: whether all keys are scanned if it has no record and a backlog may hide a task. By default they
-            are, unless its record and all visible tasks are gone, as they are soon after it has finished.
+        scan: whether to scan all keys if the workflow has no record and a backlog may hide its tasks. By
+            default they are scanned, unless its record and all visible tasks are gone, as they are soon after
+            it has finished.
     """
     if record := (yield from find_record(namespace, checked_workflow_id(any_id))):
         reading = yield from read_record(namespace, record, is_brief=False)
@@ -44,10 +48,11 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
 def cancel_workflow(
     namespace: Namespace, any_id: str, *, force: bool = False, then: Afterwards = no_successor
 ) -> Operation[int]:
-    """Cancels the unfinished tasks of a workflow, and returns how many. Dead letters stay.
+    """Cancels the unfinished tasks of a workflow, and returns their number. Dead letters are kept.
 
-    Cancelling the tasks alone would not catch a fast chain. So each of its queues first gets a mark, behind
-    which lua/parts/follow.lua stores no task. A workflow that has finished is left as it is.
+    Cancelling only the stored tasks would not catch a fast chain. Each of the workflow's queues therefore
+    first gets a mark, after which lua/parts/follow.lua stores none of its tasks. A finished workflow is left
+    unchanged.
 
     Raises TaskNotFound, BrokerError; TaskActive, after all else is done, if a task could not be cancelled.
     """
@@ -62,8 +67,9 @@ def cancel_workflow(
     while names := search.queues_to_mark() - marked:
         yield from _mark_stopped(namespace, search.found.id, names)
         marked |= names
-        search = yield from search_queues(namespace, any_id, LINKS)  # a group may have no stored member yet
-    if search.may_have_missed:  # no task is added any more, so the scan finds all
+        # Search again with probing, because a group may have no stored member yet.
+        search = yield from search_queues(namespace, any_id, LINKS)
+    if search.may_have_missed:  # no more tasks are added, so the scan finds them all
         search = yield from scan_keys(namespace, any_id)
     return (yield from _cancel_tasks(namespace, search.found.status(), search.homes, force, then))
 
@@ -71,7 +77,10 @@ def cancel_workflow(
 def cancel_recorded(
     namespace: Namespace, record: Record, *, force: bool = False, then: Afterwards = no_successor
 ) -> Operation[int]:
-    """`cancel_workflow` for a workflow whose record has been found."""
+    """Cancels the unfinished tasks of the workflow with this record, and returns their number.
+
+    See `cancel_workflow` for the details and the errors.
+    """
     if (yield from read_record(namespace, record, is_brief=True)).state in ("finished", "failed"):
         return 0
     yield from _mark_stopped(namespace, record.id, record.queues)
@@ -80,7 +89,7 @@ def cancel_recorded(
         stage.group_id: namespace.queue(stage.callback.queue) for stage in record.stages if stage.callback
     }
     cancelled = yield from _cancel_tasks(namespace, workflow, groups, force, then)
-    if record.parent:  # no daemon may serve the child's own queues
+    if record.parent:  # check it in the parent's queue, as the child's own queues may have no daemon
         yield from send(schedule_check(namespace.queue(record.checked_in), record.id, 0))
     return cancelled
 
@@ -110,7 +119,7 @@ def _with_reports(
 def _cancel_tasks(
     namespace: Namespace, workflow: Workflow, groups: Mapping[str, QueueKeys], force: bool, then: Afterwards
 ) -> Operation[int]:
-    # Before the tasks: a deleted member would end its group, and on_dead_letter would follow.
+    # Cancel the groups first. Otherwise deleting a member would end its group, and trigger on_dead_letter.
     yield from send_all([cancel_group(home, group_id) for group_id, home in groups.items()])
     by_queue: dict[str, list[ToDelete]] = {}
     for task in workflow.tasks:

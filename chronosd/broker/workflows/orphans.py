@@ -1,4 +1,4 @@
-"""Cancels a child whose parent has ended or restarted while waiting for it.
+"""Cancels a child workflow whose parent has ended or restarted while waiting for it.
 
 lua/parts/orphans.lua marks such a child, and only a marked child is cancelled. A missing parent proves
 nothing: it may have handled the child's failure, and an operator may be rerunning the dead letters.
@@ -19,9 +19,10 @@ _RERUN: Final = "rerun"
 
 
 def cancel_if_orphaned(namespace: Namespace, record: Record) -> Operation[bool]:
-    """Cancels the rest of a marked child, and removes the mark. Returns whether it was marked.
+    """Cancels a child workflow if it is marked as orphaned, and returns whether it was marked.
 
-    A child of which an operator has rerun a task since it was marked is left to run.
+    The mark is then removed. If an operator has rerun one of the child's tasks since it was marked, the child
+    is left to run.
 
     Raises BrokerError; TaskActive if a task runs in chronos-go, in which case the mark stays.
     """

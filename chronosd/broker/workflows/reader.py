@@ -2,8 +2,9 @@
 
 The reads are not atomic, so their order matters. Tasks are read in the order in which they run, so that a
 chain cannot slip between two reads, and the notes on missing tasks are read after them. The nodes of a
-cluster answer in any order. There a task counts as ended only if its arrival was noted before it was read,
-or if no follow-up is left that could carry it; a follow-up is kept for 10 s after its delivery.
+cluster answer in any order. On a cluster, a task therefore counts as ended only if its arrival was noted
+before it was read, or if no follow-up is left that could carry it; a follow-up is kept for 10 s after its
+delivery.
 """
 
 from __future__ import annotations
@@ -40,19 +41,22 @@ from chronosd.errors import BrokerRefused, MessageError
 from chronosd.task import State
 
 _MAX_LISTED: Final = 20
-"""A brief reading counts the unfinished members of a larger group, instead of reading each."""
+"""The size of the largest group whose members are read one by one with ``is_brief``.
+
+The unfinished members of a larger group are only counted.
+"""
 
 _COUNTED_AT_ONCE: Final = 2000
 _MESSAGES_AT_ONCE: Final = BATCH // 10
 
 _Read = tuple[Command[Any], Callable[[Any], object]]
-"""A command, and the function that adds its reply to the facts."""
+"""A command, and the function that adds its reply to the workflow's `Facts`."""
 
 
 def find_record(namespace: Namespace, any_id: str, near: Iterable[str] = ()) -> Operation[Record | None]:
-    """The record of the workflow that an id belongs to; None if it has none, or a damaged one.
+    """Returns the record of the workflow to which an id belongs; None if it is missing or damaged.
 
-    It takes one read in each queue, unless the record is in one of the queues ``near``.
+    This takes one read in every queue, unless the record is in one of the queues ``near``.
     """
     if not is_recorded(any_id):
         return None
@@ -75,10 +79,10 @@ def _record_in(namespace: Namespace, root: str, names: Sequence[str]) -> Operati
 
 
 def read_record(namespace: Namespace, record: Record, *, is_brief: bool) -> Operation[Reading]:
-    """Reads the tasks of a record.
+    """Reads the tasks of the workflow with this record, and returns the workflow's current status.
 
-    A brief reading takes a few commands for a group of any size. It knows the workflow's state, progress and
-    failure, but not the state and error of every task.
+    With ``is_brief``, a group of any size takes only a few commands. The result then has the workflow's
+    state, progress and failure, but not the state and error of every task.
     """
     reader = _Reader(namespace, record, is_brief)
     yield from _run(reader.tasks_and_notes())
@@ -93,9 +97,10 @@ def read_record(namespace: Namespace, record: Record, *, is_brief: bool) -> Oper
 def read_result(
     namespace: Namespace, reading: Reading, most_bytes: int | None = None
 ) -> Operation[bytes | None]:
-    """The JSON of a finished workflow's result; None if one of its last tasks is not kept.
+    """Returns the JSON of a finished workflow's result; None if one of its last tasks was not retained.
 
-    Beyond ``most_bytes`` it stops reading, and returns a part that is too long. Raises MessageError.
+    If the result exceeds ``most_bytes``, reading stops, and an incomplete result that is longer than that
+    limit is returned. Raises MessageError.
     """
     record, facts = reading.record, reading.facts
     tasks, results, size = record.last_tasks, dict[str, bytes](), 0
@@ -121,13 +126,20 @@ def read_result(
 def read_results(
     queue: QueueKeys, root: str, ids: Sequence[str], noted: Container[str]
 ) -> Command[list[bytes | None]]:
-    """For the first of these tasks, the noted result or else the message; None for a task that is gone."""
+    """Reads the results of a workflow's tasks, for as many of ``ids`` as fit into one reply.
+
+    For a task in ``noted``, the item is the base64 result from the workflow's notes; otherwise it is the
+    task's message. It is None for a task that is gone.
+    """
     words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
     return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])
 
 
 def count_members(queue: QueueKeys, root: str, ids: Sequence[str]) -> Command[list[Any]]:
-    """How many of these tasks are unfinished, and the indexes of the completed and the archived tasks."""
+    """Counts the unfinished tasks among ``ids``, and finds the completed and the archived tasks.
+
+    The reply is [number of unfinished tasks, indexes of completed tasks, indexes of archived tasks].
+    """
     args = [queue.task_prefix, root, *(task_id[36:] for task_id in ids)]
     return call("count_members", (queue.completed, queue.archived), args)
 
@@ -144,7 +156,10 @@ def _run(reads: Iterable[_Read]) -> Operation[None]:
 
 
 class _Reader:
-    """The reads of one reading, in three rounds. Each round depends on the facts of the earlier ones."""
+    """Builds the commands that collect a workflow's `Facts`, in three rounds.
+
+    Each round depends on the facts from the earlier rounds.
+    """
 
     def __init__(self, namespace: Namespace, record: Record, is_brief: bool) -> None:
         self.facts = Facts(has_record=not record.queues)
@@ -176,7 +191,7 @@ class _Reader:
             yield redis_command("EXISTS", members), partial(self._add_group, stage.group_id)
 
     def _counts(self, index: int, stage: Stage) -> Iterator[_Read]:
-        layers: dict[tuple[int, str], list[str]] = {}  # by the rest of the lane's length, and the queue
+        layers: dict[tuple[int, str], list[str]] = {}  # keyed by (tasks left in the lane, queue)
         for lane in stage.lanes:
             for position, task in enumerate(lane):
                 layers.setdefault((len(lane) - position, task.queue), []).append(task.id)
@@ -186,7 +201,7 @@ class _Reader:
                 yield count, partial(self._add_count, index, ids, left)
 
     def awaited_members(self) -> Iterator[_Read]:
-        """Asks each open group whether it still waits for its archived and deleted members."""
+        """Yields the reads that ask each open group whether it waits for archived or deleted members."""
         facts = self.facts
         for stage in self._record.stages:
             if stage.callback is None or stage.group_id not in facts.open_groups:
@@ -252,7 +267,7 @@ class _Reader:
         self._unreported.update(compress(ids, flags))
 
     def _add_reports(self, stage: Stage, ids: Sequence[str], follow_ups: int) -> None:
-        if follow_ups:  # a group hears of every deletion, and of the failures that it allows
+        if follow_ups:  # a group is told of every deletion, and of the failures that it allows
             self._unreported.update(id_ for id_ in ids if stage.allows_failures or id_ in self.facts.notes)
 
     def _add_awaited(self, ids: Sequence[str], flags: list[int]) -> None:

@@ -1,7 +1,7 @@
 """The record of a workflow: its shape, which the enqueue script writes once, with the first task. No I/O.
 
-It is JSON in the field ``shape`` of the hash ``P:{Q}:workflow:<id>``. ``Q`` is the workflow's home: the queue
-of its first task, or of the callback of the group with which it begins.
+The record is JSON in the field ``shape`` of the hash ``P:{Q}:workflow:<id>``. ``Q`` is the workflow's *home*:
+the queue of its first task or, if it begins with a group, the queue of that group's callback.
 """
 
 from __future__ import annotations
@@ -20,44 +20,52 @@ from chronosd.broker.keys import check_name
 from chronosd.errors import MessageError
 
 CHILD_RETENTION_S: Final = 86_401
-"""The retention of a child's last task that has none of its own, so that any worker stores its result.
+"""The retention given to a child's last task that has none, so that any worker stores its result.
 
-The odd second tells it from a retention of one day that the application has set: lua/parts/children.lua
-recognises this value, and keeps only the result. A message has no field for this, because it must remain
-readable for chronos-go."""
+The extra second distinguishes it from a retention of one day that the application has set:
+lua/parts/children.lua recognizes this value, and keeps only the result. A message has no field for this,
+because it must remain readable for chronos-go.
+"""
 
 _EMPTY: Final = "00000000-0000-8"
-"""How the id of a group without any task begins. Such a group has no queue in which to store a record."""
+"""The prefix of the id of a group without any task, which has no queue in which to store a record."""
 
 Shape = int | list["Shape"] | dict[str, Any]
-"""A task is an index into a list of kinds and queues. A chain is a list, and a group is an object with
-``members``, and optionally ``callback`` and ``allow_failures``."""
+"""The structure of a workflow, as it is stored in the record.
+
+A task is an index into a list of kinds and queues. A chain is a list, and a group is an object with
+``members``, and optionally ``callback`` and ``allow_failures``.
+"""
 
 
 def new_workflow_id(*, is_child: bool = False, spans_nodes: bool = False, is_empty: bool = False) -> str:
-    """A UUID of version 8. The free bits of its variant tell scripts which notes to write, without a read."""
+    """Returns a new id for a workflow with a record: a random UUID of version 8.
+
+    The free bits of its variant encode ``is_child`` and ``spans_nodes``, so that scripts know which notes to
+    write without reading the record.
+    """
     random = str(uuid4())
     start = _EMPTY if is_empty else f"{random[:14]}8"
     return f"{start}{random[15:19]}{8 + is_child + 2 * spans_nodes:x}{random[20:]}"
 
 
 def spans_nodes(any_id: str) -> bool:
-    """Whether a workflow with a record has several queues on a cluster."""
+    """Whether the id of a workflow with a record says that it uses several queues on a cluster."""
     return any_id[19:20] in ("a", "b")
 
 
 class Parent(NamedTuple):
-    """The task that waits for a child."""
+    """The task that waits for a child workflow, and the step in which it waits."""
 
     queue: str
     task_id: str
     step: str
     ordered_keys: Sequence[tuple[str, str]] = ()
-    """The queues and ordered keys that it and its own ancestors hold."""
+    """The (queue, key) pairs that the parent and its ancestors hold in ordered queues."""
 
 
 class PlannedTask(NamedTuple):
-    """A task of the shape."""
+    """A task as a workflow's record lists it, whether or not it has been enqueued yet."""
 
     id: str
     kind: str
@@ -66,16 +74,19 @@ class PlannedTask(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """Tasks that start together: a single task, or the members of a group. A callback is the next stage."""
+    """The tasks of a workflow that start together: a single task, or the members of a group.
+
+    A group's callback forms the next stage.
+    """
 
     lanes: Sequence[Sequence[PlannedTask]]
-    """One for each member, with several tasks if the member is a chain."""
+    """The tasks of each member of the stage: one task, or several in order if the member is a chain."""
     callback: PlannedTask | None = None
     allows_failures: bool = False
 
     @property
     def group_id(self) -> str:
-        """Empty unless it has a callback."""
+        """The id of the stage's group; empty unless the stage has a callback."""
         return self.callback.id.removesuffix(":cb") if self.callback else ""
 
     @property
@@ -85,23 +96,23 @@ class Stage:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A decoded record."""
+    """The decoded record of a workflow: its queues, its tasks in stages, and its parent if it has one."""
 
     id: str
     home: str
     queues: Sequence[str]
     stages: Sequence[Stage]
-    """In the order in which they run."""
+    """The workflow's stages (tasks that start together), in the order in which they run."""
     ends_with_group: bool
-    """Its result is a list, because it ends with a group that has no callback."""
+    """Whether the workflow ends with a group that has no callback, so that its result is a list."""
     created_at: float
-    """Unix seconds, by the producer's clock."""
+    """When the workflow was created, in Unix seconds by the producer's clock."""
     parent: Parent | None = None
 
     @classmethod
     @lru_cache(maxsize=2)  # a caller may ask about each of 10,000 members
     def decode(cls, root: str, home: str, raw: bytes | str) -> Self:
-        """Raises MessageError."""
+        """Decodes the stored record of the workflow ``root``. Raises MessageError if it is damaged."""
         try:
             fields = orjson.loads(raw)
             kinds = [(str(kind), check_name("queue", queue)) for kind, queue in fields["kinds"]]
@@ -121,7 +132,7 @@ class Record:
 
     @classmethod
     def of_empty_group(cls, root: str) -> Self | None:
-        """The record that the id of an empty group implies; None for any other id."""
+        """Returns the implicit record of a group without tasks, given its id; None for any other id."""
         return cls(root, "", (), [Stage(())], True, 0.0) if root.startswith(_EMPTY) else None
 
     @property
@@ -130,18 +141,21 @@ class Record:
 
     @property
     def last_tasks(self) -> list[PlannedTask]:
-        """The tasks whose results make up the workflow's."""
+        """The tasks whose results make up the workflow's result."""
         return [lane[-1] for lane in self.stages[-1].lanes]
 
     @property
     def checked_in(self) -> str:
-        """The queue whose daemons check it regularly. A child's own queues may be served by chronos-go."""
+        """The queue whose daemons regularly check this workflow: its parent's queue, or else its home.
+
+        A child's own queues may be served only by chronos-go.
+        """
         return self.parent.queue if self.parent else self.home
 
     def up_to(self, task_id: str) -> Record | None:
-        """The part that ends with this task, and has all that it waits for; None if there is no such task.
+        """Returns the part of the workflow that ends with a task, including all tasks that it waits for.
 
-        For the workflow's own id, it is the whole record.
+        The result is None if there is no such task, and the whole record for the workflow's own id.
         """
         if task_id == self.id:
             return self
@@ -156,12 +170,12 @@ class Record:
         return None
 
     def joined(self, results: Sequence[bytes]) -> bytes:
-        """The JSON of its result, from the results of `last_tasks`."""
+        """Combines the JSON results of the workflow's `last_tasks` into the JSON of the workflow's result."""
         return b"[%b]" % b",".join(results) if self.ends_with_group else results[0]
 
 
 def encode_record(shape: Shape, kinds: Sequence[tuple[str, str]], parent: Parent | None) -> str:
-    """The record of a new workflow."""
+    """Encodes the record of a new workflow as JSON."""
     fields = {"shape": shape, "kinds": kinds, "at": int(time.time())}
     return orjson.dumps(fields | ({"parent": tuple(parent)} if parent else {})).decode()
 

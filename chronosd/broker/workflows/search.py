@@ -1,7 +1,7 @@
-"""Finds the tasks of a workflow without a record: one of chronos-go or of a version before 0.4.
+"""Finds the tasks of a workflow that has no record, as chronos-go and versions before 0.4 create them.
 
-All its ids begin with one UUID. A short queue is searched for that prefix, and in a long queue the ids of a
-chain's links are probed. If a backlog may still hide a task, only a scan of all keys finds it.
+All ids in a workflow begin with the same UUID. A short queue is searched for that prefix, and in a long queue
+the ids of a chain's links are probed. If a backlog may still hide a task, only a scan of all keys finds it.
 """
 
 from __future__ import annotations
@@ -36,18 +36,24 @@ from chronosd.errors import InvalidTask, MessageError
 from chronosd.task import State
 
 LINKS: Final = 1000
-"""How many links of a chain are probed."""
+"""The number of a chain's links whose ids are probed in a search for a workflow."""
 
 _TRIES: Final = 3  # queues are read one after another, and a chain may move to one that was just read
 
 
 def find_workflow(queue: QueueKeys, root: str, links: int = 0, record: str = "+") -> Command[list[Any]]:
-    """Searches a queue. The script describes the reply."""
+    """Searches one queue for the tasks, open groups and follow-ups of the workflow ``root``.
+
+    lua/find_workflow.lua describes the arguments and the reply.
+    """
     return call("find_workflow", (queue.stream, *queue.sets), [queue.task_prefix, root, links, record])
 
 
 def scan_keys(namespace: Namespace, any_id: str) -> Operation[Search]:
-    """Scans all keys for its tasks, and then searches again for those that were enqueued meanwhile."""
+    """Finds a workflow's tasks by scanning all keys in Redis.
+
+    It then searches the queues, for tasks that were enqueued during the scan.
+    """
     root, cursor, tasks = workflow_id(any_id), "0", {}
     pattern = f"{namespace.prefix}:{{*}}:t:{root}:*".replace("\\", "\\\\")
     while True:
@@ -65,7 +71,11 @@ def scan_keys(namespace: Namespace, any_id: str) -> Operation[Search]:
 def search_queues(
     namespace: Namespace, any_id: str, links: int = 0, scanned: dict[str, FoundTask] | None = None
 ) -> Operation[Search]:
-    """``links``: at how many links short queues are probed for groups, beside those that tasks name."""
+    """Searches all queues for the tasks of a workflow without a record.
+
+    ``links`` is the number of a chain's links at which short queues are probed for groups, in addition to the
+    groups that the found tasks name. ``scanned`` holds the tasks that a scan has already found.
+    """
     for _ in range(_TRIES):
         search = Search(namespace, checked_workflow_id(any_id))
         search.found.tasks |= scanned or {}
@@ -77,16 +87,16 @@ def search_queues(
 
 
 class Search:
-    """One search of all queues."""
+    """One search of all queues for the tasks of a workflow without a record, and its findings."""
 
     def __init__(self, namespace: Namespace, root: str) -> None:
         self.found = FoundWorkflow(root)
         self.homes: dict[str, QueueKeys] = {}
-        """By the id of a group, the queue of its callback."""
+        """The queue of each found group's callback, keyed by the group's id."""
         self._namespace = namespace
         self._queues: list[QueueKeys] = []
         self._has_backlog = False
-        """Whether tasks or follow-ups were too many to be listed."""
+        """Whether a queue had too many tasks or follow-ups for the search to list them all."""
 
     @property
     def may_have_missed(self) -> bool:
@@ -94,7 +104,11 @@ class Search:
         return self._has_backlog and not self.found.is_whole
 
     def queues_to_mark(self) -> set[str]:
-        """The names of the queues that have or will have its tasks; of all queues if some may be missing."""
+        """Returns the names of the queues that must be marked to cancel the workflow.
+
+        These are the queues that have or will have its tasks, or all queues if the search may have missed
+        some.
+        """
         names = {part.queue for part in self.found.status().tasks}
         others = () if self.found.is_whole and not self.found.is_moving else self._queues
         names |= {queue.name for queue in (*self.homes.values(), *others)}
@@ -129,14 +143,14 @@ class Search:
                 found.tasks.setdefault(text(task_id), task)
 
     def read_details(self) -> Operation[None]:
-        """Reads the messages for which the replies had no room, and the members of the open groups."""
+        """Reads the messages that did not fit into the search's replies, and the members of open groups."""
         tasks, namespace = self.found.tasks, self._namespace
         unread = {task_id: task.queue for task_id, task in tasks.items() if task.message is None}
         for name in set(unread.values()):
             for ids in in_parts([task_id for task_id, queue in unread.items() if queue == name]):
                 for task_id, stored in (yield from read_tasks(namespace.queue(name), ids)).items():
                     tasks[task_id].message = _decoded(stored.raw)
-        # The callback's queue may not be registered yet, and was not searched then.
+        # The callback's queue may not be registered yet, in which case it was not searched.
         for task_id, task in tasks.items():
             if task.message and "group_queue" in task.message.workflow:
                 with suppress(InvalidTask):

@@ -13,7 +13,10 @@ WorkflowState = Literal["running", "blocked", "cancelled", "failed", "finished"]
 
 LIVE = frozenset(state.label for state in State if state not in FINAL_SETS)
 SUCCEEDED = frozenset({"completed", "ended"})
-"""Two sets of values of `WorkflowPart.state`."""
+"""The values of `WorkflowPart.state` for a task that has succeeded.
+
+`LIVE` has the values for a task that is pending, active, scheduled or awaiting a retry.
+"""
 
 _ID = re.compile(
     r"(?P<root>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})(?::(?P<link>[0-9]{1,5}))?"
@@ -22,20 +25,24 @@ _ID = re.compile(
 
 
 def workflow_id(any_id: str) -> str:
-    """The UUID from which an id is derived; empty if no workflow can have that id."""
+    """Returns the UUID of the workflow to which an id belongs; empty if no workflow can have that id."""
     match = _ID.fullmatch(any_id)
     return match["root"] if match else ""
 
 
 def checked_workflow_id(any_id: str) -> str:
-    """`workflow_id`; raises TaskNotFound if there is none."""
+    """Returns the UUID of the workflow to which an id belongs, or raises TaskNotFound for other ids."""
     if not (root := workflow_id(any_id)):
         raise TaskNotFound(f"expected the id of a chain, a group or one of their tasks, got {any_id[:100]!r}")
     return root
 
 
 def position_of(task_id: str) -> tuple[int, bool, int, int]:
-    """Its link, whether it is a callback, its member, and its link in that member's chain; -1 for none."""
+    """Returns a task's position in its workflow, which is parsed from its id.
+
+    The tuple is (link in the chain, is a callback, index in its group, link in that member's chain). The
+    first item is 0 if it does not apply, and the last two are -1.
+    """
     match = _ID.fullmatch(task_id)
     assert match is not None
     link, member, step = match.group("link", "member", "step")
@@ -48,56 +55,70 @@ class WorkflowPart:
 
     id: str
     state: str
-    """The label of its `State`. If it is not stored: ``waiting`` for earlier tasks, ``cancelled`` or deleted,
-    ``discarded`` after its failure, ``pending`` on its way to a node of a cluster, or ``ended``: it has
-    succeeded and is not kept. A task that chronos-go or version 0.3 has deleted also counts as ended."""
+    """The task's state: the label of its `State` if the task is stored.
+
+    A task that is not stored is ``waiting`` for earlier tasks; ``cancelled``, which includes deleted;
+    ``discarded`` after its failure; ``pending`` on its way to a node of a cluster; or ``ended``, which means
+    that it succeeded and was not retained. A task that chronos-go or version 0.3 has deleted also counts as
+    ended.
+    """
     kind: str = ""
-    """Empty, like ``queue``, if the workflow has no record and no stored task names it."""
+    """The task's kind; empty, like ``queue``, if the workflow has no record and no stored task names it."""
     queue: str = ""
     error: str = ""
-    """The last error in the states retry and archived."""
+    """The task's last error, if its state is ``retry``, ``archived`` or ``discarded``."""
     is_stored: bool = False
 
     @property
     def link(self) -> int:
-        """Its position in the chain, or its group's, from 0."""
+        """The position of the task, or of its group, in the workflow's chain, from 0."""
         return position_of(self.id)[0]
 
     @property
     def member(self) -> int | None:
-        """Its index in its group, which the tasks of a chain in a group share; None if it is no member."""
+        """The task's index in its group; None if it is not a member of a group.
+
+        If the member is a chain, all its tasks have the same index.
+        """
         index = position_of(self.id)[2]
         return None if index < 0 else index
 
     @property
     def is_callback(self) -> bool:
-        """Whether it is the callback of a group."""
+        """Whether the task is the callback of a group."""
         return position_of(self.id)[1]
 
     @property
     def is_sleeping(self) -> bool:
-        """Whether it is in the state retry because it sleeps or waits, and not because it has failed."""
+        """Whether the task is in the state retry because it sleeps or waits, rather than after a failure."""
         return self.state == "retry" and not self.error
 
 
 @dataclass(frozen=True, slots=True)
 class Workflow:
-    """A chain or group at one instant."""
+    """The status of a chain or group at one point in time."""
 
     id: str
     state: WorkflowState
-    """``blocked``: nothing runs until the tasks in ``blocked_by`` are run again. ``cancelled``: as a whole,
-    or because a task that it needs was deleted. ``failed``: its last task has failed with ``discard``."""
+    """The workflow's state: ``running``, ``blocked``, ``cancelled``, ``failed`` or ``finished``.
+
+    ``blocked`` means that nothing runs until the tasks in ``blocked_by`` are rerun. ``cancelled`` means that
+    the workflow was cancelled as a whole, or that a task that it needs was deleted. ``failed`` means that its
+    last task has failed with ``discard``.
+    """
     tasks: tuple[WorkflowPart, ...]
-    """In the order of the chain; in a group the members, then the callback."""
+    """The workflow's tasks in the order of its chain; a group's members come before its callback."""
     blocked_by: tuple[WorkflowPart, ...] = ()
-    """The dead letters without which it cannot finish, even if other tasks still run."""
+    """The dead letters that keep the workflow from finishing, even if other tasks are still running."""
     parent_id: str = ""
-    """The task that has enqueued it with `Task.run`; empty, like ``parent_queue``, for other workflows."""
+    """The id of the task that enqueued this workflow with `Task.run`.
+
+    It is empty, like ``parent_queue``, for other workflows.
+    """
     parent_queue: str = ""
 
     def to_json(self) -> dict[str, Any]:
-        """Only JSON values: a view can return it as it is."""
+        """Returns the status as a dict of JSON values, which a web view can return unchanged."""
         tasks = [
             {**asdict(task), "link": task.link, "member": task.member, "is_callback": task.is_callback}
             for task in self.tasks

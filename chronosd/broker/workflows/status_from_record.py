@@ -1,7 +1,7 @@
 """Derives the state of a workflow and of its tasks from its record and from what is stored. No I/O.
 
-A task that is not stored has either ended or is still to come, and the tasks before it tell which. Where that
-would mistake it for a success, a script has left a note: see lua/parts/workflow_record.lua.
+A task that is not stored has either ended or is still to come, and the tasks before it show which. Where this
+rule would mistake a task for a success, a script has left a note; see lua/parts/workflow_record.lua.
 """
 
 from __future__ import annotations
@@ -22,62 +22,77 @@ _NOTED: Final = {"deleted": "cancelled", "discarded": "discarded", "result": "en
 
 @dataclass(slots=True)
 class Facts:
-    """What is stored of a workflow, in Redis or in a recording client."""
+    """The stored facts from which a workflow's status is derived, read from Redis or a recording client."""
 
     states: dict[str, State] = field(default_factory=dict)
-    """Of the stored tasks."""
+    """The state of each of the workflow's stored tasks, keyed by task id."""
     errors: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
-    """Why a task is missing: ``deleted``, ``discarded``, or ``result`` if only its result is kept."""
+    """Why a task is missing, keyed by its id.
+
+    The value is ``deleted``, ``discarded``, or ``result`` if only the task's result is kept.
+    """
     open_groups: set[str] = field(default_factory=set)
     awaited: set[str] = field(default_factory=set)
-    """The archived or deleted members for which an open group waits, with no report of them under way."""
+    """The ids of the archived or deleted members for which an open group still waits.
+
+    Members whose report to the group is already on its way are excluded.
+    """
     has_record: bool = True
-    """False if the record has expired or was flushed since it was found."""
+    """Whether the workflow's record still exists; it may have expired or been flushed since it was found."""
     has_finished: bool = False
-    """It is a child whose last task has woken the parent, even if an operator has rerun a task since."""
+    """Whether the workflow is a child whose last task has woken the parent.
+
+    It stays true even if an operator has rerun a task since.
+    """
     is_stopped: bool = False
-    """The whole workflow was cancelled."""
+    """Whether the whole workflow was cancelled."""
     has_follow_ups: bool = False
-    """Its queues have follow-ups for other nodes of a cluster, so one of its tasks may be in transit."""
+    """Whether the workflow's queues hold follow-ups for other cluster nodes, so a task may be in transit."""
     arrived: set[str] = field(default_factory=set)
-    """On a cluster, the tasks that had reached their node before their state was read."""
+    """On a cluster, the ids of the tasks that had reached their node before their state was read."""
     counted: Counter[int] = field(default_factory=Counter)
-    """By the index of a large stage, its unfinished tasks, which were only counted. They appear as ended."""
+    """The number of unfinished tasks in each large stage, keyed by the stage's index.
+
+    These tasks were only counted, not read, so they appear as ended.
+    """
     behind_counted: int = 0
-    """The later links of those tasks, which appear as ended too unless they may be in transit."""
+    """The number of tasks that follow, in their chains, the unfinished tasks that were only counted.
+
+    They also appear as ended, unless they may be in transit.
+    """
 
 
 class Failure(NamedTuple):
-    """Why a workflow has no result."""
+    """The failure or cancellation that keeps a workflow from having a result."""
 
     task_id: str
-    """The task that has failed or was deleted; the workflow's id if it was cancelled as a whole."""
+    """The id of the task that failed or was deleted; the workflow's id if it was cancelled as a whole."""
     error: str
     is_dead_letter: bool = False
 
 
 class Reading:
-    """A workflow at one time."""
+    """The status of a workflow at one point in time, derived from its record and the stored facts."""
 
     def __init__(self, record: Record, facts: Facts) -> None:
         self.record, self.facts = record, facts
         self.labels: dict[str, str] = {}
-        """The `WorkflowPart.state` of each task."""
+        """The state of each task, as in `WorkflowPart.state`, keyed by task id."""
         self.blocked_by: list[PlannedTask] = []
         self.lost: list[PlannedTask] = []
-        """The deleted or discarded tasks without which it cannot finish."""
+        """The deleted or discarded tasks that keep the workflow from finishing."""
         self._seen = facts.states.keys() | facts.notes.keys() | facts.arrived
         self._label_stages()
 
     @property
     def has_unfinished_task(self) -> bool:
-        """Whether a stored task is waiting or active."""
+        """Whether any stored task of the workflow is pending, active, scheduled or awaiting a retry."""
         return self.facts.counted.total() > 0 or any(_LABELS[s] in LIVE for s in self.facts.states.values())
 
     @property
     def is_running(self) -> bool:
-        """Whether anything goes on without an operator."""
+        """Whether any part of the workflow will continue without an operator's help."""
         if self.has_unfinished_task or "pending" in self.labels.values():
             return True
         return bool(self.facts.open_groups) and not (self.blocked_by or self.lost or self.facts.is_stopped)
@@ -96,26 +111,29 @@ class Reading:
 
     @property
     def failure(self) -> Failure | None:
-        """Why it cannot finish, even if some of its tasks still run."""
+        """Why the workflow cannot finish, even if some of its tasks still run; None if it can."""
         if self.facts.is_stopped:
             return Failure(self.record.id, "cancelled")
         failed = self.blocked_by or self.lost
         return self.failure_of(failed[0].id) if failed else None
 
     def failure_of(self, task_id: str) -> Failure:
-        """For a task that is archived, cancelled or discarded."""
+        """Returns the `Failure` that describes a task that is archived, cancelled or discarded."""
         label = self.labels[task_id]
         return Failure(task_id, self.facts.errors.get(task_id) or label, label == "archived")
 
     @property
     def progress(self) -> Progress:
-        """How many of its tasks have succeeded."""
+        """The number of the workflow's tasks that have succeeded, out of all its tasks."""
         done = sum(label in SUCCEEDED for label in self.labels.values()) - self.facts.counted.total()
         done -= 0 if self.facts.has_follow_ups else self.facts.behind_counted
         return Progress(max(done, 0), len(self.labels), "tasks", self.record.created_at)
 
     def workflow(self) -> Workflow:
-        """The public form, of a reading in which no task was only counted."""
+        """Returns the status as a public `Workflow`.
+
+        All tasks must have been read, and none merely counted as in a brief reading.
+        """
         errors, states = self.facts.errors, self.facts.states
         parts = {
             id_: WorkflowPart(id_, self.labels[id_], kind, queue, errors.get(id_, ""), id_ in states)
@@ -163,7 +181,7 @@ class Reading:
             self.labels[task.id] = label
 
     def _behind(self, earlier: Iterable[str]) -> str:
-        """The label of a missing task that directly follows tasks with these labels."""
+        """Returns the state label of a missing task that directly follows tasks with these labels."""
         unfinished = set(earlier) - SUCCEEDED
         if not unfinished and not self.facts.has_follow_ups:
             return "ended"
@@ -172,9 +190,10 @@ class Reading:
         return "waiting" if unfinished else "pending"
 
     def _has_closed(self, stage: Stage, has_begun: bool, is_passed: bool) -> bool:
-        """Whether a group has stored its callback, and no longer depends on its members.
+        """Whether a stage's group has stored its callback, and no longer depends on its members.
 
-        The missing set alone is no proof, because it may have expired behind a dead letter.
+        A missing set of members does not prove that, because the set may have expired while a dead letter
+        blocked the group.
         """
         if not stage.callback or not has_begun or stage.group_id in self.facts.open_groups:
             return False
@@ -194,7 +213,7 @@ class Reading:
                 self.lost.append(task)
 
     def _ends(self, index: int, has_closed: bool) -> set[str]:
-        """The labels that the next stage depends on."""
+        """Returns the state labels at the end of the stage ``index``, on which the next stage depends."""
         stage = self.record.stages[index]
         if has_closed:
             return set()

@@ -1,4 +1,4 @@
-"""The status of a workflow without a record, put together from the tasks that a search has found. No I/O.
+"""Derives the status of a workflow without a record from the tasks that a search has found. No I/O.
 
 Its ids give the position of each task, and the messages of the unfinished tasks carry the tasks that are
 still to come: see :mod:`chronosd.broker.tasks.workflow`.
@@ -19,7 +19,7 @@ from chronosd.task import FINAL_SETS, State
 
 @dataclass(slots=True)
 class FoundTask:
-    """A task of a workflow as its queue has it."""
+    """A task of a workflow, as a search has found it in a queue."""
 
     queue: str
     state: State
@@ -27,29 +27,29 @@ class FoundTask:
     error: str = ""
     is_stored: bool = True
     is_unreported: bool = False
-    """Whether it is a dead letter that its group allows, and has yet to hear of."""
+    """Whether the task is a dead letter that has yet to be reported to a group that allows failures."""
 
 
 @dataclass(slots=True)
 class FoundWorkflow:
-    """What is stored of a workflow."""
+    """The tasks and open groups that a search has found of a workflow without a record."""
 
     id: str
     tasks: dict[str, FoundTask] = field(default_factory=dict)
     open_members: dict[str, Collection[str]] = field(default_factory=dict)
-    """By the id of each open group, the members that it waits for."""
+    """The ids of the members that each open group waits for, keyed by the group's id."""
     is_moving: bool = False
     """Whether a daemon has yet to deliver a follow-up or to report a failure."""
     is_cancelled: bool = False
 
     @property
     def is_running(self) -> bool:
-        """Whether it goes on without an operator."""
+        """Whether the workflow will continue without an operator's help."""
         return self.is_moving or any(task.state not in FINAL_SETS for task in self.tasks.values())
 
     @property
     def is_whole(self) -> bool:
-        """Whether the tasks that were found account for all its unfinished work."""
+        """Whether the tasks that were found account for all of the workflow's unfinished work."""
         unfinished = {id_: task for id_, task in self.tasks.items() if task.state is not State.COMPLETED}
         if awaited := {member_id for member_ids in self.open_members.values() for member_id in member_ids}:
             return awaited <= {group_of(task_id)[1] for task_id in unfinished}
@@ -59,7 +59,7 @@ class FoundWorkflow:
         )
 
     def status(self) -> Workflow:
-        """Raises TaskNotFound if nothing was found."""
+        """Derives the workflow's status from the search's findings. Raises TaskNotFound if there are none."""
         if not (self.tasks or self.open_members or self.is_moving or self.is_cancelled):
             raise TaskNotFound(
                 f"no chain or group {self.id!r}; a finished workflow is deleted soon after its last task"
@@ -79,7 +79,10 @@ class FoundWorkflow:
         return Workflow(self.id, "blocked" if blocked_by else "finished", tasks, blocked_by)
 
     def _is_awaited(self, task_id: str) -> bool:
-        """False for a member whose group has gone on without it, or is about to."""
+        """Whether the workflow still waits for an archived task.
+
+        It does not if the task's group has continued without it, or is about to.
+        """
         if self.tasks[task_id].is_unreported:
             return False
         message, (group_id, member_id) = self.tasks[task_id].message, group_of(task_id)
@@ -106,8 +109,8 @@ class FoundWorkflow:
                     yield WorkflowPart(link_id, state, link.get("kind", ""), link.get("queue", ""))
 
     def _not_stored(self, known: Collection[str]) -> Iterator[WorkflowPart]:
-        """The links before the known tasks, and the other members of their groups."""
-        counts: dict[str, int] = {}  # by the text before the number
+        """Yields the tasks that the ``known`` task ids imply: earlier links, and other members of groups."""
+        counts: dict[str, int] = {}  # keyed by the id's prefix before the number
         taken = set[str]()
         for task_id in known:
             (link, _, member, step), (group_id, member_id) = position_of(task_id), group_of(task_id)
@@ -125,7 +128,7 @@ class FoundWorkflow:
 
 
 def _linked(after_id: str, links: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The id and link of each task in the links that follow a link of a chain."""
+    """Yields the id and the link of each task in ``links``, the rest of the chain after ``after_id``."""
     chain_id, _, index = after_id.rpartition(":")
     for number, link in enumerate(links, int(index) + 1) if index.isdigit() else ():
         members = link.get("group") or ()

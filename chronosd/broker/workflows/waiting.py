@@ -1,4 +1,4 @@
-"""Ends the sleep of a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
+"""Wakes a task that waits for a child or a signal; see `chronosd.broker.tasks.steps.Wait`.
 
 A task with several open waits wakes at any of their events. An event may happen while the task's attempt
 still runs. lua/retry.lua therefore checks for the signals and children, or requests their checks, in the same
@@ -22,22 +22,22 @@ from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.task import State
 
 MAX_SIGNAL_BYTES: Final = 1 << 20
-"""Of all signals of one task, with their names."""
+"""The maximum total size of one task's signals, including their names."""
 
 
 class ParentWait(Enum):
-    """What a parent still wants from its child."""
+    """Whether, and how, a parent still waits for its child."""
 
     ASLEEP = auto()
-    """It sleeps until the child has ended."""
+    """The parent sleeps until the child has ended."""
     LATER = auto()
-    """It will read the child, or may do so after a rerun."""
+    """The parent is not sleeping for the child, but will read its result, or may do so after a rerun."""
     NONE = auto()
-    """It has the result, or it is gone, completed or restarted."""
+    """The parent needs nothing from the child: it has the result, or is gone, completed or restarted."""
 
 
 def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command[ParentWait]:
-    """Asks the parent of the workflow ``root``."""
+    """Reads whether ``parent`` still waits for its child workflow ``root``."""
 
     def parse(reply: Any) -> ParentWait:
         state, step, is_awaited = reply
@@ -51,13 +51,13 @@ def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command
 
 
 def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None]:
-    """Makes the parent pending if it sleeps until this child has ended. Idempotent."""
+    """Makes a parent pending if it is sleeping until its child ``root`` ends. Idempotent."""
     queue = namespace.queue(parent.queue)
     return call("wake_parent", (queue.stream, queue.retry), [queue.task_prefix, parent.task_id, root])
 
 
 def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[list[str]]:
-    """The ids of the children that the archived tasks of a workflow were waiting for."""
+    """Returns the ids of the children that the archived tasks of a workflow were waiting for."""
     archived = [task for task in workflow.record.tasks if workflow.labels[task.id] == "archived"]
     found: list[str] = []
     for tasks in in_parts(archived, BATCH):
@@ -70,11 +70,13 @@ def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[lis
 def send_signal(
     queue: QueueKeys, task_id: str, name: str, value: bytes, *, append: bool = False, wait: str = ""
 ) -> Command[str]:
-    """Stores a signal with a task, and wakes the task if it waits for it. The script lists the replies.
+    """Stores a signal's value with a task, and wakes the task if it is waiting for that signal.
+
+    lua/send_signal.lua lists the replies.
 
     Args:
         wait: the name of a wait. The value is then stored only while the task sleeps in that wait, and no
-            other wait takes it.
+            other wait can consume it.
     """
     args = [queue.task_prefix, task_id, signal_field(name), value, MAX_SIGNAL_BYTES, "1" if append else ""]
     args.append(Field.STEP + wait if wait else "")
@@ -82,12 +84,19 @@ def send_signal(
 
 
 def read_signal(queue: QueueKeys, task_id: str, name: str, *, is_last: bool) -> Command[bytes | None]:
-    """The JSON of a signal; None if it has not arrived. After the last read, a signal is rejected as late."""
+    """Reads the JSON of a task's signal; None if the signal has not arrived.
+
+    With ``is_last``, a missing signal is stored and returned as ``null``, so that a later signal is rejected
+    as too late.
+    """
     return call("read_signal", (queue.task(task_id),), [signal_field(name), "1" if is_last else ""])
 
 
 def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -> Command[SignalValue]:
-    """The first value of a signal at this position or later, or else the position of the next to arrive."""
+    """Reads the first value of a task's signal at or after ``position``.
+
+    If there is none, the result has only the position at which the next value will arrive.
+    """
 
     def parse(reply: Any) -> SignalValue:
         raw, arrived_at, wait = reply[1:] or (None, None, None)
@@ -97,12 +106,15 @@ def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -
 
 
 def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, position: int = 1) -> Command[None]:
-    """Deletes a signal's value if it is still this one, so that another value is accepted. Idempotent."""
+    """Deletes a signal's value if it still equals ``value``, so that another is accepted. Idempotent."""
     return call("drop_signal", (queue.task(task_id),), [signal_field(name, position), value])
 
 
 def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
-    """The result of a child that is one task in its parent's queue; None unless it has been noted."""
+    """Reads the JSON result of a child that consists of one task in its parent's queue.
+
+    The result is None unless the child's record has a note of it.
+    """
 
     def parse(reply: Any) -> bytes | None:
         last_task, result = reply
@@ -112,9 +124,9 @@ def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
 
 
 def read_end(namespace: Namespace, record: Record) -> Operation[float | None]:
-    """When the last task of a child that has ended did so, in unix seconds by the server's clock.
+    """Returns when a finished child's last task ended, in Unix seconds by the server's clock.
 
-    None if no task has noted it: chronos-go and release 0.4 do not.
+    The result is None if no task has recorded that time, as with chronos-go and release 0.4.
     """
     keys = [namespace.queue(name).workflow(record.id) for name in record.queues]
     times: list[bytes | None] = yield from send_all([redis_command("HGET", key, "ended") for key in keys])
