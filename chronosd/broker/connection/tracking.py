@@ -103,8 +103,8 @@ class TrackingConnection:
     def check(self) -> None:
         """Raises an error if the server is unresponsive, sends no notifications, or rejects a test command.
 
-        A cluster node rejects the command once it is no longer the primary of the hash slot. Call this method
-        twice a second.
+        A server that is no longer the primary rejects a test write, and in a cluster also a test read. Call
+        this method twice a second.
         """
         self.exchange()  # first, because the caller may have been too busy to read
         now = self._clock()
