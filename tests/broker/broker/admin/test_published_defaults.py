@@ -41,6 +41,15 @@ def test_text_is_published_only_with_unique_or_debounce(options, is_needed, runn
     assert found == [is_needed] * 3
 
 
+def test_text_under_an_empty_key_is_not_published(runner, redis, ns):
+    @handler("fetch")
+    def fetch(tokens: dict[str, str] = {"": "secret-value"}): ...  # noqa: B006 - the default is the subject
+
+    runner.run(Publication(ns, ["q"], {"fetch": describe(declarations.pop())}).store())
+    assert "fetch" in stored(redis, ns)
+    assert "secret-value" not in stored(redis, ns)
+
+
 def test_a_call_that_compares_arguments_warns_once_of_an_omitted_default(redis_url, runner, ns, caplog):
     handler("send")(send)
     runner.run(Publication(ns, ["q"], {"send": describe(declarations.pop())}).store())
