@@ -1,9 +1,9 @@
--- Purpose  Appends an entry to a queue's history, and deletes the oldest entries beyond its age and size.
--- KEYS     1 ended (stream). An entry has the fields `from` and `to`, the bytes that had ever been added before and
---          after it, then `values` and `records`
--- ARGV     1 age in milliseconds  2 size in bytes  3 the memory that the entry takes, in bytes
---          4 '1' if the records have arguments and results, else '0'  5 the records, a line each
--- Returns  nothing. XADD is the first write, so that a full server rejects the script.
+-- Purpose  Appends an entry to a queue's history, and deletes the oldest entries that exceed its age or size limit.
+-- KEYS     1 ended (stream). An entry has the fields `from` and `to` (the total bytes ever added, before and after
+--          this entry), then `values` and `records`
+-- ARGV     1 maximum age in milliseconds  2 maximum size in bytes  3 the memory that the entry uses, in bytes
+--          4 '1' if the records have arguments and results, else '0'  5 the records, one per line
+-- Returns  nothing. XADD is the first write, so that a server at its memory limit rejects the script.
 local key, age, size, cost = KEYS[1], tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 local MAX_DELETED = 200 -- after the size was lowered, later calls delete the rest
 

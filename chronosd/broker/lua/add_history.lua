@@ -1,8 +1,8 @@
--- Purpose  Adds to the history a report of a daemon's counts. Once: a call without an answer is sent again.
+-- Purpose  Adds a daemon's report of counts to the history. A report counts only once, even if the call is resent.
 -- KEYS     1 history (hash, see admin/history.py)
--- ARGV     1 seconds until the hash expires  2 field of the daemon  3 the report's time (unix time / 60)
---          then pairs: field, count; for the field of a kind, several counts separated by spaces
--- Returns  1, or 0 if this daemon had added that report or a later one
+-- ARGV     1 seconds until the hash expires  2 the daemon's field  3 the report's time (unix time / 60)
+--          then pairs: field, count; the field of a kind has several counts, separated by spaces
+-- Returns  1, or 0 if this daemon has already added that report or a later one
 local history, ttl_s, daemon, reported_at = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
 
 local function add_counts(field, counts)

@@ -1,4 +1,5 @@
--- Purpose  Deletes an open group of a cancelled workflow, and notes that its callback will not run.
+-- Purpose  Deletes an open group of a cancelled workflow, and notes in the workflow's hash that the group's callback
+--          will not run.
 -- KEYS     1 members (set)  2 results (hash)
 -- ARGV     1 id of the callback
 -- Returns  nothing

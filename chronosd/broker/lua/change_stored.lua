@@ -1,18 +1,19 @@
 -- Purpose  Sets the definition and the next occurrence of a stored schedule, unless it has changed since it was read.
 -- KEYS     1 timetable (hash)  2 due (zset)  3 listed (zset)  4 fired (hash)
 -- ARGV     1 name  2 definition ('' = none) and 3 score in due ('' = paused), as they were read
---          4 the new definition ('' = delete it)  5 the new score
--- Returns  1 if it is now as given, 0 if it has changed since it was read
+--          4 the new definition ('' = delete the schedule)  5 the new score
+-- Returns  1 if the schedule has the new values, 0 if it has changed since it was read
 local timetable, due, listed, fired = unpack(KEYS, 1, 4)
 local name, read_definition, read_score, definition, score = unpack(ARGV, 1, 5)
 local found, found_score = redis.call('HGET', timetable, name), redis.call('ZSCORE', due, name)
-redis.call('ZSCORE', listed, name) -- raises, before anything is written, if that is no sorted set
+redis.call('ZSCORE', listed, name) -- raises before the first write if the key is not a sorted set
 local function is(a_definition, a_score)
   return (found or '') == a_definition and (found and found_score or '') == a_score
 end
-if not (is(read_definition, read_score) or is(definition, score)) then return 0 end -- the second: it was sent again
+-- A schedule that already has the new values is accepted too, because the call may have been resent.
+if not (is(read_definition, read_score) or is(definition, score)) then return 0 end
 
--- Removals come first: after one, a server at its memory limit accepts the other writes.
+-- Removals come first, because after a removal a server at its memory limit accepts the other writes.
 if definition == '' then redis.call('HDEL', fired, name) end
 if score == '' then redis.call('ZREM', due, name) else redis.call('ZADD', due, score, name) end
 redis.call('HSET', timetable, name, definition) -- in every case, because a confirmation needs a write

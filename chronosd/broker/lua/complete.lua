@@ -1,26 +1,26 @@
--- Purpose  Ends tasks that leave nothing behind: success without retention, or an explicit discard.
+-- Purpose  Acknowledges and deletes tasks that leave nothing behind: successes without retention, and discarded tasks.
 -- KEYS     1 stream (stream)
--- ARGV     1 group  2 task key prefix  3 '1' if fetch delivered them (see owns.lua), else ''
+-- ARGV     1 group  2 task key prefix  3 '1' if fetch delivered the tasks (see owns.lua), else ''
 --          then per task: entry, id, unique lock key ('' = none)
--- Returns  the entries that were no longer pending (lost): nothing was changed for those
--- Note     The hash is deleted only if this run owns it: chronos-go overwrites an id in use.
---          Nearly all entries belong to their run, as the hash says. They are acknowledged in one command, which
---          only returns how many were pending. If not all were, the lost ones are those that are no longer in the
---          stream, because every script that acknowledges an entry deletes it too. That is true only together with
---          the hash: a server that has lost the delivery still has the entry, waiting for another run.
+-- Returns  the lost entries, which were no longer pending; their tasks are unchanged
+-- Note     The hash is deleted only if this run owns it, because chronos-go overwrites an id that is in use.
+--          Entries that their task's hash confirms, which is nearly all, are acknowledged in one command. It returns
+--          only how many were pending. If some were not, the lost entries are those missing from the stream, because
+--          every script that acknowledges an entry also deletes it. This test needs the confirmation by the hash,
+--          because a server that has lost the delivery still has the entry, waiting for another run.
 --#include acknowledge
 --#include orphans
 --#include owns
 --#include states
 --#include unlock
 local stream, group, prefix, fetched = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
-local argv, own, keys, locked = ARGV, {}, {}, {} -- locals: a global is looked up each time
+local argv, own, keys, locked = ARGV, {}, {}, {} -- locals, because a global is looked up on each use
 local n, lost, with_steps = 0, {}, {}
 
 for i = 4, #argv, 3 do
   local entry, id, lock = argv[i], argv[i + 1], argv[i + 2]
   local key = prefix .. id
-  local task = fetched and redis.pcall('HMGET', key, 'sid', 'state', 'steps') -- not the message: it may be long
+  local task = fetched and redis.pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
   if task and task[1] == entry and task[2] == ACTIVE then
     n = n + 1
     own[n], keys[n] = entry, key

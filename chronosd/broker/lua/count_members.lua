@@ -1,7 +1,7 @@
--- Purpose  Tells how far many tasks of a workflow are, in three commands. Changes nothing.
+-- Purpose  Reads which of the given tasks of a workflow have finished, in three commands. Changes nothing.
 -- KEYS     1 completed (zset)  2 archived (zset)
 -- ARGV     1 task key prefix  2 id of the workflow  then the rest of each task's id
--- Returns  {the number of unfinished tasks, the indexes of the completed tasks from 0, those of the archived tasks}
+-- Returns  {the number of unfinished tasks, indexes (from 0) of the completed tasks, indexes of the archived tasks}
 local prefix, root, ids, keys = ARGV[1], ARGV[2], {}, {}
 for i = 3, #ARGV do
   ids[i - 2] = root .. ARGV[i]

@@ -1,8 +1,8 @@
--- Purpose  Counts the waiting tasks of a queue with limits that may start now.
+-- Purpose  Counts the ready tasks that a queue's limits allow to start now.
 -- KEYS     1 stream (stream)  2 rate (string: see rate)  3 keys (zset: see index)
--- ARGV     1 group  2 most in flight (0 = any number)  3 microseconds between two starts (0 = any rate)
+-- ARGV     1 group  2 max_in_flight (0 = no limit)  3 microseconds between two starts (0 = any rate)
 --          4 burst (microseconds)  5 "1" to count none while the workers keep up with the rate
--- Returns  their number: 0 if there is none; otherwise not exact where entries were deleted by hand, or keys have limits
+-- Returns  the count. 0 is exact; a higher count is an estimate if entries were deleted by hand, or keys have limits
 --#include allowance
 --#include rate_use
 local stream, rate, group = KEYS[1], KEYS[2], ARGV[1]
@@ -12,7 +12,7 @@ local free, last, tat, now = allowance(stream, group, rate, most, interval, burs
 if free < 1 or not last then return 0 end
 if ARGV[5] == '1' and keeps_up_with_rate(tat, burst, now) then return 0 end
 local next_entry = redis.pcall('XRANGE', stream, '(' .. last, '+', 'COUNT', 1)
--- An error: there is no id after that one. Indexed entries wait before it.
+-- XRANGE fails if no id can follow `last`, which counts as no entry. Indexed entries wait before `last`.
 if #next_entry == 0 and redis.call('EXISTS', KEYS[3]) == 0 then return 0 end
 local waiting = redis.call('XLEN', stream) - redis.call('XPENDING', stream, group)[1]
 return math.min(free, math.max(waiting, 1))

@@ -1,9 +1,9 @@
--- Purpose  Counts the indexed tasks that the limits and pauses of their keys let start now. The estimate in index is
---          cheaper, but a new task returns even a held key to `keys`, until a worker with a free slot has tried it.
---          A key does not count while the workers keep up with its rate.
+-- Purpose  Counts the indexed tasks that the limits and pauses of their keys allow to start now. The estimate in
+--          index.lua is cheaper, but a new task returns even a blocked key to `keys`, until a worker with a free slot
+--          has tried that key. A key does not count while the workers keep up with its rate.
 -- KEYS     1 stream (stream)  2 flow (hash: see index)
 -- ARGV     1 group  2 task key prefix  3 burst (microseconds: see rate)
--- Returns  their number, in which the keys beyond KEYS_CHECKED count as one task; nil if no key has a limit
+-- Returns  the count, in which all keys beyond KEYS_CHECKED together count as one task; nil if no key has a limit
 local stream, group, prefix, burst = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
 local KEYS_CHECKED = 200
 --#include has_index

@@ -1,8 +1,8 @@
--- Purpose  Deletes tasks with `discard` that have not succeeded, and notes their errors in their workflows' records.
+-- Purpose  Deletes unsuccessful tasks that have `discard`, and notes their errors in their workflows' records.
 -- KEYS     1 stream (stream)
--- ARGV     1 group  2 task key prefix  3 '1' if fetch delivered them (see owns.lua), else ''
+-- ARGV     1 group  2 task key prefix  3 '1' if fetch delivered the tasks (see owns.lua), else ''
 --          then per task: entry, id, unique lock key ('' = none), error, and its follow-ups (see follow.lua)
--- Returns  the entries that were no longer pending (lost): nothing was changed for those
+-- Returns  the lost entries, which were no longer pending; their tasks are unchanged
 --#include acknowledge
 --#include follow
 --#include orphans

@@ -1,4 +1,4 @@
--- Purpose  Reads where a queue's stream ends, and the clock of the server that has the queue.
+-- Purpose  Reads the id of a queue's newest entry, and the clock of the server that stores the queue.
 -- KEYS     1 stream (stream)
 -- ARGV     none
 -- Returns  {unix seconds, the newest entry ('0-0' = none)}

@@ -1,13 +1,13 @@
--- Purpose  Stores tasks from the outbox of an application's database, each once. The application sends such a task after
---          its commit, and a relay sends it again until its row is deleted; the receipt tells them apart. A form of the
---          console, which a user may send twice, is stored likewise.
+-- Purpose  Stores tasks from the outbox of an application's database, each only once. The application sends such a task
+--          after its commit, and a relay resends it until its row is deleted; the receipt identifies a repeat. A task
+--          from a form of the console, which a user may submit twice, is stored in the same way.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
 -- ARGV     1 task key prefix  2 milliseconds for which receipts are kept  3 the queue's key `flow`
---          then per task: what the long form of enqueue.lua takes, and the key of its receipt
--- Returns  per task three, as the long form of enqueue.lua; the word is 'sent' if the task was stored before
+--          then per task: its arguments in the long form of enqueue.lua, and the key of its receipt
+-- Returns  three values per task, as in the long form of enqueue.lua; the word is 'sent' if the task was stored before
 -- Note     A receipt is '1' for a task that was stored, 'sent  id' for a call that was merged into the debounced task
---          `id`, else its refusal: 'word state holder'. A refusal is final, as it is for enqueue: the task is not stored
---          later, when the other one has ended.
+--          `id`, and 'word state holder' for a rejected task. A rejection is final, as it is for enqueue: the task is
+--          not stored later, when the conflicting task has ended.
 --#include store_with_options
 local out, found = {}, nil
 
@@ -26,7 +26,7 @@ for i = 4, #ARGV, 9 do
   end
   out[n + 1], out[n + 2], out[n + 3] = word or 'sent', holder or '', state or ''
 end
--- WAIT and WAITAOF cover what precedes the last write of their own connection. With this write they also cover the
--- tasks that another connection has stored.
+-- WAIT and WAITAOF confirm only the writes up to the last write of their own connection. This write makes them also
+-- confirm the tasks that another connection has stored.
 if found then redis.call('PEXPIRE', found, ARGV[2]) end
 return out

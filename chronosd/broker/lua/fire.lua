@@ -1,15 +1,16 @@
--- Purpose  Enqueues the task of one occurrence of a schedule, or passes the occurrence over, and moves the schedule's
---          high-water mark with it. An occurrence that is not later than the mark is refused, so that one
---          daemon fires it, however many try.
+-- Purpose  Enqueues the task of one occurrence of a schedule, or passes over the occurrence without a task, and
+--          advances the schedule's high-water mark. An occurrence that is not later than the mark is rejected, so that
+--          only one daemon fires it, however many try.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
 --          6 last (string: the mark, unix seconds)  7 fired (string)
---          8 occurrence's own mark, which chronos-go keeps (string)  9 flow (hash)  10 held (string: it is paused)
+--          8 the occurrence's own mark, which chronos-go keeps (string)  9 flow (hash)
+--          10 held (string: exists while the schedule is paused)
 -- ARGV     1 occurrence in unix seconds  2 newest occurrence that the caller knows of  3 queue name
 --          4 milliseconds for which the occurrence's own mark is kept  5 set of queue names  6 task key prefix
---          7 the ids of the schedule's tasks up to the occurrence
---          then the task, as the long form of enqueue.lua takes it (msg '' = pass the occurrence over)
+--          7 the id prefix of the schedule's tasks, to which the occurrence is appended
+--          then the task, in the long form of enqueue.lua (msg '' = pass over the occurrence)
 -- Returns  {now in milliseconds, mark, word, holder}; word: 'fired' | 'passed' | 'early' (by this server's clock)
---          | 'old' (not later than the mark) | 'taken' (the task exists already: the mark was lost or set back)
+--          | 'old' (not later than the mark) | 'taken' (the task already exists, because the mark was lost or set back)
 --          | 'skipped' (the schedule is unique, and the task `holder` has not ended) | 'paused'
 --#include occurrence
 local last, fired, own, index, held = unpack(KEYS, 6, 10)
@@ -28,7 +29,7 @@ local function answer(word, holder) return { now_ms, string.format('%d', mark), 
 if occurrence <= mark then return answer('old') end
 if occurrence > now then return answer('early') end
 local word, holder = 'passed', nil
-local marks = redis.call('EXISTS', own, held, held) -- counts held twice
+local marks = redis.call('EXISTS', own, held, held) -- held counts twice, so that one reply tells the two keys apart
 if marks >= 2 then
   word = 'paused'
 elseif ARGV[TASK + 2] ~= '' then

@@ -1,4 +1,4 @@
--- Purpose  Tells for each of several queues whether any of its keys has a limit or a pause.
+-- Purpose  Reads, for each of several queues, whether any of its keys has a limit or a pause.
 -- KEYS     per queue: flow (hash: see index)
 -- ARGV     1 the number of queues (on a cluster, a script gets one more key)
 -- Returns  per queue: 1 or 0

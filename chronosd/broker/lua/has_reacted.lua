@@ -1,4 +1,4 @@
--- Purpose  Reads whether a task has reacted to a failure, without sending the results of its steps.
+-- Purpose  Reads whether a task has reacted to the failure of a child or step, without returning its steps' results.
 -- KEYS     1 the task's hash
 -- Returns  1 if one of its waits has a `failed_id`, or an attempt has failed with a step's error that it had acted
 --          on; else 0

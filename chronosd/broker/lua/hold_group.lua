@@ -1,4 +1,4 @@
--- Purpose  Makes an open group wait longer for a member; never shorter.
+-- Purpose  Extends the time for which an open group waits for a member. It never shortens that time.
 -- KEYS     1 members (set)
 -- ARGV     1 '1'  then a follow-up of the kind 'hold' (see follow.lua)
 -- Returns  nothing

@@ -1,7 +1,7 @@
 -- Purpose  Takes, renews or releases the lease of the daemon that polls a set of queues.
 -- KEYS     1 poller (string)
 -- ARGV     1 owner  2 the length of the lease in milliseconds (0 = release it)
--- Returns  1 if the owner holds it now, else 0
+-- Returns  1 if the owner holds the lease, else 0
 -- Note     A lease that would outlast its length, as after the clock was set back, is void.
 local lease, owner, length = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local is_own = redis.pcall('GET', lease) == owner

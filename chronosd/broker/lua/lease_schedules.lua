@@ -1,12 +1,12 @@
--- Purpose  Takes or renews the leases of schedules, notes when each was first seen, and lists them for consoles.
+-- Purpose  Takes or renews the leases of schedules, records when each was first seen, and lists them for consoles.
 -- KEYS     1 schedules (hash: id -> JSON)
 -- ARGV     1 owner  2 lease in milliseconds  3 '1' to refresh the listing
---          then per schedule: id, key of last (string), key of lease (string), newest occurrence the caller
---          knows of (at first sight: '', or minus the seconds for which it has had the schedule),
---          JSON before and after the times
+--          then per schedule: id, key of last (string), key of lease (string), newest occurrence that the caller
+--          knows of (if it knows none: '', or minus the seconds for which it has had the schedule),
+--          the listing's JSON before and after the times
 -- Returns  {now in milliseconds, then per schedule {last, holder of the lease} or {error}}
--- Note     A key that cannot be read is an error and not an absent one: a schedule that is seen for the first time
---          loses its earlier occurrences. Last never shrinks, even if the key was lost or set back.
+-- Note     An unreadable key is an error and does not count as missing, because a schedule that appears to be new
+--          loses its earlier occurrences. `last` never decreases, even if its key was lost or set back.
 --#include clock
 local listing, owner, lease_ms, refresh = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
 local out = { now_ms }
@@ -36,7 +36,7 @@ local function lease(id, last_key, lease_key, known, head, tail)
     redis.call('PEXPIRE', lease_key, lease_ms)
   end
   local before = redis.pcall('HGET', listing, id)
-  if type(before) == 'table' then before = '' end -- another type of key: there is no listing
+  if type(before) == 'table' then before = '' end -- the key has the wrong type, so there is no listing
   if refresh or not before then
     local since = string.match(before or '', '"registered_at":(%d+)') or string.format('%d', now)
     redis.pcall('HSET', listing, id, head .. since .. ',"last_seen":' .. string.format('%d', now) .. tail)

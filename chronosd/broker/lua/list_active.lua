@@ -1,10 +1,10 @@
 -- Purpose  Lists a page of the tasks that are delivered and not acknowledged, oldest entry first.
 -- KEYS     1 stream (stream)
--- ARGV     1 group  2 entry after which the page begins ('' = from the oldest)  3 the most to list
---          4 task key prefix  5 budget (message bytes that the reply may carry)  6 bytes of the longest one
--- Returns  a row for each: entry, consumer, milliseconds since its lease was renewed, deliveries,
---          id (false where the entry is gone, '' where it names no task; error then holds its fields),
---          then what facts.lua appends, then started_at (false if the run has only just started), progress
+-- ARGV     1 group  2 entry after which the page begins ('' = from the oldest)  3 page size
+--          4 task key prefix  5 budget (message bytes that the reply may carry)  6 maximum bytes of one message
+-- Returns  a row per task: entry, consumer, milliseconds since its lease was renewed, deliveries,
+--          id (false if the entry is gone; '' if it names no task, and error then holds the entry's fields),
+--          the values that facts.lua appends, started_at (false if the run has only just started), progress
 --#include value_of
 --#include facts
 local stream, group, after, limit, prefix, budget = KEYS[1], ARGV[1], ARGV[2], ARGV[3], ARGV[4], tonumber(ARGV[5])

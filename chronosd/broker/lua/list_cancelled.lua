@@ -1,9 +1,9 @@
--- Purpose  Lists a page of the running tasks that were cancelled, and deletes the marks of those that have ended.
+-- Purpose  Lists a page of the running tasks that were cancelled, and deletes the marks of runs that have ended.
 -- KEYS     1 stream (stream)  2 cancelled (zset, see mark_cancelled.lua)
--- ARGV     1 group  2 cursor: '0', or what the previous page returned  3 about how many to scan
--- Returns  {cursor of the next page ('0' = this was the last one), rows flat, four a task: entry, its
---          consumer, '1' if the worker may be killed for it, id}
--- Note     A scan returns every mark that is there from its beginning to its end, and may return one twice.
+-- ARGV     1 group  2 cursor: '0', or the cursor from the previous page  3 about how many marks to scan
+-- Returns  {cursor of the next page ('0' = this was the last page), a flat list with four values per task: entry,
+--          consumer, '1' if the worker may be killed to stop the task, id}
+-- Note     A full scan returns every mark that exists throughout the scan, and may return a mark twice.
 local stream, marks, group = KEYS[1], KEYS[2], ARGV[1]
 local page = redis.call('ZSCAN', marks, ARGV[2], 'COUNT', ARGV[3])
 local found, rows, n = page[2], {}, 0

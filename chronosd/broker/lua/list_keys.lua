@@ -1,12 +1,12 @@
--- Purpose  Describes keys of a queue's index: the given ones, and if there is room those that it finds.
+-- Purpose  Describes keys of a queue's index: the given keys, and a limited number of others that the script finds.
 -- KEYS     1 flow (hash)  2 waiting  3 slots  4 throttled  5 paused_keys (zsets)  6 overrides (hash)
 -- ARGV     1 task key prefix  2 how many keys to find in each of five ways (0 = none), then the given keys
--- Returns  {} if the queue has no index. Otherwise {limits, cursor, members of waiting, 1 if all keys were found, rows}.
---          A row: key, members of waiting, the first of them, slots, the first slot's task id, that task's state,
---          unix microseconds until which the key is throttled, the same for its pause, its own limits.
+-- Returns  {} if the queue has no index. Otherwise {limits, cursor, size of waiting, 1 if all keys were found, rows}.
+--          A row: key, its number of members in waiting, the first of them, its number of slots, the first slot's
+--          task id, that task's state, the end of its throttling and of its pause (unix microseconds), its own limits.
 --          Missing values are false.
--- Note     If there are too many keys, members at even distances are sampled: that meets every key with a large share
---          of the backlog.
+-- Note     If there are too many keys, evenly spaced members of waiting are sampled, which finds every key with a large
+--          share of the backlog.
 local flow, waiting, slots, throttled, prefix, most = KEYS[1], KEYS[2], KEYS[3], KEYS[4], ARGV[1], tonumber(ARGV[2])
 local paused_keys, overrides = KEYS[5], KEYS[6]
 if redis.call('EXISTS', flow, paused_keys, overrides) == 0 then return {} end
@@ -32,7 +32,7 @@ end
 
 local function key_of(member) return string.match(member, '^[^\1]*') end
 
--- Adds the first keys of a set; returns whether these were all.
+-- Adds the first `most` keys of a set. Returns whether the set has no further keys.
 local function add_first(set)
   local from = '-'
   for found = 0, most do

@@ -1,8 +1,8 @@
--- Purpose  Lists a page of the tasks that wait in the stream and have a key, a kind or both, in the order of the stream.
---          Reads the index if that lists them together. Otherwise, and behind the index's cursor, scans the stream.
+-- Purpose  Lists a page of the ready tasks that have a given key, kind or both, in stream order. Reads the index if it
+--          lists these tasks together. Otherwise, and for entries after the index's cursor, scans the stream.
 -- KEYS     1 stream (stream)  2 flow (hash)  3 waiting (zset): see index
 -- ARGV     1 to 7 as in list_ready.lua  8 key ('' = any)  9 kind ('' = any)
--- Returns  {rows as in list_ready.lua, entry after which the next page begins ('' = none), entries that did not match}
+-- Returns  {rows as in list_ready.lua, entry after which the next page begins ('' = none), number of skipped entries}
 -- Note     The work of one call is limited, so a page may be short or empty although it is not the last.
 --#include value_of
 --#include facts
@@ -25,7 +25,7 @@ local function matches(id)
   return kind_in(msg) == kind
 end
 
--- Lists an entry if it matches; `item` is nil if it was deleted. Returns whether the page ends with it.
+-- Lists an entry if it matches; `item` is nil for a deleted entry. Returns whether the page ends with this entry.
 local function visit(entry, item)
   local id = item and value_of(item[2], 'task_id')
   if id and matches(id) then
@@ -51,7 +51,8 @@ local function scan_stream(floor)
   return false
 end
 
--- The next entry after `after` that the index lists under a name and level, with its two numbers; nil if there is none.
+-- Returns the next entry after `after` that the index lists under a name and level, with the two numbers of its id; nil
+-- if there is none.
 local function head_of(name, level)
   local from, to = string.format('(%s\1%03d', name, level), string.format('(%s\1%03d', name, level + 1)
   if backwards then from, to = to, from end
@@ -91,7 +92,7 @@ local function is_damaged(cursor)
   return newer < UNDELIVERED_PAGE and size + newer + value_of(about, 'pending') < redis.call('XLEN', stream)
 end
 
--- The name under which the index lists all matching tasks; false if it has no such name.
+-- Returns the name (a key or kind) under which the index lists all matching tasks; false if there is no such name.
 local function name_in_index(limits)
   if not (limits and limits.per_kind) then return key ~= '' and key end
   return limits.per_kind[kind] ~= nil and kind

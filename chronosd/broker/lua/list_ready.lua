@@ -1,10 +1,10 @@
--- Purpose  Lists a page of the tasks that wait in the stream.
+-- Purpose  Lists a page of the ready tasks, which wait in the stream.
 -- KEYS     1 stream (stream)  2 flow (hash)
--- ARGV     1 group  2 entry after which the page begins ('' = from the first)  3 the most to list
---          4 task key prefix  5 budget (message bytes that the reply may carry)  6 bytes of the longest one
+-- ARGV     1 group  2 entry after which the page begins ('' = from the first)  3 page size
+--          4 task key prefix  5 budget (message bytes that the reply may carry)  6 maximum bytes of one message
 --          7 '1' = newest first
--- Returns  a row for each: entry, id ('' where it names no task; error then holds its fields), then
---          what facts.lua appends
+-- Returns  a row per task: entry, id ('' if the entry names no task; error then holds its fields), and the values
+--          that facts.lua appends
 --#include value_of
 --#include facts
 --#include undelivered

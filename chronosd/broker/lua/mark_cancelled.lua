@@ -1,11 +1,11 @@
--- Purpose  Marks the run of one task as cancelled, so that its worker stops it and it does not run again.
+-- Purpose  Marks the run of one task as cancelled, so that its worker stops the task and the task does not run again.
 -- KEYS     1 stream (stream)  2 the task's hash  3 cancelled (zset: "entry force id", score = marked at,
 --          unix seconds)  4 caller (string)
--- ARGV     1 name of the call  2 group  3 id  4 '1' if its worker may be killed for it, else '0'
--- Returns  'marked' | 'waiting' (it does not run) | 'foreign' (it runs, but not on a worker of ours)
+-- ARGV     1 name of the call  2 group  3 id  4 force: '1' if the worker may be killed to stop the task, else '0'
+-- Returns  'marked' | 'waiting' (it is not running) | 'foreign' (it is running, but not on a chronosd worker)
 --          | 'ended' | 'absent'
 -- Note     A mark names its run, so a later run of the same id is not cancelled.
---          A task that is already cleaning up goes on, unless this call is forced.
+--          A task that is already cleaning up continues, unless this call is forced.
 --#include clean_up
 --#include once
 --#include states

@@ -1,8 +1,8 @@
--- Purpose  Marks running tasks whose run has outlived the cycle in which it was fetched.
--- KEYS     1 stream (stream; not touched, it names the hash slot)
+-- Purpose  Sets the running mark of tasks whose run has outlived the cycle in which it was fetched.
+-- KEYS     1 stream (stream; not accessed, it only selects the hash slot)
 -- ARGV     1 task key prefix, then per task: entry, id
--- Returns  how many were marked
--- Note     started_at is valid while run is equal to sid. A cycle takes milliseconds, so now is near enough.
+-- Returns  the number of marked tasks
+-- Note     started_at is valid while run equals sid. A cycle takes milliseconds, so the current time is near enough.
 --          A run that was marked before its start is marked again later, and keeps the first time.
 --#include clock
 local prefix, marked = ARGV[1], 0

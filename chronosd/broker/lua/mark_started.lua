@@ -1,10 +1,12 @@
--- Purpose  Records that a run is about to do its task's work, and tells it whether an earlier run has begun that.
+-- Purpose  Sets the start mark of a run that is about to execute an adapted task, and reports whether an earlier run
+--          has started the task.
 -- KEYS     1 the task's hash
 -- ARGV     1 entry  2 '1' = the task must not start twice
--- Returns  'marked' | 'lost' (the run no longer owns the task) | 'repeated' (the run must report that an earlier one
---          was lost) | 'redelivered' (marked, and the earlier run's mark was 'died') | what else claim_end.lua or
---          pass_to_reporter.lua has made of that mark
--- Note     A resent call gets the same reply, or 'marked' for 'redelivered'. A rerun deletes the mark: see run_task.lua.
+-- Returns  'marked' | 'lost' (the run no longer owns the task) | 'repeated' (the run must report that an earlier run
+--          was lost) | 'redelivered' (marked, and the earlier run's mark was 'died') | any other mark that
+--          claim_end.lua or pass_to_reporter.lua has set for the earlier run
+-- Note     A resent call gets the same reply, or 'marked' for 'redelivered'.
+--          A rerun deletes the mark: see run_task.lua.
 --#include clock
 --#include start_mark
 --#include states

@@ -1,9 +1,9 @@
--- Purpose  Sets or deletes the own limits of one key, or pauses or resumes it.
+-- Purpose  Sets or deletes the limits of a single key, or pauses or resumes that key.
 -- KEYS     1 stream (stream)  2 flow  3 overrides (hashes)  4 paused_keys (zset): see index
 -- ARGV     1 group  2 task key prefix  3 the key  4 'limit' | 'pause' | 'resume'
---          5 for limit: its limits (JSON; '' = the queue's); for pause: microseconds
+--          5 for limit: the key's limits (JSON; '' = use the queue's); for pause: the duration in microseconds
 -- Returns  'changed' | 'unchanged'
--- Note     A pause is never shortened by another one.
+-- Note     A new pause never shortens an existing pause.
 local stream, group, prefix, key, action, value = KEYS[1], unpack(ARGV)
 local has_overrides = true
 local MAX_COUNTED = 2000
@@ -11,7 +11,7 @@ local MAX_COUNTED = 2000
 
 -- Tasks that started without a max_in_flight have no slots, but count towards the new limit.
 local function add_slots_of_active_tasks()
-  for _, row in ipairs(redis.pcall('XPENDING', stream, group, '-', '+', MAX_COUNTED)) do -- none without a group
+  for _, row in ipairs(redis.pcall('XPENDING', stream, group, '-', '+', MAX_COUNTED)) do -- no rows without a group
     local item = call('XRANGE', stream, row[1], row[1])[1]
     local id = item and value_of(item[2], 'task_id')
     if id and classify(prefix, id, limits) == key then call('ZADD', slots, '0', new_slot(key, row[1], id)) end
@@ -30,10 +30,10 @@ else
   if after.most > 0 and before.most == 0 then add_slots_of_active_tasks() end
   if after.interval == 0 then call('DEL', base .. 'rate:' .. key) end
 end
-if action ~= 'pause' then -- the next fetch applies its new limits
+if action ~= 'pause' then -- the next fetch applies the key's new limits
   call('ZREM', throttled, key)
   wake({ key })
 end
--- Daemons maintain a queue that has the hash flow, and so delete its pauses when they have ended.
+-- Daemons maintain only a queue that has the hash `flow`. Storing it makes them delete the pauses that have ended.
 if stored[1] or call('EXISTS', overrides, paused_keys) > 0 then save_index() end
 return is_changed and 'changed' or 'unchanged'

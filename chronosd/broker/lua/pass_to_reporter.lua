@@ -1,11 +1,11 @@
--- Purpose  Records why an adapter's run was stopped, and gives its entry to the worker that will report that.
+-- Purpose  Records why an adapted task's run was stopped, and passes its entry to the worker that will report the stop.
 -- KEYS     1 stream (stream)  2 cancelled (zset, see mark_cancelled.lua)
 -- ARGV     1 group  2 task key prefix  3 entry  4 the run's consumer, whose process has ended
 --          5 the reporter's consumer ('' = none: the task's next attempt reports it)  6 the new start mark
 --          7 the run's stack ('' = none)
--- Returns  the task's id, also if an earlier call has handed it over; '' if the entry belongs to another consumer,
---          or no adapter has begun its task: nothing was changed then
--- Note     The entry stays the same, because a new one would wait behind the backlog and the queue's limits.
+-- Returns  the task's id, also if an earlier call has passed the entry on; or '', without any change, if the entry
+--          belongs to another consumer, or the run has not set the start mark
+-- Note     The entry stays the same, because a new entry would wait behind the backlog and the queue's limits.
 --#include start_mark
 --#include value_of
 --#include write

@@ -1,9 +1,9 @@
--- Purpose  Reads the parts of a long message that a listing shows: the text around the end of the payload is enough.
+-- Purpose  Reads the parts of a long message that a listing shows: the start of the payload, and the text around it.
 -- KEYS     1 the task's hash
--- ARGV     1 bytes of the payload's base64 to keep (a multiple of 4)  2 bytes to keep behind the payload
--- Returns  {the text before the payload, the beginning of the payload, its whole length, the text behind it};
+-- ARGV     1 bytes of the payload's base64 to keep (a multiple of 4)  2 bytes to keep after the payload
+-- Returns  {the text before the payload, the beginning of the payload, its whole length, the text after it};
 --          {} if there is no message, or it has no payload in the form that chronosd and chronos-go write
--- Note     Redis cannot read a part of a field, so the server copies the message; but it is not sent or decoded.
+-- Note     Redis cannot read a part of a field, so the server copies the whole message, but does not send or decode it.
 local MARK = '"payload":"'
 local msg = redis.call('HGET', KEYS[1], 'msg') or ''
 local kept, behind = tonumber(ARGV[1]), tonumber(ARGV[2])

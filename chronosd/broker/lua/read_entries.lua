@@ -1,4 +1,4 @@
--- Purpose  Reads the given entries, with all that a settlement needs of each task.
+-- Purpose  Reads the given entries, with the task fields that a settlement needs.
 -- KEYS     1 stream (stream)
 -- ARGV     1 task key prefix  2 budget (message bytes that one reply may carry), then the entries
 -- Returns  rows as read_pending.lua returns them

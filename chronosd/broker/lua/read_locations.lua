@@ -1,14 +1,14 @@
--- Purpose  Reads, for one instant, what is stored of tasks and every location that each of them is in.
+-- Purpose  Atomically reads the stored data of tasks, and every location that lists each of them.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 flow (hash)
 -- ARGV     1 group  2 task key prefix  3 budget (message bytes that the reply may carry)
---          4 entry after which the stream is searched for the tasks' entries ('' = it is not)
+--          4 entry after which the stream is searched for the tasks' entries ('' = no search)
 --          then per task: id, n, and n stream entries that are known to name it
--- Returns  a row for each: type of its key, msg, bytes of msg, state, sid, unknown_since, four scores, entries.
---          msg is false where there is none, or where the budget is exhausted.
---          entries: flat, four values for each that still names it (its sid is checked too): entry, 'waiting' |
---          'pending' | 'deleted' (pending, but no longer in the stream) | 'acked' (delivered, acknowledged,
---          and still in the stream), consumer, milliseconds since its lease was renewed
--- Note     In an indexed queue every entry waits that is not pending, so none is 'acked'.
+-- Returns  a row per task: type of its key, msg, bytes of msg, state, sid, unknown_since, four scores, entries.
+--          msg is false if it is missing, or exceeds the budget.
+--          entries is a flat list with four values for each entry that still names the task (sid is checked too):
+--          entry, 'waiting' | 'pending' | 'deleted' (pending, but no longer in the stream) | 'acked' (delivered,
+--          acknowledged, and still in the stream), consumer, milliseconds since its lease was renewed
+-- Note     In an indexed queue every entry that is not pending is waiting, so none is 'acked'.
 --#include value_of
 local stream, group, prefix, budget = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3])
 local after, later = ARGV[4], {}

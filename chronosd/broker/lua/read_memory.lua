@@ -1,4 +1,4 @@
--- Purpose  Reads the memory of the server that has a queue. It is a script so that a cluster routes it by a key.
+-- Purpose  Reads the memory usage of the server that stores a queue. It is a script so that a cluster routes it by key.
 -- KEYS     1 archived (zset), which is not read
 -- ARGV     none
 -- Returns  {bytes that count towards maxmemory, maxmemory or else the machine's memory (0 = unknown)};

@@ -1,4 +1,4 @@
--- Purpose  Reads what a parent holds of one child, without the list of its other events.
+-- Purpose  Reads a parent's state and its step for one child, without returning the list of its other awaited events.
 -- KEYS     1 the parent's hash
 -- ARGV     1 the field of the step  2 id of the child
 -- Returns  {state, the step, 1 if the parent sleeps until this child has ended}

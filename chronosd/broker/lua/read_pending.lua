@@ -1,16 +1,16 @@
--- Purpose  Reads what is pending for a consumer, with all that a settlement needs of each task.
+-- Purpose  Reads a consumer's pending entries, with the task fields that a settlement needs.
 -- KEYS     1 stream (stream)
--- ARGV     1 group  2 consumer  3 first entry to read ('-' = the oldest)  4 the most to read
+-- ARGV     1 group  2 consumer  3 first entry to read ('-' = the oldest)  4 the maximum number to read
 --          5 budget (message bytes that one reply may carry)  6 task key prefix
--- Returns  rows flat, eleven an entry: entry, id, msg, state, sid, run, crashes, free_starts, returned, cancel,
---          traceparent.
---          id is false where the entry is gone, '' where it names no task (msg then holds its fields as text);
---          msg is false where there is none, its length where the budget is exhausted: read it alone.
+-- Returns  a flat list with eleven values per entry: entry, id, msg, state, sid, run, crashes, free_starts, returned,
+--          cancel, traceparent.
+--          id is false if the entry is gone, and '' if it names no task (msg then holds the entry's fields as text).
+--          msg is false if it is missing. If it exceeds the budget, msg is its length, and it must be read separately.
 --#include rows
 local stream, group, consumer, first = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
 local entries = {}
 
--- Another type of key has replaced the stream, and with it all that was pending.
+-- If a key of another type has replaced the stream, nothing is pending.
 local kind = redis.call('TYPE', stream)['ok']
 if kind ~= 'stream' and kind ~= 'none' then return {} end
 for _, item in ipairs(redis.call('XPENDING', stream, group, first, '+', ARGV[4], consumer)) do

@@ -1,8 +1,8 @@
 -- Purpose  Reads which steps and waits a task has, without their results. Changes nothing.
 -- KEYS     1 the task's hash
--- ARGV     1 the one note to read
--- Returns  fields and values, flat: that note, and each step. Of a result it returns only the end, which has the
---          mark of its type of step. Empty if the key is no hash.
+-- ARGV     1 the field of the only note to read
+-- Returns  a flat list of fields and values: that note, and each step. A result is cut to its last bytes, which mark
+--          the type of step. Empty if the key is not a hash.
 local key, note = KEYS[1], ARGV[1]
 local MARK_BYTES = 2
 local fields = {}

@@ -1,9 +1,9 @@
--- Purpose  Reads stored schedules: those with the given names, or else those that are next.
+-- Purpose  Reads stored schedules: either the named schedules, or a page of the due schedules.
 -- KEYS     1 timetable (hash)  2 due (zset)  3 fired (hash)  4 behind (string)
 -- ARGV     1 how many due schedules to read, oldest first (0 = read by name)
---          2 how many of the schedules that are set aside (score inf) to skip; the others fill the page  then the names
+--          2 offset among the schedules set aside as unreadable (score inf), which fill up the page  then the names
 -- Returns  {now in milliseconds, the earliest next occurrence ('' = none), behind ('' = none), then per schedule
---          {name, definition, next occurrence, last enqueued occurrence}}, with nil for what a schedule lacks
+--          {name, definition, next occurrence, last enqueued occurrence}}, with nil for a missing value
 --#include clock
 local timetable, due, fired = KEYS[1], KEYS[2], KEYS[3]
 local limit, aside_from = tonumber(ARGV[1]), ARGV[2]

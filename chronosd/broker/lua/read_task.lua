@@ -1,6 +1,6 @@
--- Purpose  Reads the message of one task, however long it is, unless it is too long to be read at all.
+-- Purpose  Reads the message and the state of one task. Of a message above a given size, it reads only the length.
 -- KEYS     1 the task's hash
--- ARGV     1 bytes of the longest message that is read
+-- ARGV     1 maximum bytes of the message
 -- Returns  {msg (its length if it is longer, false if there is none), state}
 local key, longest = KEYS[1], tonumber(ARGV[1])
 local length = redis.call('HSTRLEN', key, 'msg')

@@ -1,9 +1,9 @@
 -- Purpose  Reads what a sleeping task waits for. Changes nothing.
 -- KEYS     1 the task's hash
--- ARGV     1 the field of its journal  2 the earliest time at which its present sleep may end (unix seconds)
--- Returns  fields and values, flat: the state, the awaited events, the journal, each wait, and the sleeps that have
---          not ended by then. Empty if the key is no hash.
--- Note     A task may have thousands of steps. They are searched only if its journal does not name its present waits.
+-- ARGV     1 the field of its journal  2 the earliest time at which its current sleep may end (unix seconds)
+-- Returns  a flat list of fields and values: the state, the awaited events, the journal, each wait, and the sleeps that
+--          have not ended by that time. Empty if the key is not a hash.
+-- Note     A task may have thousands of steps. They are searched only if its journal does not name its current waits.
 local key, note, earliest = KEYS[1], ARGV[1], tonumber(ARGV[2])
 if redis.call('TYPE', key).ok ~= 'hash' then return {} end
 

@@ -1,17 +1,18 @@
--- Purpose  Takes over entries whose leases were not renewed for a while, unless the server's clock has jumped ahead:
---          then every lease looks that old.
+-- Purpose  Takes over entries whose leases have expired. It does nothing if the server's clock has jumped ahead,
+--          because every lease then looks expired.
 -- KEYS     1 stream (stream)
--- ARGV     1 group  2 consumer that gets them  3 milliseconds without a renewal  4 cursor
---          5 about how many to scan  6 the latest that the clock can show without a jump, unix ms ('' = unknown)
--- Returns  'jumped' (nothing was changed), or
---          {next cursor, the entries, how many others were deleted, 1 if a chronos-go server has the queue too, else 0}
+-- ARGV     1 group  2 consumer that gets the entries  3 milliseconds without a renewal  4 cursor
+--          5 about how many to scan  6 the latest time that the clock can show without a jump, unix ms ('' = unknown)
+-- Returns  'jumped' (nothing was changed), or {next cursor, the claimed entries, the number of deleted entries found,
+--          1 if a chronos-go server serves the queue too, else 0}
 --#include clock
 --#include value_of
 local stream, group, consumer, idle, cursor, count = KEYS[1], ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local latest = tonumber(ARGV[6])
 local SILENT_MS = 60000
 
--- Its consumers have a UUID for a name, as Consumer.is_go says. They ask for tasks every second, and are never deleted.
+-- Returns 1 if chronos-go serves the queue, else 0. Its consumers are named by UUIDs (see Consumer.is_go). They ask for
+-- tasks every second and are never deleted, so a silent consumer does not count.
 local function has_go()
   for _, facts in ipairs(redis.pcall('XINFO', 'CONSUMERS', stream, group)) do
     local name = value_of(facts, 'name')

@@ -1,7 +1,7 @@
--- Purpose  Releases the leases of schedules, and deletes schedules that no other daemon has leased.
+-- Purpose  Releases the leases of schedules, and on request deletes the schedules that no other daemon has leased.
 -- KEYS     1 schedules (hash: id -> JSON)
--- ARGV     1 owner, then per schedule: id, key of last, of fired, of lease (strings), '1' to delete it
--- Returns  how many were deleted
+-- ARGV     1 owner, then per schedule: id, its keys last, fired and lease (strings), '1' to delete it
+-- Returns  the number of deleted schedules
 -- Note     Another daemon that still has a deleted schedule knows its last occurrence, and stores it again.
 local listing, owner = KEYS[1], ARGV[1]
 local deleted = 0

@@ -1,13 +1,13 @@
--- Purpose  Renews the leases of entries, each only while it is still pending for its consumer, and the unique
---          locks that their tasks hold.
+-- Purpose  Renews the leases of the given entries that are still pending for the consumer, and the unique locks that
+--          their tasks hold.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 consumer  3 task key prefix
---          4 milliseconds for which held locks live on at least (0 = do not touch locks), then the entries
+--          4 the minimum TTL of the locks in milliseconds (0 = leave locks alone), then the entries
 -- Returns  the entries that are no longer pending for the consumer
--- Note     An entry that was deleted while its task runs is not claimed: XCLAIM would take it from the pending
---          list, and the run could not end its task.
---          JUSTID does not raise the delivery count, because a long task is not delivered again.
---          A lock that had expired while its task waited is taken again, unless another task has it.
+-- Note     An entry that was deleted while its task runs is not claimed, because XCLAIM would remove it from the
+--          pending entries list, and the run could then not end its task.
+--          JUSTID leaves the delivery count unchanged, because a renewal is not a new delivery.
+--          A lock that expired while its task waited is acquired again, unless another task holds it.
 --#include unique
 local stream, group, consumer, prefix, lock_ms = KEYS[1], ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
 local lost = {}

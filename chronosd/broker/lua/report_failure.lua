@@ -1,8 +1,8 @@
--- Purpose  Reports a dead letter to its group, which goes on without it. A repeat changes nothing.
+-- Purpose  Reports a dead letter to its group, which continues without it. Idempotent.
 -- KEYS     1 failed (set)  2 the task's hash
 -- ARGV     1 id  then its follow-ups (see follow.lua)
 -- Returns  nothing
--- Note     A task that has been run again or deleted meanwhile only leaves the set.
+-- Note     A task that has been rerun or deleted meanwhile is only removed from the set.
 --#include follow
 local failed, key, id = KEYS[1], KEYS[2], ARGV[1]
 if redis.call('SISMEMBER', failed, id) == 0 then return end

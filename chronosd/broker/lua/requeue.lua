@@ -1,11 +1,11 @@
--- Purpose  Requeues tasks that were delivered and not started: ready again at once, nothing charged.
+-- Purpose  Requeues delivered tasks, so that they are ready again at once, without using up a retry.
 -- KEYS     1 stream (stream)  2 archived (zset, score = archived at, unix seconds)
 -- ARGV     1 group  2 task key prefix
---          then per task: entry, id, '1' to count it in the hash, else '', the attempt to note (JSON, '' = none),
---          and its follow-ups for a cancellation (see follow.lua)
--- Returns  {the entries that were no longer pending (lost): nothing was changed for those, those whose run had
---          been cancelled: they have ended instead (see ending.lua), {}}: the reply of retry.lua. The next fetch
---          finds a task that has expired
+--          then per task: entry, id, '1' to count the requeue in the hash, else '', the attempt to record (JSON,
+--          '' = none), and its follow-ups for a cancellation (see follow.lua)
+-- Returns  {lost entries, cancelled entries, {}}, like the first three values of retry.lua. Lost entries were no longer
+--          pending, and their tasks are unchanged. Cancelled tasks have ended instead (see ending.lua). The list of
+--          expired tasks is empty, because the next fetch detects an expiry.
 --#include acknowledge
 --#include owns
 --#include ending

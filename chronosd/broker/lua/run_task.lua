@@ -1,14 +1,14 @@
 -- Purpose  Makes scheduled, retried, archived and completed tasks ready at once.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 caller (string)
--- ARGV     1 name of the call  2 task key prefix  3 '1' = without the steps and signals of earlier attempts
---          then per task: id, SHA-1 of the message that msg was made of ('' = it was too long to be read),
---          msg ('' = it stays as it is)
--- Returns  per task three: 'moved' | 'pending' | 'active' (where it is already) | 'absent' | 'changed' (it has
---          another message by now) | 'cleaned' (a dead letter that has cleaned up can only run from its start)
---          | 'duplicate' (another task has its unique lock); and then, for the last, that task's id and state
--- Note     An archived or completed task starts afresh, without its crashes and its expiry. It takes its lock again,
---          for the TTL with which it was enqueued, or an hour if the hash has none. One that waits only runs earlier.
---          A dead letter keeps its steps, so that what was done is not done again. A completed task is to be repeated.
+-- ARGV     1 name of the call  2 task key prefix  3 '1' = delete the steps and signals of earlier attempts
+--          then per task: id, SHA-1 of the stored message from which msg was derived ('' = too long to be read),
+--          msg ('' = unchanged)
+-- Returns  three values per task. The first is 'moved' | 'pending' | 'active' (its current state) | 'absent'
+--          | 'changed' (its message differs) | 'cleaned' (a dead letter that has cleaned up needs ARGV 3)
+--          | 'duplicate' (another task holds its unique lock). The others are that task's id and state, or ''.
+-- Note     An archived or completed task loses its crash count and its expiry. It acquires its lock again, for the TTL
+--          with which it was enqueued, or an hour if the hash has none. A waiting task merely runs earlier.
+--          A dead letter keeps its steps, so that finished work is not repeated. A completed task repeats all steps.
 --          A dead letter whose clean-up has failed continues that clean-up.
 --#include clean_up
 --#include once
@@ -22,7 +22,7 @@ local earlier = earlier_reply()
 if earlier then return earlier end
 local stream, prefix, from_start = KEYS[1], ARGV[2], ARGV[3] == '1'
 local out, n = {}, 0
-redis.call('XLEN', stream) -- raises, before anything is written, if that is no stream
+redis.call('XLEN', stream) -- raises before the first write if the key is not a stream
 
 local function forget_signals(key)
   for _, field in ipairs(redis.call('HKEYS', key)) do
@@ -49,7 +49,7 @@ local function move(id, sha, msg)
     local normal = normal_of(id, prefix)
     local holder, is = equal_holder(lock, id, prefix, normal)
     if holder then return 'duplicate', holder, is end
-    if redis.pcall('GET', lock) ~= id then redis.call('DEL', lock) end -- of one that has ended
+    if redis.pcall('GET', lock) ~= id then redis.call('DEL', lock) end -- its holder has ended
     if normal then redis.call('DEL', normal .. ALIAS) end
   end
   local scores = {}
@@ -58,7 +58,7 @@ local function move(id, sha, msg)
     redis.pcall('ZREM', KEYS[k], id)
   end
   local added = redis.pcall('XADD', stream, '*', 'task_id', id)
-  if type(added) == 'table' then -- an entry has the highest possible id
+  if type(added) == 'table' then -- XADD has failed, because an entry has the highest possible id
     for k = 2, 5 do
       if type(scores[k]) == 'string' then redis.call('ZADD', KEYS[k], scores[k], id) end
     end
@@ -70,7 +70,7 @@ local function move(id, sha, msg)
   if state == RETRY then skip_timer(key) end
   if ended and is_in_child(id) then note_time(key, id, 'rerun') end
   redis.call('HSET', key, 'state', PENDING, 'entry', added)
-  if state ~= SCHEDULED then redis.call('HSET', key, 'sid', '') end -- says that a worker has had it
+  if state ~= SCHEDULED then redis.call('HSET', key, 'sid', '') end -- shows that a worker has fetched it
   if msg ~= '' then redis.call('HSET', key, 'msg', msg) end
   if ended then
     redis.call(
@@ -79,7 +79,7 @@ local function move(id, sha, msg)
     )
   end
   if cleans_up then redis.call('HSET', key, 'cancel', added) end -- as in ready.lua
-  -- the queue's index is deleted while no task waits
+  -- The queue's index is deleted while no task waits, so it may have to be enabled again.
   if task_key or priority then redis.call('HSETNX', string.sub(prefix, 1, -3) .. 'flow', 'turn', 0) end
   if from_start or state == COMPLETED then
     forget_steps(key)

@@ -1,13 +1,13 @@
--- Purpose  Stores a value of a signal with a task, and makes the task pending if it sleeps until then.
+-- Purpose  Stores a value of a signal in a task's hash, and makes the task pending if it waits for that value.
 -- KEYS     1 stream (stream)  2 retry (zset)  3 caller (string)
 -- ARGV     1 name of the call  2 task key prefix  3 id  4 the field of the signal's first value  5 the JSON
---          6 the most bytes of all signals of a task  7 '1' to append it to earlier values
+--          6 the maximum total bytes of a task's signals  7 '1' to append the value to earlier values
 --          8 the field of the wait that the value is meant for, or '' for any
 -- Returns  'stored' | 'duplicate' (the first value stays) | 'timed out' | 'completed' | 'archived' | 'absent' | 'full'
 --          | 'not waiting' (the task does not sleep in that wait, or the wait would not get this value)
 -- Note     A wait has timed out once its deadline has passed, even if its task has not woken yet. An appended value
---          is kept for a later wait, unless it is meant for one wait: a child in another queue may already have won
---          that wait's race. tasks/signal_fields.py describes the fields.
+--          is kept for a later wait. A value that is meant for one wait is not, because a child in another queue may
+--          already have won that wait's race. tasks/signal_fields.py describes the fields.
 --#include awaited
 --#include clock
 --#include once
@@ -43,18 +43,19 @@ elseif known or is_late then
   return 'timed out'
 end
 local field = position == 1 and first or first .. '\31' .. position
-if wait_field ~= '' then -- the first value wakes the task, so a second one is refused before the wait has its result
+-- The first value wakes the task, so a second value is rejected even before the wait has its result.
+if wait_field ~= '' then
   local wait = redis.call('HGET', key, wait_field)
   if state ~= RETRY or not is_awaited(key, field) or not is_open(wait) or is_overdue(wait) then return 'not waiting' end
 end
 bytes = (tonumber(bytes or '') or 0) + #field + #value
 if bytes > tonumber(ARGV[6]) then return 'full' end
-redis.call('ZCARD', retry) -- raises, before anything is written, if that is no sorted set
+redis.call('ZCARD', retry) -- raises before the first write if the key is not a sorted set
 
 redis.call('HSET', key, field, value, 'arrived:' .. field, string.format('%.6f', now), 'signals', bytes)
 if wait_field ~= '' then redis.call('HSET', key, field .. '\31wait', string.sub(wait_field, #'step:' + 1)) end
 if position > 1 then redis.call('HSET', key, counter, position) end
-if is_late then -- another step may await the position that was passed over
+if is_late then -- another step may await the position that was skipped
   redis.call('HSET', key, first, 'null')
   wake(stream, retry, prefix, id, first)
 end

@@ -1,10 +1,10 @@
--- Purpose  Reads all that is stored of one task, and where it is.
+-- Purpose  Reads a task's whole hash, and its locations.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 the task's hash
--- ARGV     1 group  2 id  3 bytes of the longest message that is read
--- Returns  {fields of the hash, flat (msg is its length if it is longer than that);
---          scores in the four sets, false where it is in none;
---          {entry, consumer, milliseconds since its lease was renewed, deliveries} or {} if it is not known
---          to be pending (an entry that a chronos-go server owns is not noted in the hash)}
+-- ARGV     1 group  2 id  3 maximum bytes of the message
+-- Returns  {a flat list of the hash's fields and values (msg is the message's length if it exceeds the maximum);
+--          the task's scores in the four sets, false for a set that does not list it;
+--          {entry, consumer, milliseconds since its lease was renewed, deliveries}, or {} if the task is not known
+--          to have a pending entry (an entry that a chronos-go server owns is not noted in the hash)}
 local stream, key, group, id = KEYS[1], KEYS[6], ARGV[1], ARGV[2]
 local fields, scores, owner = {}, {}, {}
 

@@ -1,9 +1,9 @@
--- Purpose  Counts the tasks in a row of the retry set that a search for sleeping or for failed tasks need not read.
---          Changes nothing.
+-- Purpose  Counts the consecutive tasks in the retry set that are all sleeping, or all failed, so that a search for the
+--          other sort can skip them. Changes nothing.
 -- KEYS     1 retry (zset)
--- ARGV     1 the rank at which to begin  2 the most to count  3 task key prefix
---          4 budget (message bytes that it may read)  5 '1' to count sleeping tasks, '' to count failed ones
--- Returns  their number; it stops at any task whose message is missing, unusual or beyond the budget
+-- ARGV     1 the rank at which to begin  2 the maximum count  3 task key prefix
+--          4 budget (message bytes that the script may read)  5 '1' to count sleeping tasks, '' to count failed tasks
+-- Returns  the count, which also stops at any task whose message is missing, unusual or beyond the budget
 local first, most, prefix, budget = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], tonumber(ARGV[4])
 local counts_sleeping = ARGV[5] == '1'
 

@@ -1,10 +1,10 @@
--- Purpose  Counts a queue's tasks by state. Reads one entry, however long the queue is; in an indexed queue
---          also at the running ones before it, up to 2,000.
+-- Purpose  Counts a queue's tasks by state. It reads one entry, however long the queue is; in an indexed queue it also
+--          reads up to 2,000 running entries before that one.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 flow (hash)
 -- ARGV     1 group
 -- Returns  {ready, active, scheduled, retry, archived, completed,
 --          milliseconds for which the oldest ready task has waited ('' = none is ready), consumers}
--- Note     A stream, group or set that is missing, or is something else, counts as empty.
+-- Note     A stream, group or set that is missing, or has the wrong type, counts as empty.
 --#include clock
 --#include value_of
 --#include undelivered
@@ -26,8 +26,8 @@ elseif count('XLEN', stream) > active then
   first, lag = undelivered(stream, group, '', 1, false, 2000), nil
 end
 if first[1] then
-  -- Entries leave the stream when they are acknowledged, so what is not pending is ready. That is too high if
-  -- entries were acknowledged by hand and not deleted; the server's lag (from 7.0) may count deleted entries.
+  -- Acknowledged entries are deleted, so every entry that is not pending is ready. That count is too high if entries
+  -- were acknowledged by hand and not deleted; the server's lag (from 7.0) may count deleted entries.
   ready = count('XLEN', stream) - active
   if type(lag) == 'number' then ready = math.min(ready, lag) end
   ready = math.max(ready, 1)

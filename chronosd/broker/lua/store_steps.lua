@@ -1,20 +1,19 @@
--- Purpose  Stores with running tasks what their next attempts are to find: results and errors of steps, a cursor,
---          progress.
+-- Purpose  Stores step results, step errors, cursors and progress in the hashes of running tasks, for later attempts.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 task key prefix
 --          then per task: entry, id, n, and n times: hash field, value
 -- Returns  {entries whose tasks belong to other runs (lost), entries that are gone with their tasks (missing),
---          entries whose attempts are to be stopped}; nothing was changed for the first two
--- Note     The result of a step proves that the task gets on, so its crashes are forgotten.
---          A task with a result or a cursor no longer expires: its work must not stay half done.
---          A missing task was ended by another worker, or the server has lost it: only the lease tells which.
---          A task without a hash whose entry is still pending was deleted by hand: its run goes on to its end.
+--          entries whose attempts must stop (cancelled)}; nothing was stored for lost and missing entries
+-- Note     The result of a step proves that the task makes progress, so its crash count is reset.
+--          A task with a result or a cursor no longer expires, because its work must not stay half done.
+--          A missing task was ended by another worker, or lost by the server; only the lease tells which.
+--          A task without a hash whose entry is still pending was deleted by hand, and its run continues to its end.
 --#include clean_up
 --#include states
 local argv, stream, group, prefix, lost, missing, cancelled = ARGV, KEYS[1], ARGV[1], ARGV[2], {}, {}, {}
 
 local function is_result(field)
-  return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- else an error, a turn or a note
+  return string.sub(field, 1, 5) == 'step:' and string.byte(field, 6) ~= 31 -- otherwise an error, turn or note
 end
 
 local function is_cursor(field)
@@ -38,12 +37,12 @@ while i <= #argv do
   local task = redis.pcall('HMGET', key, 'sid', 'state', 'cancel')
   if task[1] == entry and task[2] == ACTIVE then
     if task[3] == entry and has(is_cancelled_note, i + 3, n) then -- it may clean up in place: see begin_clean_up
-      -- only here, so that other steps do not pay for defining its functions
+      -- Included only here, so that other steps do not pay for defining the part's functions.
 --#include orphans
       redis.call('HDEL', key, 'expires_at')
       orphan_children(key)
     end
-    -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
+    -- A server at its memory limit rejects HSET as a script's first write, but accepts it after HDEL.
     if has(is_result, i + 3, n) then
       redis.call('HDEL', key, 'crashes', 'expires_at')
     else

@@ -1,11 +1,11 @@
--- Purpose  Stores what one daemon has found wrong with itself, and takes or renews the lease of the daemon that sends
---          the alerts.
+-- Purpose  Stores the problems that one daemon has found in itself, and takes or renews the lease that decides which
+--          daemon sends the alerts.
 -- KEYS     1 alerts (hash: sender, until, ledger, and "daemon NAME" for each daemon with alerts)
 -- ARGV     1 daemon  2 its own problems  3 the length of the lease in milliseconds  4 seconds to keep the hash
---          then the running daemons, except others whose passes fail (none = they are not known)
+--          then the running daemons, except other daemons whose alert passes fail (none = they are unknown)
 -- Returns  {now in milliseconds, the fields and values of the hash}
--- Note     The lease of a daemon that is not among those is void, and so is one that would last far beyond its length, as
---          after the clock was set back.
+-- Note     The lease is void if its holder is not among the running daemons, or if it would last far beyond its length,
+--          as after the clock was set back.
 --#include clock
 local key, daemon, problems, length, kept_s = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local running = {}

@@ -1,4 +1,4 @@
--- Purpose  Makes a task pending if it sleeps until this child has ended. A repeat changes nothing.
+-- Purpose  Makes a task pending if it sleeps until this child has ended. Idempotent.
 -- KEYS     1 stream (stream)  2 retry (zset)
 -- ARGV     1 task key prefix  2 id of the parent  3 id of the child
 -- Returns  nothing

@@ -1,7 +1,7 @@
--- Part of other scripts. How many tasks of a queue may start now, given what the whole cluster has started.
--- In flight is all that is pending in the group.
--- most: in flight at once (0 = any number); interval: microseconds between two starts (0 = any rate)
--- Returns  how many (may be infinite), the id last delivered to the group (false: no such group), tat, now (see rate)
+-- Part of other scripts. Computes how many tasks of a queue may start now, given the starts on all hosts.
+-- Every entry that is pending in the group counts as in flight.
+-- most: max_in_flight (0 = no limit); interval: microseconds between two starts (0 = any rate)
+-- Returns  the number (may be infinite), the group's last delivered id (false = no such group), tat, now (see rate)
 --#include value_of
 --#include rate
 local function allowance(stream, group, rate, most, interval, burst)

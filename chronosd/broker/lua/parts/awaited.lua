@@ -1,4 +1,4 @@
--- Part of other scripts. Whether a task sleeps until this event: the id of a child, or a signal's field.
+-- Part of other scripts. Whether a task sleeps until the given event, which is a child's id or a signal's field.
 local function is_awaited(key, event)
   local first, all = unpack(redis.call('HMGET', key, 'awaits', 'awaits_any'))
   if not first then return false end

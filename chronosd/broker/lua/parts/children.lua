@@ -1,11 +1,12 @@
--- Part of other scripts. The two events that end a wait for a child, in either order: the child's success, and the
--- parent's sleep. If a child stays within its parent's queue and ends with one task, the later of the two wakes the
--- parent. In all other cases a daemon's check does: see workflows/checks.py.
+-- Part of other scripts. Handles the two events that together end a wait for a child: the child's success and the
+-- parent's sleep, in either order. If the child stays within its parent's queue and ends with a single task, the later
+-- event wakes the parent. In all other cases a daemon's check wakes it: see workflows/checks.py.
 --#include clock
 --#include wake
 --#include workflow_record
 
--- The id of the parent, if it and all tasks of the child `root` are in the queue of `key`. See workflows/record.py.
+-- Returns the parent's id if the parent and all tasks of the child `root` are in the queue of `key`.
+-- See workflows/record.py.
 local function local_parent(key, root)
   local is_read, parent = pcall(function()
     local record = cjson.decode(redis.call('HGET', beside(key, 'workflow:' .. root), 'shape'))
@@ -18,8 +19,9 @@ local function local_parent(key, root)
   return is_read and type(parent) == 'string' and parent
 end
 
--- For a success. A child's result is copied, because `max_completed` may delete the task before the parent reads it.
--- Returns whether the task had its retention only for that result.
+-- Notes the success of a child's task, and wakes the parent or requests a check. The result of a last task is copied,
+-- because `max_completed` may delete the task before the parent reads it.
+-- Returns whether the task had its retention only to keep that result.
 local function note_success(key, id, msg, retention, is_last)
   if not is_in_child(id) then return false end
   local root, is_member = string.sub(id, 1, 36), string.find(id, ':m', 37, true)
@@ -33,20 +35,21 @@ local function note_success(key, id, msg, retention, is_last)
   end
   if not is_last then return false end
   local result = string.match(msg, ',"result":"([%w+/=]*)"') or ''
-  if #result > 90000 then return false end -- not stored twice: the parent reads it from the task
+  if #result > 90000 then return false end -- too long to store twice; the parent reads it from the task
   note(key, id, 'result', result)
   local CHILD_RETENTION_S = 86401 -- see workflows/record.py
   return retention == CHILD_RETENTION_S
 end
 
--- The task under `key` is about to sleep until this event. Returns whether that is a child which has succeeded.
+-- Whether the event for which the task under `key` is about to sleep is a child that is known to have succeeded.
+-- For any other child, it schedules a check.
 local function has_child_finished(key, event)
   if not is_in_child(event .. ':') then return false end
   local notes = redis.pcall('HMGET', beside(key, 'workflow:' .. event), 'finished', 'ended')
   if notes[1] then return true end
   if notes[2] or not local_parent(key, event) then
     check_at(key, event, 0)
-  else -- it still runs, unless chronos-go or an earlier version has ended it without a note
+  else -- the child still runs, unless chronos-go or an earlier version has ended it without a note
     redis.pcall('ZADD', beside(key, 'workflows'), 'LT', string.format('%.3f', now + 1), event)
     redis.pcall('EXPIRE', beside(key, 'workflows'), RECORD_TTL)
   end

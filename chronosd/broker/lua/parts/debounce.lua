@@ -1,15 +1,16 @@
--- Part of other scripts. Merges a debounced call into the task of an earlier call, while no worker has had that task.
--- The scripts that deliver or delete the task delete its pointer. Workers of chronos-go and of earlier releases do not,
--- so the sorted set `debounced` lists the pointers by the time of their last check, and each call checks the oldest.
+-- Part of other scripts. Merges a debounced call into the task of an earlier call, unless a worker has fetched that
+-- task. The scripts that deliver or delete the task delete its pointer (see pointer.lua). Workers of chronos-go and of
+-- earlier releases do not, so the sorted set `debounced` lists the pointers by the time of their last check, and each
+-- call checks the oldest.
 --#include store_new
 --#include pointer
-local POINTER_MS = 31536000000 -- a year after its task is due: for what is left when the calls have ceased
-local ID_BEGINS = #'{"id":"' -- in a message
+local POINTER_MS = 31536000000 -- a year after the task is due; removes the pointers that no later call checks
+local ID_BEGINS = #'{"id":"' -- the offset of the id in a message
 
 local function point_at(pointer, prefix, id, wait)
   local listed, checked_at = string.sub(prefix, 1, -3) .. 'debounced', string.format('%.6f', now)
   call('SET', pointer, id, 'PX', string.format('%d', math.ceil(math.max(wait, 0) * 1000) + POINTER_MS))
-  for _, oldest in ipairs(redis.pcall('ZRANGE', listed, 0, 1)) do -- two for each that is added
+  for _, oldest in ipairs(redis.pcall('ZRANGE', listed, 0, 1)) do -- checks two pointers for each new pointer
     call('ZADD', listed, checked_at, oldest)
     drop_pointer(oldest, prefix)
   end
@@ -17,8 +18,8 @@ local function point_at(pointer, prefix, id, wait)
   call('PEXPIRE', listed, string.format('%d', POINTER_MS))
 end
 
--- Gives the waiting task the message, trace, headers and defaults of the call for the random id `own_id`.
--- Returns its id and 'pending' | 'scheduled'; nil if there is no such task.
+-- Gives the pointer's task the message, trace, headers and defaults of a new call, whose own random id is `own_id`.
+-- Returns the task's id and 'pending' | 'scheduled'; nil if there is no such task.
 local function merge(pointer, prefix, own_id, msg, mode, ms, most_ms)
   local id, state, first_ms = pointed_at(pointer, prefix)
   if not id then return nil end

@@ -1,4 +1,4 @@
--- Part of other scripts. Ends a task that was about to get another attempt: it was cancelled, or expires first.
+-- Part of other scripts. Ends a task that was about to get another attempt, if it was cancelled or would expire first.
 --#include archiving
 --#include clean_up
 --#include clock
@@ -10,8 +10,8 @@
 --#include workflow_record
 local HELD = 31536000 -- seconds for which a group waits for a dead letter to be run again
 
--- Makes the group of a member wait for it as for any dead letter. The keys are made of the message's text, which
--- may be wrong; the worst is that some other group lives longer.
+-- Extends the TTL of a member's group to HELD, as for any dead letter. The keys are built from the message's text,
+-- which may be wrong; at worst, another group lives longer.
 local function hold_group(msg, prefix)
   local queue, id = text_of(msg, 'group_queue'), text_of(msg, 'group_id')
   if not queue or not id or string.find(queue, '[{}]') then return end
@@ -31,13 +31,13 @@ local function has_discard(msg)
   return value == 'true' and not string.find(string.sub(msg, 1, at), '%w"%s*:%s*[%[{]')
 end
 
--- Archives the task with this error, or deletes it if it asked for no dead letter.
--- Returns whether it has ended; false changes nothing. `prefix` is the task key prefix.
+-- Archives the task with the error `reason`, or deletes it if it has `discard`. `prefix` is the task key prefix.
+-- Returns whether the task has ended; if not, nothing was changed.
 local function end_task(prefix, id, archived, reason)
   local key = prefix .. id
   local msg = message_of(key)
   if not msg then return false end
-  if type(redis.pcall('ZCARD', archived)) == 'table' then return false end -- no sorted set: the task would be lost
+  if type(redis.pcall('ZCARD', archived)) == 'table' then return false end -- wrong type: the task would be lost
   local lock = lock_of(msg, prefix)
   if lock then unlock(lock, id, prefix) end
   carry(key) -- for the follow-ups of this end
@@ -53,15 +53,16 @@ local function end_task(prefix, id, archived, reason)
   return true
 end
 
--- For a cancelled task that has a clean-up. The caller makes it pending.
+-- Prepares a cancelled task for its clean-up. The caller makes the task pending.
 local function begin_clean_up(key)
-  redis.call('HDEL', key, 'awaits', 'awaits_any', 'expires_at') -- first: a full server then accepts any write
+  redis.call('HDEL', key, 'awaits', 'awaits_any', 'expires_at') -- first, so that a full server accepts any write
   orphan_children(key)
   redis.call('HSET', key, CANCELLED_NOTE, EMPTY_NOTE)
   redis.call('HSET', key, 'cancel', IN_WAIT)
 end
 
--- For a run that has failed, is requeued or has lost its worker. A task with a clean-up does not end yet.
+-- Ends the task if this run, which has failed, is requeued or has lost its worker, was cancelled. A task with a
+-- clean-up is prepared for it instead. Returns whether the task has ended.
 local function end_if_cancelled(prefix, id, entry, archived)
   local key = prefix .. id
   if redis.pcall('HGET', key, 'cancel') ~= entry then return false end
@@ -70,7 +71,7 @@ local function end_if_cancelled(prefix, id, entry, archived)
   return false
 end
 
--- For a task whose next attempt would be due in `delay_ms`.
+-- Ends the task if it expires before its next attempt, which is due in `delay_ms`. Returns whether it has ended.
 local function end_if_expired(prefix, id, delay_ms, archived)
   local expires_at = tonumber(string.match(redis.call('HGET', prefix .. id, 'expires_at') or '', '^%d+$') or 0)
   return expires_at > 0 and now_ms + delay_ms >= expires_at and end_task(prefix, id, archived, 'expired')

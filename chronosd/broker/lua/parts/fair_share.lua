@@ -1,10 +1,11 @@
--- Part of other scripts. How many of `count` tasks a worker gets if each ready task goes to the least loaded worker.
--- siblings: for each other worker how many more tasks it has than this one, separated by spaces ('' = none)
--- ready: how many tasks may start (default: all that wait); least: the worker gets this many in any case
--- Returns  that number, and 1 if ready tasks are withheld for the siblings, else 0
+-- Part of other scripts. Computes a worker's share of `count` tasks, if each ready task goes to the least loaded one.
+-- siblings: for each other worker, its number of tasks minus this worker's, separated by spaces ('' = none)
+-- ready: how many tasks may start (default: all waiting tasks); least: the minimum share
+-- Returns  the share, and 1 if ready tasks are withheld for the siblings, else 0
 local function fair_share(stream, group, count, siblings, ready, least)
   if siblings == '' or count < 1 then return count, 0 end
-  -- Entries leave the stream with their acknowledgement. The number is too low if pending ones were trimmed.
+  -- Acknowledged entries are deleted, so all others are pending or ready.
+  -- The count is too low if pending entries were trimmed.
   ready = ready or redis.call('XLEN', stream) - redis.call('XPENDING', stream, group)[1]
   local loads = { 0 }
   for load in string.gmatch(siblings, '%S+') do loads[#loads + 1] = tonumber(load) end

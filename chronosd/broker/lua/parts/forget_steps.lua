@@ -1,4 +1,4 @@
--- Part of other scripts. Deletes what earlier attempts at a task have stored: results of steps, cursor, progress.
+-- Part of other scripts. Deletes the step results, cursor and progress that earlier attempts of a task have stored.
 local function forget_steps(key)
   if redis.call('HEXISTS', key, 'steps') == 0 then return end
   redis.call('HDEL', key, 'steps', 'cursor', 'cursor_types', 'progress')

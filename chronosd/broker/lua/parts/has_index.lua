@@ -1,5 +1,5 @@
--- Part of other scripts. Whether a queue needs its index, and whether single keys have limits or pauses (see index).
--- One command answers both: EXISTS counts a key as often as it is named.
+-- Part of other scripts. Returns whether a queue needs its index, and whether single keys have limits or pauses (see
+-- index). One command answers both, because EXISTS counts a key as often as it is named.
 local function has_index(flow)
   local base = string.sub(flow, 1, -5)
   local overrides, paused_keys = base .. 'overrides', base .. 'paused_keys'

@@ -1,12 +1,12 @@
--- Part of other scripts. How the index lists a waiting entry: KEY \1 LEVEL ENTRY \1 ID.
--- KEY is the task's key, with per_kind its kind if that is listed, and otherwise ''. LEVEL is 100 minus the priority, in
--- three digits. In ENTRY each number of the entry's id follows a letter that gives its length, so that text order is
--- stream order. ID is the task that the entry names, or '': with it a fetch need not read the entry.
+-- Part of other scripts. Builds the member that lists a waiting entry in the index: KEY \1 LEVEL ENTRY \1 ID.
+-- KEY is the task's key, or with per_kind its kind if that is listed, and otherwise ''. LEVEL is 100 minus the
+-- priority, in three digits. In ENTRY, each number of the entry's id follows a letter that gives its length, so that
+-- text order is stream order. ID is the id of the entry's task, or ''; it saves a fetch from reading the entry.
 --#include key_limits
 local DEFAULT_LEVEL = 100
-local HOLDER_LEVEL = 0 -- in an ordered key: the next attempt of the task that holds the slot
+local HOLDER_LEVEL = 0 -- in an ordered key, the level of the next attempt of the task that holds the slot
 local MAX_KEY = 1024 -- bytes
-local MEMBER_END = '^%u(%d+)%u(%d+)\1(.*)' -- behind LEVEL: the two numbers of the entry's id, and ID
+local MEMBER_END = '^%u(%d+)%u(%d+)\1(.*)' -- matches what follows LEVEL: the two numbers of the entry's id, and ID
 
 local function member_of(key, level, entry, id)
   local dash = string.find(entry, '-', 1, true)
@@ -15,14 +15,14 @@ local function member_of(key, level, entry, id)
     .. string.char(64 + #entry - dash) .. string.sub(entry, dash + 1) .. '\1' .. id
 end
 
--- Lua compares strings by the server's locale, so this compares the numbers by length first.
+-- Whether `entry` precedes `other`. Lua compares strings by the server's locale, so lengths are compared first.
 local function is_before(entry, other)
   local a, b = { string.match(entry, '^(%d+)%-(%d+)$') }, { string.match(other, '^(%d+)%-(%d+)$') }
   local i = a[1] == b[1] and 2 or 1
   return #a[i] < #b[i] or #a[i] == #b[i] and a[i] < b[i]
 end
 
--- The kind in a message. It stands before the arguments and before the tasks that follow this one.
+-- Returns a message's kind, or ''. The first match is right, because the kind precedes the arguments and later tasks.
 local function kind_in(msg)
   local _, quote = string.find(msg, '"kind"%s*:%s*"')
   local at = quote and string.find(msg, '["\\]', quote + 1)
@@ -33,9 +33,9 @@ local function kind_in(msg)
   return is_valid and kind or ''
 end
 
-local valid_keys = {} -- the search for separators is slow, and keys repeat
+local valid_keys = {} -- a cache, because the search for separators is slow, and keys repeat
 
--- Returns a task's KEY and LEVEL, and the bytes of message that were read for that.
+-- Returns a task's KEY and LEVEL, and the number of message bytes that were read to find them.
 local function classify(prefix, id, limits)
   local per_kind = limits and limits.per_kind
   local task = redis.pcall('HMGET', prefix .. id, per_kind and 'msg' or 'key', 'priority', 'slot')
@@ -55,8 +55,8 @@ local function classify(prefix, id, limits)
   return key, priority and DEFAULT_LEVEL - math.max(-100, math.min(priority, 100)) or DEFAULT_LEVEL, size
 end
 
--- Takes a waiting entry that is being deleted out of the index, if there is one; the task's hash must still exist.
--- Optional: a fetch passes over deleted entries. This keeps the counts of the keys exact.
+-- Removes a waiting entry that is being deleted from the index, if there is one. The task's hash must still exist.
+-- A fetch skips deleted entries anyway; this call only keeps the counts of the keys exact.
 local function unindex(prefix, id, entry)
   local base = string.sub(prefix, 1, -3)
   local flow = redis.pcall('HMGET', base .. 'flow', 'cursor', 'limits')

@@ -1,5 +1,6 @@
--- Part of every script. A call with 3900 arguments has all further ones in the last, encoded as a Redis request:
--- some servers limit the number of words in a request. See MAX_ARGUMENTS in commands.py.
+-- Part of every script. Unpacks the arguments of a long call. If a call has 3900 arguments, the last one holds all
+-- further arguments, encoded as a Redis request, because some servers limit the number of arguments in a request.
+-- See MAX_ARGUMENTS in commands.py.
 local ARGV = ARGV
 if #ARGV == 3900 then
   local packed, words, count = ARGV[3900], {}, 3899

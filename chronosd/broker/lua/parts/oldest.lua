@@ -14,17 +14,18 @@ local function is_older(a, b)
   return a.at < b.at or a.at == b.at and a.rank < b.rank
 end
 
--- The ids of at least one and at most `wanted` old tasks, of a set that has more than `wanted`.
+-- Returns the ids of at least one and at most `wanted` old tasks. The set must have more than `wanted` tasks.
 --
--- Samples divide the set into sections. It takes the oldest quarter of the samples, each with the tasks that follow it
--- in its section, as long as they are no newer than that quarter. So the newest tasks stay, and it reads at most
--- `wanted` + MAX_SAMPLES tasks. The choice is exact if all have one retention, or if every task is a sample.
+-- Samples divide the set into sections. The function takes the oldest quarter of the samples, each with the tasks that
+-- follow it in its section, as long as they are no newer than that quarter. The newest tasks therefore stay, and at
+-- most `wanted` + MAX_SAMPLES tasks are read. The choice is exact if all tasks have the same retention, or if every
+-- task is a sample.
 local function oldest_completed(set, prefix, wanted)
   local size = redis.call('ZCARD', set)
   local count = math.min(math.max(wanted, MIN_SAMPLES), MAX_SAMPLES, size)
   local samples, is_sample = {}, {}
   for i = 0, count - 1 do
-    -- The ranks vary irregularly, also between calls: fixed ones would in time meet only the tasks that they spared.
+    -- The ranks are pseudorandom, because fixed ranks would in time find only the tasks that they had spared.
     local first, after = math.floor(i * size / count), math.floor((i + 1) * size / count)
     local rank = i == 0 and 0 or first + tonumber(string.sub(redis.sha1hex(i .. ' ' .. now), 1, 7), 16) % (after - first)
     samples[i + 1], is_sample[rank] = completed_at_rank(set, prefix, rank), true

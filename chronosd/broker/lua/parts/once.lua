@@ -1,12 +1,12 @@
--- Part of other scripts: a call that is sent twice takes effect once. KEYS ends with the key of its caller, and
--- ARGV[1] is its name.
--- A client whose reply was lost sends its call again, and by then the task may have run and be gone. So a call stores
--- its name and its reply under its caller, which makes one call at a time. The same call then gets the same reply, and
--- does nothing.
-local KEPT_MS = '600000' -- see RESEND_S in once.py; as text, which the server need not format
+-- Part of other scripts. Makes a resent call take effect only once. The last of KEYS is the caller's key, and ARGV[1]
+-- is the call's name.
+-- A client resends a call whose reply was lost, and by then the task may have run and been deleted. A call therefore
+-- stores its name and its reply under the key of its caller, which makes one call at a time. A resent call gets the
+-- stored reply, and does nothing.
+local KEPT_MS = '600000' -- see RESEND_S in once.py; a string, so that the server need not format it
 local caller, call_name = KEYS[#KEYS], ARGV[1]
 
--- The reply that this very call was given before; nil if it is new.
+-- Returns the stored reply if this call was executed before; nil if the call is new.
 local function earlier_reply()
   local last = redis.call('GET', caller)
   if not last or string.sub(last, 1, #call_name) ~= call_name then return nil end

@@ -1,13 +1,14 @@
--- Part of other scripts. Stores the record of a new workflow in the queue of `key`. `id` is that of any of its tasks.
+-- Part of other scripts. Stores the record of a new workflow in the queue of `key`. `id` is the id of any of its tasks.
 --#include workflow_record
 
--- The record serves as a child's receipt: a parent that is interrupted enqueues the same child again.
+-- Whether a child's record exists. It serves as a receipt, because an interrupted parent enqueues the same child again.
 local function is_enqueued(key, id)
   return is_in_child(id) and redis.call('HEXISTS', beside(key, 'workflow:' .. string.sub(id, 1, 36)), 'shape') == 1
 end
 
--- If only chronos-go or earlier versions serve a queue, nothing deletes the records of finished workflows. So beyond
--- 10,000 and the queue's backlog, each new record displaces one whose check is an hour overdue.
+-- Limits the number of records. If only chronos-go or earlier versions serve a queue, nothing deletes the records of
+-- finished workflows. So beyond 10,000 plus the queue's backlog, each new record displaces a record whose check is an
+-- hour overdue.
 local function drop_neglected(key)
   local checks, backlog = beside(key, 'workflows'), redis.pcall('XLEN', beside(key, 'stream'))
   local rank = 10000 + (type(backlog) == 'number' and backlog or 0)

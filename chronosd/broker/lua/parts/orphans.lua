@@ -5,7 +5,7 @@
 --#include states
 --#include write_note
 
--- The ids of the children that a task waits for.
+-- Returns the ids of the children that a task waits for.
 local function open_children(key)
   local fields, children = redis.call('HGETALL', key), {}
   for f = 1, #fields, 2 do
@@ -20,16 +20,18 @@ end
 
 local function orphan_children(key)
   local task = redis.pcall('HMGET', key, 'steps', 'state', 'cancel', CANCELLED_NOTE)
-  -- An earlier end has marked them, and an operator may have rerun their tasks since.
+  -- An earlier end of this task has marked the children, and an operator may have rerun their tasks since.
   if not task[1] or task[2] == COMPLETED or (task[2] == ARCHIVED and task[3]) then return end
-  if task[4] then return end -- they were marked when its clean-up began, and later ones belong to the clean-up
+  -- The children were marked when the clean-up began, and any later children belong to the clean-up.
+  if task[4] then return end
   for _, child in ipairs(open_children(key)) do
     note_time(key, child, 'orphaned')
     check_at(key, child, 0)
   end
 end
 
--- The children of a cancelled task were cancelled with it: see Children in client/waits/children.py.
+-- Lets a cancelled task resume, and notes that its open children were cancelled with it.
+-- See Children in client/waits/children.py.
 local function undo_cancellation(key)
   redis.call('HDEL', key, CANCELLED_NOTE)
   for _, child in ipairs(open_children(key)) do redis.call('HSET', key, 'step:\31!orphan ' .. child, EMPTY_NOTE) end

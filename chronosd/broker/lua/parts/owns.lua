@@ -1,10 +1,10 @@
--- Part of other scripts. Whether the run that had `entry` (just acknowledged) may write the task's hash,
--- whether the task was deleted by an operator, and whether a fetched task has steps.
--- `fetched`: the run began with fetch, which wrote its entry to sid. It may write as long as sid is its own
--- and the state is active: chronos-go overwrites an id in use (state pending or scheduled), leaves sid, and
--- may by then have run, retried or kept the new task.
--- Other entries were never fetched, or by Go, which writes no sid. For those a sid left by an earlier run of
--- ours counts only while that entry is still pending.
+-- Part of other scripts. Returns three values for the run whose `entry` was just acknowledged: whether it may write the
+-- task's hash, whether an operator has deleted the task, and whether a fetched task has steps.
+-- `fetched` means that the run began with fetch, which wrote its entry to sid. Such a run may write only while sid is
+-- its entry and the state is active. Both are needed because chronos-go overwrites an id in use (state pending or
+-- scheduled) without changing sid, and may since have run, retried or kept the new task.
+-- Other entries were never fetched, or were fetched by chronos-go, which writes no sid. For these, the sid of an
+-- earlier chronosd run counts only while that entry is still pending.
 --#include states
 local function owns(stream, group, key, entry, fetched)
   local task = redis.pcall('HMGET', key, 'msg', 'state', 'sid', 'steps')

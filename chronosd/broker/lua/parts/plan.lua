@@ -1,4 +1,4 @@
--- Part of other scripts. The plan of a workflow has a line with the options of each later task: see tasks/plan.py.
+-- Part of other scripts. Applies a workflow's plan, which has a line of options for each later task: see tasks/plan.py.
 --#include clock
 --#include rank
 
@@ -12,9 +12,9 @@ local function set_options(key, id, json)
   if expires_at then redis.call('HSET', key, 'expires_at', string.format('%d', expires_at)) end
 end
 
--- Gives a task that has just been stored its own options, and the later lines to hand on.
+-- Applies a newly stored task's line of the plan, and stores the later lines in its hash for its successors.
 local function apply_plan(key, id, plan)
-  if #id <= 36 then return end -- the task of on_dead_letter is no part of the workflow
+  if #id <= 36 then return end -- the task of on_dead_letter is not part of the workflow
   local _, last = string.find(plan, line_start(id), 1, true)
   if last then
     local rest = string.find(plan, '\n', last, true) or #plan + 1
@@ -24,7 +24,7 @@ local function apply_plan(key, id, plan)
   if plan ~= '' then redis.call('HSET', key, 'plan', plan) end
 end
 
--- Gives each member of a group that begins its own `line` and the `later` lines: it does not carry the other members'.
+-- Gives each member of a new group its own `line` of the plan and the `later` lines, but no lines of other members.
 local function share_plan(plan, members)
   local at = 1
   for _, member in ipairs(members) do

@@ -1,9 +1,10 @@
--- Part of other scripts. A pointer is a string with the id of the task into which debounced calls are merged. The task's
--- field `debounce` names the pointer in turn: by now the id may be that of another task. The field `normal` names a
--- second pointer, for the fingerprint of its arguments, if that differs from the hash that every release computes.
+-- Part of other scripts. A pointer is a string key with the id of the task into which debounced calls are merged. The
+-- task's field `debounce` names the pointer in turn, because another task may have taken the id since. The field
+-- `normal` names a second pointer, for the fingerprint of the arguments, if that differs from the hash that every
+-- release computes.
 --#include states
 
--- The id, state and time of enqueueing of the pointer's task; nil if a worker has had it, or it is gone.
+-- Returns the id, state and enqueue time of the pointer's task; nil if a worker has fetched the task, or it is gone.
 local function pointed_at(pointer, prefix)
   local id = redis.pcall('GET', pointer)
   if type(id) ~= 'string' then return nil end
@@ -13,7 +14,8 @@ local function pointed_at(pointer, prefix)
   if not sid and (state == PENDING or state == SCHEDULED) then return id, state, first_ms end
 end
 
--- Deletes a pointer unless its task still waits. A task's hash may name any key, and another one is left alone.
+-- Deletes a pointer unless its task still waits. A task's hash may name any key, so only the queue's own debounce keys
+-- are deleted.
 local function drop_pointer(pointer, prefix)
   local base = string.sub(prefix, 1, -3)
   if pointed_at(pointer, prefix) then return end

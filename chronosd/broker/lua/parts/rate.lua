@@ -1,6 +1,7 @@
--- Part of other scripts. A rate limit, kept by the generic cell rate algorithm (ITU-T I.371): a string holds when the
--- next start is due if all starts are evenly spaced (tat), and lives until then. A start may come up to `burst` before
--- it is due, so that a late request loses nothing. `interval` lies between two starts. All are microseconds.
+-- Part of other scripts. A rate limit that uses the generic cell rate algorithm (ITU-T I.371). A string key holds tat,
+-- the time at which the next start is due if all starts are evenly spaced, and expires at that time. A start may be up
+-- to `burst` early, so that a late request loses no capacity. `interval` is the time between two starts. All times are
+-- in microseconds.
 local function now_us()
   local time = redis.call('TIME')
   return time[1] * 1000000 + time[2]
@@ -10,14 +11,14 @@ end
 local function rate_allows(rate, interval, burst, now)
   local kept = redis.pcall('GET', rate)
   local tat = type(kept) == 'string' and tonumber(kept)
-  if not (tat and tat > now) then tat = now end -- also where it is no number, or Lua's nan
-  -- Later than a start now would make it: the clock has been set back, or the rate been raised.
+  if not (tat and tat > now) then tat = now end -- also if it is not a number, or is Lua's nan
+  -- No start could have moved tat this far ahead, so the clock was set back, or the rate was raised.
   if tat > now + burst + interval then tat = now + burst end
   if tat > now + burst then return 0, tat end
   return math.floor((now + burst - tat) / interval) + 1, tat
 end
 
--- Counts starts. Returns the new tat.
+-- Counts `starts` against the rate. Returns the new tat.
 local function use_rate(rate, interval, starts, tat, now)
   if starts == 0 then return tat end
   tat = tat + starts * interval

@@ -1,6 +1,6 @@
 -- Part of other scripts. Whether the workers keep up with a rate limit, although it allows some starts now. Tasks are
--- offered in batches, so up to half a burst is often unused for a moment. `tat` is as rate_allows returns it: a whole
--- burst ahead means that the rate has been raised, and no task has started since.
+-- offered in batches, so up to half a burst is often unused for a moment. `tat` comes from rate_allows; if it is a
+-- whole burst ahead, the rate has been raised, and no task has started since.
 local function keeps_up_with_rate(tat, burst, now)
   return tat > now + burst / 2 and tat < now + burst
 end

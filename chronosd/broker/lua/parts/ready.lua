@@ -1,5 +1,5 @@
--- Part of other scripts. Makes a task pending again after a delivery. If the stream takes no entry, because one has
--- the highest possible id, the task goes into the retry set: it must be somewhere.
+-- Part of other scripts. Makes a task pending again after a delivery. If XADD fails, because an entry has the highest
+-- possible id, the task goes into the retry set, so that it is not lost.
 --#include clean_up
 --#include clock
 --#include states
@@ -7,7 +7,7 @@ local function ready(stream, id, prefix)
   redis.call('HSET', prefix .. id, 'state', PENDING, 'sid', '')
   local entry = redis.pcall('XADD', stream, '*', 'task_id', id)
   if type(entry) == 'string' then
-    -- To version 0.5, which knows no clean-up, this is an attempt that was cancelled.
+    -- Version 0.5 has no clean-ups, and treats this as an attempt that was cancelled.
     if is_cleaning_up(prefix .. id) then redis.call('HSET', prefix .. id, 'cancel', entry) end
     return redis.call('HSET', prefix .. id, 'entry', entry)
   end

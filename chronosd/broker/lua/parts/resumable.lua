@@ -9,7 +9,7 @@ local CLOCKS = 5 -- seconds by which the clocks of a worker and the server may d
 
 -- Whether a cancellation archives this waiting task, instead of deleting it.
 local function is_resumable(key, msg, archived)
-  local steps, sid = unpack(redis.call('HMGET', key, 'steps', 'sid')) -- without `sid`: see take.lua
+  local steps, sid = unpack(redis.call('HMGET', key, 'steps', 'sid')) -- for a task without `sid`, see take.lua
   local has_own_steps = steps and (sid or string.find(msg, '"state":' .. ARCHIVED, 1, true))
   if not has_own_steps or has_discard(msg) or type(redis.pcall('ZCARD', archived)) == 'table' then return false end
   for _, field in ipairs(redis.call('HKEYS', key)) do
@@ -18,7 +18,8 @@ local function is_resumable(key, msg, archived)
   return false
 end
 
--- A sleep is stored as done when it begins, so a rerun would skip the rest of it. See tasks/steps.py.
+-- Turns the sleep that ends at `wakes_at` into an open wait. A sleep is stored as done when it begins, so a rerun would
+-- otherwise skip the rest of it. See tasks/steps.py.
 local function reopen_sleep(key, wakes_at)
   local fields, nearest, name, end_at = redis.call('HGETALL', key), CLOCKS, nil, nil
   for f = 1, #fields, 2 do
@@ -28,13 +29,15 @@ local function reopen_sleep(key, wakes_at)
   if name then redis.call('HSET', key, name, '{"until":' .. end_at .. ',"is_timer":true}\n') end
 end
 
--- `due_at` is when the task would have woken, if it sleeps or waits for a retry.
+-- Clears the awaited events of a cancelled task, and reopens a plain sleep. `due_at` is when the task would have woken,
+-- if it sleeps or waits for a retry.
 local function end_sleep(key, msg, due_at)
   local has_event = redis.call('HDEL', key, 'awaits', 'awaits_any') > 0
   if due_at and not has_event and not text_of(msg, 'last_err') then reopen_sleep(key, due_at) end
 end
 
--- The caller has taken the task out of the stream and the sets. `due_at` was its score in `retry`, if any.
+-- Archives a waiting task as cancelled. The caller has removed it from the stream and the sets. `due_at` was its score
+-- in `retry`, if any.
 local function archive_resumable(prefix, id, msg, archived, due_at)
   local key = prefix .. id
   end_sleep(key, msg, due_at)
@@ -42,7 +45,8 @@ local function archive_resumable(prefix, id, msg, archived, due_at)
   end_task(prefix, id, archived, 'cancelled')
 end
 
--- For a task that is pending or in `retry`. It keeps its unique lock, and its position if it is pending.
+-- Wakes a cancelled task that is pending or in `retry`, so that it cleans up. The task keeps its unique lock, and its
+-- position if it is pending.
 local function wake_for_clean_up(stream, retry, prefix, id, msg)
   local key = prefix .. id
   if is_cleaning_up(key) then return end

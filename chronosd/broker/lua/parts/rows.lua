@@ -1,4 +1,4 @@
--- Part of other scripts. The rows that read_pending.lua describes, for the given entries.
+-- Part of other scripts. Returns the rows that read_pending.lua describes, for the given entries.
 --#include clean_up
 --#include value_of
 local function rows(stream, prefix, entries, budget)
@@ -19,7 +19,7 @@ local function rows(stream, prefix, entries, budget)
           'returned', 'cancel', 'traceparent'
         )
         if length <= budget then budget = budget - length else task[1] = length end
-        if task[8] and has_clean_up(key) then task[8] = false end -- it has to run again all the same
+        if task[8] and has_clean_up(key) then task[8] = false end -- it has to run again, to clean up
       end
     end
     out[n + 1], out[n + 2] = entry, id

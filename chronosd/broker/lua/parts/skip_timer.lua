@@ -1,5 +1,6 @@
--- Part of other scripts. Ends the timer of a provisional sleep, for a task that an operator wakes. Any other timer is
--- stored as done when its sleep begins. See handlers/durable/early_wakes.py, and sleep_until in tasks/steps.py.
+-- Part of other scripts. Ends the timer of a provisional sleep (one that wakes early to check for more work), when an
+-- operator wakes the task. Any other timer is stored as done when its sleep begins.
+-- See handlers/durable/early_wakes.py, and sleep_until in tasks/steps.py.
 local function skip_timer(key)
   local is_read, note = pcall(cjson.decode, redis.call('HGET', key, 'step:\31!sleep') or '{}')
   if not (is_read and type(note) == 'table' and type(note.timer) == 'string') then return end

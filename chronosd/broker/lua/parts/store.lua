@@ -1,13 +1,13 @@
--- Part of other scripts. The one way in which a new task is stored: in its location, and as its hash.
+-- Part of other scripts. Stores a new task in its location and in its hash. Every new task is stored through this part.
 --#include clock
 --#include trace
 
--- `call` is redis.call, or redis.pcall: then an error is returned, and nothing is stored.
+-- `call` is redis.call or redis.pcall. With redis.pcall an error is returned, and nothing is stored.
 -- `location` is the stream, or with a `score` in unix seconds the set for the task's state.
--- `sets` are the queue's sets if the id may have been used before, and have left something. It and `trace` may be nil.
+-- `sets` are the queue's sets, if an earlier task with this id may have to be removed. `sets` and `trace` may be nil.
 local function store(call, key, id, msg, state, location, score, trace, sets)
-  -- The location first: if its key is of another type, no message must stay that blocks the id, nor an earlier task
-  -- of that id be deleted.
+  -- The location is written first. If its key has the wrong type, no message must remain that blocks the id, and an
+  -- earlier task with that id must not be deleted.
   local added
   if score then
     added = call('ZADD', location, string.format('%.6f', score), id)

@@ -3,15 +3,16 @@
 --#include store
 local call, stream, scheduled = redis.call, KEYS[1], KEYS[2]
 
--- Whether a task that has not ended lives under the key, or something that is no task. With `no_reuse`, a task
--- that has ended counts too.
+-- Whether the key holds an unfinished task, or something other than a task.
+-- With `no_reuse`, a finished task counts too.
 local function is_used(key, no_reuse)
   local held = redis.pcall('HMGET', key, 'msg', 'state')
   if held.err then return true end
   return held[1] and (no_reuse or not has_ended(held[2]))
 end
 
--- `mode` and `ms` are as in enqueue.lua. Returns 'pending' | 'scheduled', and the seconds until the task is due.
+-- Stores the task. `mode` and `ms` are as in enqueue.lua.
+-- Returns 'pending' | 'scheduled', and the seconds until the task is due.
 local function store_new(key, id, is_custom, msg, mode, ms)
   local trace, sets = nil, is_custom and { unpack(KEYS, 2, 5) }
   if #mode > 3 then mode, trace = mode_and_trace(mode) end

@@ -1,5 +1,5 @@
--- Part of other scripts. Stores a producer's task that may have a unique lock or options of flow control.
--- Those options are JSON, with the fields of `Flow` in tasks/options.py that are set.
+-- Part of other scripts. Stores a producer's task that may have a unique lock or flow control options.
+-- Those options are a JSON object with the fields of `Flow` (tasks/options.py) that are set.
 --#include unique
 --#include store_new
 --#include debounce
@@ -8,8 +8,8 @@
 local NO_FLOW = {}
 local delayed = 0
 
--- Sets the expiry of a task into which a call was merged; `at` is nil for none. A call that `may_be_late` may be older
--- than those merged before it, and must not make them expire.
+-- Sets the expiry of a task into which a call was merged; `at` is nil for no expiry. With `may_be_late`, the call may
+-- be older than the calls that were merged before it, and must not make them expire.
 local function replace_expiry(key, at, may_be_late)
   if at and may_be_late then
     local before = tonumber(call('HGET', key, 'expires_at') or '')
@@ -18,14 +18,15 @@ local function replace_expiry(key, at, may_be_late)
   if at then call('HSET', key, 'expires_at', string.format('%d', at)) else call('HDEL', key, 'expires_at') end
 end
 
--- A microsecond after the last task that is due in the millisecond `ms`, and still within that millisecond.
+-- Returns a due time, in milliseconds, that is a microsecond after the last task due in the millisecond `ms`, but still
+-- within that millisecond.
 local function behind_equals(ms)
   local from, to = string.format('(%.6f', (ms + 1) / 1000), string.format('%.6f', ms / 1000)
   local last = call('ZRANGE', scheduled, from, to, 'BYSCORE', 'REV', 'LIMIT', 0, 1, 'WITHSCORES')[2]
   return last and ms + math.min(math.floor(last % 1 * 1000000 + 0.5) % 1000 + 1, 999) / 1000 or ms
 end
 
--- Stores the task that is described from ARGV[i] on, in the eight words of enqueue.lua. Returns that script's three.
+-- Stores the task whose eight arguments (see enqueue.lua) begin at ARGV[i]. Returns its three reply values.
 local function store_with_options(i, prefix, index, may_be_late)
   local id, custom, msg, mode, ms, lock, lock_ttl, flow = unpack(ARGV, i, i + 7)
   local key, is_custom = prefix .. id, custom ~= ''
@@ -50,7 +51,7 @@ local function store_with_options(i, prefix, index, may_be_late)
     end
   end
   if flow.key and string.sub(mode, 1, 2) == 'in' then
-    -- a microsecond apart: tasks that are due at the same time would become ready in the order of their ids
+    -- A microsecond apart, or tasks that are due at the same time would become ready in the order of their ids.
     ms, delayed = ms + delayed / 1000, delayed + 1
   elseif flow.key and string.sub(mode, 1, 2) == 'at' and ms / 1000 > now then
     ms = behind_equals(ms)

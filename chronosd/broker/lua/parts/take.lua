@@ -1,13 +1,13 @@
--- Part of other scripts: reads the tasks of entries that are pending for the consumer, and marks them active.
+-- Part of other scripts. Reads the tasks of entries that are pending for the consumer, and marks them active.
 -- Expects the locals stream, group, consumer, prefix (of task keys), budget (message bytes that one reply may
--- carry), sets (sorted set by state), and fills rows, gone and n (length of rows).
+-- carry) and sets (the sorted sets by state). Fills rows, gone and n (the length of rows).
 --#include states
 --#include acknowledge
 --#include trace
 --#include forget_steps
 --#include pointer
-local COLUMNS = 4 -- of a row
-local expired, taken_ms = 0, nil -- how many of the rows are of expired tasks; the clock, once it was needed
+local COLUMNS = 4 -- values per row
+local expired, taken_ms = 0, nil -- the number of rows with expired tasks; the clock, read on first use
 
 local function drop(entry, id)
   acknowledge(stream, group, entry)
@@ -22,8 +22,8 @@ local function elsewhere(id, state, sid, entry)
   return not pending.err and #pending > 0 and #redis.call('XRANGE', stream, sid, sid) > 0
 end
 
--- The message of a task with what earlier attempts have stored; its length if the reply has no room for the most that
--- this may be.
+-- Returns a list of the message and the fields that earlier attempts have stored. Returns the message's length instead
+-- if the budget has no room for the largest possible list.
 local function with_steps(key, msg)
   local found, k = { msg }, 1
   if #msg + 1100000 > budget then return #msg end
@@ -39,7 +39,7 @@ local function with_steps(key, msg)
   return found
 end
 
--- Unix milliseconds; 0 for never, 1 if the task has expired.
+-- Returns the expiry in unix milliseconds; 0 for never, 1 if the task has expired.
 local function expiry_of(expires_at)
   local at = tonumber(expires_at)
   if not (at and at >= 1 and at < 2 ^ 53) then return 0 end
@@ -50,14 +50,14 @@ local function expiry_of(expires_at)
   return at > taken_ms and at or 1
 end
 
--- For a task with steps but without `sid`: the hash is that of a task that had ended, and chronos-go has queued its id
--- again. RunTask leaves the message as it was archived, whereas Enqueue writes a new message and leaves all other
--- fields. Only a dead letter keeps its steps, as in run_task.lua.
+-- Returns whether a task with steps but without `sid` keeps its steps, and deletes them otherwise. Its hash belongs to
+-- a finished task whose id chronos-go has queued again. Go's RunTask leaves the message as it was archived, whereas
+-- Enqueue writes a new message and leaves all other fields. Only a dead letter keeps its steps, as in run_task.lua.
 local function keeps_steps_after_go(key, msg, entry)
-  -- only here, so that other fetches do not pay for defining its functions
+  -- Included only here, so that other fetches do not pay for defining the part's functions.
 --#include orphans
   local cancel, clean_up = unpack(redis.call('HMGET', key, 'cancel', CANCELLED_NOTE))
-  if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- of that end
+  if cancel ~= entry then redis.call('HDEL', key, 'cancel', 'error') end -- left by the earlier end
   local was_archived = string.find(msg, '"state":' .. ARCHIVED, 1, true)
   redis.call('HDEL', key, COMPENSATED_NOTE)
   if was_archived and has_failed_clean_up(key, cancel, clean_up) then
@@ -72,7 +72,7 @@ local function keeps_steps_after_go(key, msg, entry)
   return true
 end
 
--- Adds a row for the task that an entry names, unless the task is gone. Returns true if it is going to start.
+-- Adds a row for the task that an entry names, unless the task is gone. Returns true if the task is going to start.
 local function take_task(entry, id)
   local key = prefix .. id
   local task = redis.pcall(
@@ -92,7 +92,7 @@ local function take_task(entry, id)
     local normal = redis.call('HGET', key, 'normal')
     if normal then drop_pointer(normal, prefix) end
   end
-  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any') end -- or that event could end a later sleep
+  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any') end -- or an old event could end a later sleep
   if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] or task[14] then
     if task[10] then expiry = expiry_of(task[10]) end
     details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }
@@ -111,7 +111,7 @@ local function take_task(entry, id)
   expired = expired + 1
 end
 
--- The same for an entry with these fields, which may name no task.
+-- Adds a row for an entry with these fields, also if it names no task.
 local function take(entry, fields)
   local id = ''
   for f = 1, #fields, 2 do
@@ -123,11 +123,11 @@ local function take(entry, fields)
   n = n + COLUMNS
 end
 
--- For an entry that is pending for the consumer.
+-- Adds a row for an entry that is pending for the consumer, or acknowledges the entry if it was deleted.
 local function take_own(entry)
   local found = redis.call('XRANGE', stream, entry, entry)[1]
   if found then
-    -- A server at its memory limit takes no HSET as a script's first write, but any after this one.
+    -- A server at its memory limit rejects HSET as a script's first write, but accepts it after XCLAIM.
     redis.call('XCLAIM', stream, group, consumer, 0, entry, 'JUSTID')
     take(entry, found[2])
   else
@@ -142,7 +142,7 @@ local function take_new(count)
   for i = 1, #items do take(items[i][1], items[i][2]) end
 end
 
--- For entries that were delivered to the consumer before, named in ARGV from `first` on.
+-- Adds rows for the entries in ARGV from `first` on, which were delivered before, if the consumer still owns them.
 local function take_delivered(first)
   for i = first, #ARGV do
     local entry = ARGV[i]

@@ -1,9 +1,9 @@
--- Part of other scripts. Finds waiting entries in an indexed queue. There the group's position says nothing: an entry
--- waits unless it is pending.
+-- Part of other scripts. Finds waiting entries in an indexed queue. There the group's position does not show what was
+-- delivered, so every entry that is not pending is waiting.
 local UNDELIVERED_PAGE = 100
 
--- Up to `most` waiting entries with their fields, behind the entry `after` ('' = from the first), or with `backwards`
--- before it. Once `most_passed` pending entries have been passed over, the next one is taken for waiting.
+-- Returns up to `most` waiting entries with their fields, after the entry `after` ('' = from the first), or with
+-- `backwards` before it. Once `most_passed` pending entries have been skipped, the next entry counts as waiting.
 local function undelivered(stream, group, after, most, backwards, most_passed)
   local found, passed = {}, 0
   local command, first, last = 'XRANGE', '-', '+'
@@ -14,7 +14,7 @@ local function undelivered(stream, group, after, most, backwards, most_passed)
     after = page[#page][1]
     local low, high, is_pending = page[1][1], after, {}
     if backwards then low, high = high, low end
-    -- more than the page has: an entry that was deleted may still be pending
+    -- The count exceeds the page size, because a deleted entry may still be pending.
     for _, row in ipairs(redis.pcall('XPENDING', stream, group, low, high, 100 * UNDELIVERED_PAGE)) do
       is_pending[row[1]] = true
     end

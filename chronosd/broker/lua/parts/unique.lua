@@ -1,27 +1,29 @@
--- Part of other scripts. A unique lock: a key with a TTL whose value is the id of the task that holds it. It is only
--- ever lengthened, and released only for its holder.
--- Its name has the hash that Go and every release compute, which depends on how the arguments are written. The lock
--- with their fingerprint instead is the `normal` one. A task with another lock stores that lock's name in the alias of
--- the normal one. An alias locks nothing by itself, so it does no harm that Go and earlier releases leave it to expire.
+-- Part of other scripts. A unique lock is a key with a TTL whose value is the id of the task that holds it. The TTL is
+-- only ever extended, and the lock is released only for its holder.
+-- The lock's name has the hash that chronos-go and every release compute, which depends on how the arguments are
+-- written. The `normal` lock has their fingerprint instead. A task with another lock stores that lock's name in the
+-- alias of the normal lock. An alias locks nothing by itself, so it does no harm that chronos-go and earlier releases
+-- leave it to expire.
 --#include states
 --#include unlock
 
 local MAX_MESSAGE_BYTES = 67108864 -- bytes; a longer message is not read
 
--- The message of a task: '' if it is too long to be read, false if there is none.
+-- Returns a task's message; '' if it is too long to be read, false if there is none.
 local function message_of(key)
   local length = redis.pcall('HSTRLEN', key, 'msg')
   if type(length) ~= 'number' then return false end
   return length <= MAX_MESSAGE_BYTES and redis.call('HGET', key, 'msg') or length > 0 and ''
 end
 
--- The string under a name in a message; nil if there is none, or it is empty. The message is searched as text: no
--- script parses one. Inside a string the quotes round the name would be escaped.
+-- Returns a string field of a message; nil if it is missing or empty. Scripts never parse a message, so it is searched
+-- as text. The name cannot match inside a string, where its quotes would be escaped.
 local function text_of(msg, name)
   name = '"' .. name .. '"'
   local _, at = string.find(msg, name, 1, true)
   local first, tries = nil, 0
-  while at and not first and tries < 100 do -- what is not followed by a string is itself one, under another name
+  -- A match that is not followed by a string value is itself the value of another field.
+  while at and not first and tries < 100 do
     _, first = string.find(msg, '^%s*:%s*"', at + 1)
     if not first then _, at = string.find(msg, name, at + 1, true) end
     tries = tries + 1
@@ -39,22 +41,22 @@ local function text_of(msg, name)
   return (string.gsub(found, '\\(.)', '%1'))
 end
 
--- The lock that a message names, nil for none. A key that is not the queue's own is no lock: other
+-- Returns the lock that a message names; nil for none. A key outside the queue's own locks is ignored, because other
 -- programs write messages too. `prefix` is the task key prefix.
 local function lock_of(msg, prefix)
   local lock = type(msg) == 'string' and text_of(msg, 'unique_key')
   return lock and is_own(lock, prefix) and lock or nil
 end
 
--- For how many milliseconds a task holds its lock. The text comes from the hash and may be anything. (Lua accepts nan
--- and inf as numbers; Redis accepts no TTL near the end of its clock.)
+-- Parses a lock's TTL in milliseconds; returns `default` if it is invalid. `text` comes from the hash and may be
+-- anything. (Lua accepts nan and inf as numbers; Redis accepts no TTL near the end of its clock.)
 local function lock_ms(text, default)
   local ms = tonumber(text or '')
   if not ms or not (ms >= 1 and ms <= 1e14) then return default end
   return math.floor(ms)
 end
 
--- Returns whether the key has this value now.
+-- Sets the key if it is missing, or extends its TTL to `ms` if it has this value. Returns whether it has the value.
 local function keep_key(key, value, ms)
   local found = redis.pcall('GET', key)
   if found == value then
@@ -66,18 +68,18 @@ local function keep_key(key, value, ms)
   return found == value or found == false
 end
 
--- Keeps the lock for at least ms from now; takes it if it is free, unless another task has it.
+-- Keeps the lock for at least `ms` from now, and acquires it if it is free. Another task's lock is left alone.
 local function hold(lock, id, ms, prefix)
   local normal = is_own(lock, prefix) and keep_key(lock, id, ms) and normal_of(id, prefix)
   if normal then keep_key(normal .. ALIAS, lock, ms) end
 end
 
--- The id and state of another task that holds the lock and has not ended; nil if there is none. A holder that is
--- archived, completed or deleted does not count: chronos-go ends a task before it releases the lock.
+-- Returns the id and state of another, unfinished task that holds the lock; nil if there is none. An archived,
+-- completed or deleted holder does not count, because chronos-go ends a task before it releases the lock.
 local function holder_of(lock, id, prefix)
   local holder = redis.pcall('GET', lock)
   if holder == false or holder == id then return nil end
-  if type(holder) ~= 'string' then return '', '' end -- something else lives there
+  if type(holder) ~= 'string' then return '', '' end -- the key has the wrong type
   local key = prefix .. holder
   if redis.pcall('HEXISTS', key, 'msg') ~= 1 then return nil end
   local state = redis.call('HGET', key, 'state')
@@ -85,7 +87,8 @@ local function holder_of(lock, id, prefix)
   return holder, state or ''
 end
 
--- The same for any lock of equal arguments. `normal` and `verbatim` are as in `Flow`, and may be nil.
+-- Returns the id and state of another, unfinished task that holds any lock for equal arguments.
+-- `normal` and `verbatim` are as in `Flow`, and may be nil.
 local function equal_holder(lock, id, prefix, normal, verbatim)
   local aliased = redis.pcall('GET', (normal or lock) .. ALIAS)
   for _, name in ipairs({ lock, normal or false, verbatim or false, aliased }) do

@@ -1,4 +1,4 @@
--- Part of other scripts. Makes a task pending if it sleeps until this event: the id of a child, or a signal's field.
+-- Part of other scripts. Makes a task pending if it sleeps until this event, which is a child's id or a signal's field.
 --#include awaited
 --#include ready
 local function wake(stream, retry, prefix, id, event)

@@ -1,15 +1,15 @@
 -- Part of other scripts. Writes the hash `P:{Q}:workflow:<id>` of a workflow, and requests checks: see workflows/.
--- Beside the record, its fields are notes, named by one of these words and the task's id without the UUID:
---   deleted     it was deleted before it succeeded, or was not enqueued because its workflow was cancelled
---   discarded   it failed with `discard`; the value is its error
---   result      it is a last task of a child of `task.run`; the value is its result in base64
---   arrived     it has reached its node of a cluster
--- The field `finished` says that a child within its parent's queue has succeeded, and names its last task likewise.
--- Three more fields hold times, in unix seconds:
---   ended       one of a child's tasks has last ended, which decides a race
---   orphaned    its parent has ended or restarted while waiting for it; deleted once a daemon has cancelled it
---   rerun       an operator last reran one of its tasks
--- A note goes into the queue of the given `key`, so never to another node. A damaged hash or set stops no task.
+-- Besides the record, the hash has notes about tasks, named by one of these words and the task's id without the UUID:
+--   deleted     the task was deleted before it succeeded, or was not enqueued because its workflow was cancelled
+--   discarded   the task failed with `discard`; the value is its error
+--   result      the task is a last task of a child of `task.run`; the value is its result in base64
+--   arrived     the task has reached its node of a cluster
+-- The field `finished` says that a child within its parent's queue has succeeded. Its value is the id of the child's
+-- last task, without the UUID. Three more fields hold times, in unix seconds:
+--   ended       when a task of the child last ended, which decides a race
+--   orphaned    when the parent ended or restarted while waiting for the child; deleted once a daemon has cancelled it
+--   rerun       when an operator last reran one of the workflow's tasks
+-- A note goes into the queue of the given `key`, and so never to another node. A damaged hash or set stops no task.
 --#include clock
 --#include write_note
 
@@ -21,7 +21,7 @@ end
 
 local function is_in_child(id) return is_recorded(id, '9b') end
 
--- This task has ended. If it belongs to a child, has a daemon check at once whether the whole child has ended.
+-- If this ended task belongs to a child, notes the time, and requests a check whether the whole child has ended.
 local function check_child(key, id)
   if not is_in_child(id) then return end
   write_note(key, id, 'ended', string.format('%.6f', now))
@@ -30,7 +30,7 @@ end
 
 local function note(key, id, name, value) write_note(key, id, name .. ' ' .. string.sub(id, 37), value or '') end
 
--- `error` is given for a task that was discarded.
+-- Notes that a task of a recorded workflow was deleted, or with `error`, discarded.
 local function note_loss(key, id, error)
   if not is_recorded(id) then return end
   note(key, id, error and 'discarded' or 'deleted', error)

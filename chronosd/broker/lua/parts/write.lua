@@ -1,10 +1,10 @@
--- Part of other scripts.
+-- Part of other scripts. Writes fields of a task's hash, including its attempts and stacks.
 
--- Adds to the attempts of a task, a JSON array of which the newest ten are kept.
+-- Appends an attempt to the task's field `attempts`, a JSON array that keeps the newest ten.
 local function add_attempt(key, attempt)
   local known, starts, list = redis.call('HGET', key, 'attempts') or '', {}, '['
   if #known > 100000 then known = '' end -- another program has written it
-  -- inside a string the quote would be escaped, so this is found only where an attempt begins
+  -- This matches only where an attempt begins, because inside a string the quotes would be escaped.
   local start = string.find(known, '{"attempt":', 1, true)
   while start do
     starts[#starts + 1] = start
@@ -16,8 +16,8 @@ local function add_attempt(key, attempt)
   redis.call('HSET', key, 'attempts', list .. attempt .. ']')
 end
 
--- Replaces the stack, and keeps one earlier stack that differs from it. The oldest is preferred: it often has the
--- cause of the later errors.
+-- Replaces the stack, and keeps one earlier stack that differs from it. The oldest is preferred, because it often shows
+-- the cause of the later errors.
 local function set_stack(key, stack)
   local last, earlier = unpack(redis.call('HMGET', key, 'stack', 'earlier_stack'))
   if last and last ~= stack and (not earlier or earlier == stack) then

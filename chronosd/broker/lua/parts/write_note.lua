@@ -1,4 +1,5 @@
--- Part of other scripts. The writes behind workflow_record.lua. Including it runs no command, so complete.lua can.
+-- Part of other scripts. The low-level writes of workflow_record.lua. Unlike that part, it runs no command when it is
+-- included, so complete.lua can use it.
 local RECORD_TTL = 604800
 
 local function beside(key, name) return string.match(key, '^[^}]*}:') .. name end
@@ -11,7 +12,7 @@ local function check_at(key, id, at)
   if redis.pcall('ZADD', checks, at, string.sub(id, 1, 36)) == 1 then redis.call('EXPIRE', checks, RECORD_TTL) end
 end
 
--- Takes fields and values, alternating.
+-- Writes fields and values, given alternately, to the hash of the workflow that `id` belongs to.
 local function write_note(key, id, ...)
   local hash = beside(key, 'workflow:' .. string.sub(id, 1, 36))
   redis.pcall('HSET', hash, ...)
