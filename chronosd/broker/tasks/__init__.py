@@ -20,10 +20,10 @@ From enqueueing to the end of an attempt::
 After a task has ended::
 
     workflow           the successors of a task in a chain or group
-    plan               their keys, priorities and expiries
+    plan               the keys, priorities and expiries of those successors
     dead_letter        the task that ``on_dead_letter`` enqueues for an archived task
-    ended              the records of ended tasks, which the key ``history`` keeps
-    follow_ups         delivers such tasks to other cluster nodes
+    ended              the records of ended tasks, which the setting ``history`` enables
+    follow_ups         delivers the successors of tasks to other cluster nodes
     waiting_members    keeps a group from expiring while its members wait
 
 After a worker has died::

@@ -1,10 +1,13 @@
-"""What adapters store beside their tasks: the mark of a start, and the ids that must not start.
+"""The start marks and revocations that an adapter stores for its tasks.
 
-A run marks its start and then reads the revocation, whereas `revoke` writes the revocation and then reads the
-marks. So one of them sees the other: a revoked task either does not start, or is known to be running.
+A start mark records that a run has begun its task's work, and a revocation names an id that must not start. A
+run writes its start mark and then reads the revocation, whereas a revoking client writes the revocation
+(`revoke`) and then reads the marks. At least one side therefore sees the other's write, so a revoked task
+either does not start, or is known to be running.
 
-The start mark is the run's entry. If the run cannot end its task, the mark tells the next run what to
-report: it becomes a `Stop` or, after a lost lease, ``ended`` or ``repeated``, whichever run comes first.
+The start mark is the run's entry. If the run cannot end its task, the mark tells the next run what to report.
+It then becomes a `Stop`. After a lost lease, it becomes ``ended`` if the old run finishes first, or
+``repeated`` if the new run starts first.
 """
 
 from __future__ import annotations
@@ -33,56 +36,59 @@ from chronosd.errors import BrokerError
 from chronosd.task import WAITING_SETS, State
 
 REVOKED_S = 30 * 86400
-"""How long a revocation lasts; for a delayed task, from when it is due."""
+"""How long a revocation lasts. For a delayed task, the period begins when the task is due."""
 
 _LAST_S = 1e12
-"""Later than any date; a score may be infinite."""
+"""A unix time later than any real date. It caps due times, because a score may be infinite."""
 
 DELIVERED_SIGNALS = ("SIGINT", "SIGUSR1")
 """The signals that a revocation can carry to a running task."""
 
 
 class Stop(StrEnum):
-    """Why a run was stopped, together with its process."""
+    """The reason why an adapted task's run was stopped, together with its worker process."""
 
     TIMED_OUT = "timed_out"
     TERMINATED = "terminated"
     EXITED = "exited"
-    """It has raised an exception such as SystemExit."""
+    """The task has raised an exception such as SystemExit."""
     CUT_OFF = "cut_off"
-    """Its daemon has stopped."""
+    """The run was interrupted because its daemon stopped."""
     DIED = "died"
-    """Its process, which ran no other task, has died beside a living supervisor."""
+    """The worker, which ran no other task, has died while its supervisor stayed alive."""
 
     @property
     def is_final(self) -> bool:
-        """Whether the task must not run again, even if it may start twice."""
+        """Whether this stop forbids another run of the task, even if the task is allowed to start twice."""
         return self not in (Stop.CUT_OFF, Stop.DIED)
 
 
 class StoppedTask(NamedTuple):
-    """A task whose run was stopped."""
+    """An adapted task whose run was stopped, and whose library has yet to be told."""
 
     queue: str
     entry: str
     consumer: str
     ran_s: float
     stop: str
-    """A value of `Stop`."""
+    """Why the run was stopped: a value of `Stop`."""
     detail: str
-    """Its time limit in seconds, or its exception."""
+    """The time limit in seconds after a timeout, or the exception after an exit; otherwise empty."""
     stack: str
 
 
 class Mark(StrEnum):
-    """What a run learns from its task's start mark, unless that is a `Stop`: see lua/mark_started.lua."""
+    """The result of a run's request to set its task's start mark.
+
+    If an earlier run was stopped, the result may be a `Stop` instead. See lua/mark_started.lua.
+    """
 
     MARKED = "marked"
-    """This run's start is marked. It is the first, or the task may start twice."""
+    """This run's start was marked, because it is the first run, or the task may start twice."""
     MARKED_AFTER_DEATH = "redelivered"
-    """The same, and the earlier run's process has died beside a living supervisor."""
+    """This run's start was marked, after an earlier run's worker died while its supervisor lived."""
     NOT_OWNED = "lost"
-    """Nothing is marked, because this run has lost the task."""
+    """The start was not marked, because this run no longer owns the task."""
     ALREADY_STARTED = "repeated"
     """An earlier run was lost after its start, and the task must not start twice."""
     ALREADY_ENDED = "ended"
@@ -93,18 +99,21 @@ _MARKS = {mark.value: mark for mark in Mark}
 
 
 class Start(NamedTuple):
-    """Whether a run may do its task's work."""
+    """The start mark's result and the revocation, which decide whether a run may execute its task."""
 
     mark: Mark | Stop
     detail: str
-    """For a `Stop`, the time limit in seconds or the exception."""
+    """If ``mark`` is a `Stop`, its time limit in seconds or its exception; otherwise empty."""
     is_revoked: bool
     revocation_error: BrokerError | None = None
-    """Why ``is_revoked`` is not known: on a cluster, the revocation may be on a node that is down."""
+    """The error that prevented reading the revocation; None if ``is_revoked`` is known.
+
+    On a cluster, the revocation may be on a node that is down.
+    """
 
 
 class RunningTask(NamedTuple):
-    """A task whose present run has marked its start."""
+    """A revoked task that is running: its current run has set the start mark."""
 
     revoked_id: str
     queue: str
@@ -112,17 +121,27 @@ class RunningTask(NamedTuple):
 
 
 def mark_started(queue: QueueKeys, task_id: str, entry: bytes, *, is_once: bool) -> Command[str]:
-    """Marks the start of the run that has ``entry``; with ``is_once``, only if it is the first."""
+    """Sets the start mark for the run with ``entry``; with ``is_once``, only for the task's first start.
+
+    `start_of` interprets the reply.
+    """
     return call("mark_started", (queue.task(task_id),), [entry, "1" if is_once else ""], text)
 
 
 def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
-    """Whether the outcome of the run that has ``entry`` counts, although it may have lost its lease."""
+    """Decides whether the outcome of the run with ``entry`` counts, although it may have lost its lease.
+
+    The result is False if a later run has reported the task as lost. True prevents such a report.
+    """
     return call("claim_end", (queue.task(task_id),), [entry], bool)
 
 
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
-    """Marks a task as stopped, and gives it to the consumer ``reporter``, if any. Returns its id, or ""."""
+    """Marks a task as stopped, and passes its entry to the consumer ``reporter``, if one is given.
+
+    The result is the task's id. It is empty if the entry belongs to another consumer, or the run has not set
+    the start mark.
+    """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]
     return call("pass_to_reporter", (queue.stream, queue.cancelled), args, text)
@@ -135,9 +154,9 @@ def start(
     confirm: Confirm | None,
     on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
-    """Sends `mark_started`, and reads the revocation in the same round trip. Raises BrokerError.
+    """Sends the `mark_started` command ``mark``, and reads the task's revocation in the same round trip.
 
-    ``on_failure`` is called with the reason before the mark is sent again.
+    ``on_failure`` is called with the error before each resend. Raises BrokerError.
     """
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
     replies = yield from resend_until_answered(
@@ -154,7 +173,11 @@ def start_on_cluster(
     confirm: Confirm | None,
     on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
-    """Like `start`, but waits only for the node of the task, and not for that of the revocation."""
+    """Sends the `mark_started` command ``mark``, and reads the task's revocation, on a cluster.
+
+    Unlike `start`, it waits only for the task's node. If the revocation's node does not answer, the result
+    has a ``revocation_error``.
+    """
     until = monotonic() + timeout_s
     read = Command(("EXISTS", revocation_key), bool, need=Need.OPTIONAL)
     reply, is_revoked = yield Attempt([mark, read], timeout_s, confirm=confirm)
@@ -163,7 +186,9 @@ def start_on_cluster(
             [mark], until, confirm=confirm, on_failure=on_failure, first=[reply]
         )
         (reply,) = checked(replies)
-        try:  # again, because the read must follow the mark, and a connection may only have been closed
+        # Read again, because the read must follow the mark, and the error may have been only a closed
+        # connection.
+        try:
             (is_revoked,) = yield Attempt([read], timeout_s)
         except BrokerError as error:
             is_revoked = error
@@ -173,26 +198,30 @@ def start_on_cluster(
 
 
 def start_of(reply: str, is_revoked: bool) -> Start:
-    """Interprets the reply of `mark_started`."""
+    """Converts the reply of `mark_started`, and whether the task is revoked, into a `Start`."""
     word, _, detail = reply.partition(" ")
     return Start(_MARKS.get(word) or Stop(word), detail, is_revoked)
 
 
 def revoke(namespace: Namespace, ids: Sequence[str], signal: str = "") -> Operation[None]:
-    """Stores the revocations, with the name of a signal for the running tasks. Raises BrokerError."""
-    value = f"{signal} {time_ns()}" if signal else "1"  # each call delivers its signal
+    """Stores a revocation for each id, so that its task does not start.
+
+    ``signal`` names a signal to deliver to the tasks that are already running. Raises BrokerError.
+    """
+    # The time makes each value distinct, so that every call delivers its signal.
+    value = f"{signal} {time_ns()}" if signal else "1"
     yield from send_all([redis_command("SET", namespace.revoked(id_), value, "EX", REVOKED_S) for id_ in ids])
 
 
 def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[Any]:
-    """Makes the revocation of an id, if there is one, last beyond the unix time at which its task is due."""
+    """Extends an id's revocation, if there is one, to `REVOKED_S` after the unix time ``due_at``."""
     return redis_command("EXPIRE", namespace.revoked(id_), int(min(due_at, _LAST_S) - time()) + REVOKED_S)
 
 
 def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
-    """Applies `extend_revocation` to the delayed tasks among ``task_ids``: see `find_running`.
+    """Extends the revocations of scheduled and retried tasks, so that they outlast the tasks' delays.
 
-    Raises BrokerError.
+    ``task_ids`` maps each revoked id to the ids that its tasks may have. Raises BrokerError.
     """
     lookups = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
@@ -210,14 +239,17 @@ def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Seque
 
 
 def read_revocation(namespace: Namespace, id_: str) -> Command[str]:
-    """The value that `revoke` has stored; empty for none."""
+    """Reads the value that `revoke` has stored for an id; empty if the id is not revoked."""
     return redis_command("GET", namespace.revoked(id_), parse=text)
 
 
 def find_running(
     queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]
 ) -> Operation[list[RunningTask]]:
-    """The running tasks among ``task_ids``, which has the possible ones for each revoked id."""
+    """Finds the revoked tasks whose current run has set its start mark.
+
+    ``task_ids`` maps each revoked id to the ids that its tasks may have.
+    """
     lookups = [(id_, queue, task_id) for queue in queues for id_ in task_ids for task_id in task_ids[id_]]
     fields = Field.STATE, Field.SID, Field.STARTED_BY
     replies: list[Any] = yield from send_all(

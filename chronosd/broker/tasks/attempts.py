@@ -1,7 +1,7 @@
-"""The attempts of a task that did not succeed, as its hash keeps them: the newest ten, and two stacks.
+"""The attempt history in a task's hash: the newest ten unsuccessful attempts, and two stacks.
 
-The script that retries or archives the task appends the attempt (write.lua). The successful attempt of a task
-that is kept has a field of its own, and is appended only for handlers with ``notes_success``.
+The script that retries or archives the task appends the attempt (write.lua). The successful attempt of a
+retained task is stored in a separate field, and is also appended only for handlers with ``notes_success``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from chronosd.compat import crash_evidence
 from chronosd.wording import shortened
 
 MAX_ATTEMPTS = 10
-"""How many attempts a task keeps: see ``parts/write.lua``."""
+"""The maximum number of attempts in a task's history; ``parts/write.lua`` enforces it."""
 _MAX_ERROR = 500
 
 AttemptOutcome = Literal["succeeded", "failed", "postponed", "cancelled", "crashed", "interrupted"]
@@ -26,24 +26,27 @@ AttemptOutcome = Literal["succeeded", "failed", "postponed", "cancelled", "crash
 
 @dataclass(frozen=True, slots=True)
 class TaskAttempt:
-    """An attempt that has ended."""
+    """The record of one finished attempt of a task."""
 
     attempt: int
-    """Its number; 0 if it is not known."""
+    """The attempt's number, from 1; 0 if it is not known."""
     at: float
-    """When it ended, in unix seconds."""
+    """When the attempt ended, in unix seconds."""
     took_s: float | None
-    """None if it is not known."""
+    """How long the attempt ran, in seconds; None if that is not known."""
     worker: str
     outcome: str
-    """``failed``, ``postponed`` (`RetryIn`), ``cancelled``, ``crashed`` (it has ended its worker),
-    ``interrupted`` (it was running when its worker died), or ``succeeded``."""
+    """How the attempt ended.
+
+    One of ``failed``, ``postponed`` (`RetryIn`), ``cancelled``, ``crashed`` (it caused its worker's death),
+    ``interrupted`` (it was running when its worker died) or ``succeeded``.
+    """
     error: str
-    """At most 500 characters."""
+    """The attempt's error, shortened to at most 500 characters."""
 
     @property
     def started_at(self) -> float | None:
-        """In unix seconds; None if it is not known."""
+        """When the attempt started, in unix seconds; None if that is not known."""
         return None if self.took_s is None else self.at - self.took_s
 
 
@@ -56,7 +59,10 @@ def attempt_fields(
     error: str,
     stack: str = "",
 ) -> dict[str, Any]:
-    """The hash fields to write for an attempt that has ended. Without a stack, the earlier one stays."""
+    """Returns the hash fields that record a finished attempt.
+
+    If ``stack`` is empty, the task keeps the stack of an earlier attempt.
+    """
     took_s = None if took_s is None else round(took_s, 3)
     ended = TaskAttempt(attempt, round(at, 3), took_s, worker, outcome, shortened(error, _MAX_ERROR))
     fields = {Field.ATTEMPTS: orjson.dumps(ended)}
@@ -64,24 +70,24 @@ def attempt_fields(
 
 
 def success_note(attempt: int, at: float, took_s: float, worker: str) -> bytes:
-    """The successful attempt, as it is stored with a task that is kept."""
+    """Encodes a successful attempt as JSON, for the hash of a retained task."""
     return orjson.dumps(TaskAttempt(attempt, round(at, 3), round(took_s, 6), worker, "succeeded", ""))
 
 
 def read_success(fields: Mapping[str, Any]) -> TaskAttempt | None:
-    """The successful attempt in a task's hash; None if there is none."""
+    """Returns the successful attempt from the fields of a task's hash; None if there is none."""
     return next(map(_attempt, _objects(f"[{text(fields.get(Field.SUCCESS))}]")), None)
 
 
 def read_attempts(fields: Mapping[str, Any]) -> tuple[TaskAttempt, ...]:
-    """The attempts in a task's hash, oldest first. What is no attempt is left out."""
+    """Returns the attempts from the fields of a task's hash, oldest first, without malformed items."""
     found = [_attempt(stored) for stored in _objects(fields.get(Field.ATTEMPTS))]
     crashes = [_crash(stored) for stored in _objects(fields.get(Field.EVIDENCE))]
     return (*crashes, *found)
 
 
 def read_stack(fields: Mapping[str, Any]) -> str:
-    """The newest stack in a task's hash; empty if there is none."""
+    """Returns the newest stack trace from the fields of a task's hash; empty if there is none."""
     if stack := text(fields.get(Field.STACK)):
         return stack
     return next(
@@ -91,7 +97,7 @@ def read_stack(fields: Mapping[str, Any]) -> str:
 
 
 def read_evidence(fields: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
-    """The worker crashes that count against a task, oldest first, for ``TaskDetails.evidence``."""
+    """Returns the worker crashes that count against a task, oldest first, for ``TaskDetails.evidence``."""
     attempts = [_attempt(stored) for stored in _objects(fields.get(Field.ATTEMPTS))]
     # Only the newest stack can be matched to its attempt, and an interrupted attempt stores none.
     with_stack = next((attempt for attempt in reversed(attempts) if attempt.outcome != "interrupted"), None)
@@ -126,7 +132,10 @@ def _attempt(stored: Mapping[str, Any]) -> TaskAttempt:
 
 
 def _crash(stored: Mapping[str, Any]) -> TaskAttempt:
-    """Up to version 0.1 a task had a list of the crashes of its workers, and of no other attempt."""
+    """Converts an item of the field ``evidence`` into an interrupted attempt.
+
+    Versions up to 0.1 stored only this list of worker crashes, and no other attempts.
+    """
     return TaskAttempt(
         0, _seconds(stored), None, str(stored.get("worker", "")), "interrupted", str(stored.get("cause", ""))
     )

@@ -33,25 +33,28 @@ from chronosd.broker.tasks.finish import (
 from chronosd.errors import MessageError
 
 EndCommand = tuple[Command[Any], list[bytes]]
-"""A command, and the entries whose runs it ends."""
+"""A command that ends runs, and the stream entries of those runs."""
 
 _ORDER = (Requeued, Retained, Retried, Archived, Discarded, Undecodable)
-"""Requeues precede retries, so that a task that has crashed runs again after the tasks that have not."""
+"""The order in which the commands for each type of transition are sent.
+
+Requeues precede retries, so that a task that has crashed runs again after the tasks that have not.
+"""
 
 
 @dataclass(slots=True)
 class Completions:
-    """The transitions of one queue, until :meth:`take` turns them into commands."""
+    """A buffer for the transitions of one queue, which :meth:`take` turns into commands."""
 
     queue: QueueKeys
     dead_letters: DeadLetters | None = None
-    """Adds the ``on_dead_letter`` task to transitions."""
+    """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
     fetched: bool = True
-    """The runs began with a fetch."""
+    """Whether the runs began with a fetch, which writes each run's entry to its task's hash."""
     completed: list[tuple[bytes, str, str]] = field(default_factory=list)
-    """The `Completed` transitions. A plain tuple suffices, and takes a tenth of the time to create."""
+    """The `Completed` transitions. They may be plain tuples, which take a tenth of the time to create."""
     moves: dict[type[Transition], list[Any]] = field(default_factory=dict)
-    """All other transitions, by type."""
+    """All transitions other than `Completed`, keyed by their type."""
 
     def add(self, transition: Transition) -> None:
         """Adds the transition of one run."""
@@ -75,8 +78,11 @@ class Completions:
         return made
 
     def _commands(self, kind: type[Transition], transitions: Sequence[Any]) -> Iterator[EndCommand]:
-        """Yields one command, or several if a message cannot be encoded. That task alone is archived with its
-        stored message; otherwise it would block the rest of the batch forever."""
+        """Yields the command for transitions of one type, or several if a message cannot be encoded.
+
+        The task with that message is archived with its stored message instead, because it would otherwise
+        block the rest of the batch forever.
+        """
         try:
             yield self._command(kind, transitions), [transition.entry for transition in transitions]
         except MessageError as error:
@@ -106,7 +112,7 @@ class Completions:
         return archive_undecodable(queue, *undecodable)
 
     def entries(self) -> Iterable[bytes]:
-        """The entries of all transitions."""
+        """Returns the stream entries of all collected transitions."""
         others = [transition.entry for transitions in self.moves.values() for transition in transitions]
         return [entry for entry, _, _ in self.completed] + others
 

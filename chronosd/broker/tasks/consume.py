@@ -22,45 +22,54 @@ _UNLIMITED = Limit().words
 
 
 class FlowFacts(NamedTuple):
-    """The flow control data of a delivered task."""
+    """The key, expiry and key slot of a delivered task."""
 
     key: str | None = None
     expires_at: int = 0
-    """Unix milliseconds by the server's clock; 0 for never. 1 if it had expired when it was delivered: then
-    it has used no rate and no slot."""
+    """When the task expires, in Unix milliseconds by the server's clock; 0 for never.
+
+    1 means that the task had already expired when it was delivered. It then has not counted towards a rate
+    limit, and holds no slot unless its key is ordered.
+    """
     slot: bytes = b""
-    """Its slot in its key's limit, which the fetch after its end releases; empty for none."""
+    """The task's key slot, which the first fetch after the task's end releases; empty for none."""
 
 
 NO_FLOW = FlowFacts()
 
 
 class Fetched(NamedTuple):
-    """A delivered entry. A tuple, as one is made for every task that runs."""
+    """A stream entry that a fetch has delivered, with its task's message and hash fields.
+
+    It is a tuple because one is created for every task that runs.
+    """
 
     entry: bytes
     task_id: str
-    """Empty for an entry that names no task; ``msg`` then holds its fields as text."""
+    """The task's id; empty if the entry names no task, and ``msg`` then holds the entry's fields."""
     msg: bytes | int | list[bytes]
-    """The encoded message; only its length if it would have made the reply too long; a list if the task has
-    stored steps, which :func:`~chronosd.broker.tasks.steps.found_in` separates from the message."""
+    """The encoded message, or only its length if the message did not fit into the reply.
+
+    If the task has stored steps, it is a list, which :func:`~chronosd.broker.tasks.steps.found_in` splits
+    into the message and the steps' fields.
+    """
     crashes: int
     unknown_since: float
-    """When a worker first had no handler for it, in Unix seconds; 0 for never."""
+    """When a worker first found no handler for the task's kind, in Unix seconds; 0 for never."""
     free_starts: int = 0
-    """Earlier starts that used up no retry."""
+    """The number of the task's earlier starts that did not use up a retry."""
     trace: str = ""
-    """Its trace context (see :mod:`chronosd.trace`); empty for none."""
+    """The task's trace context (see :mod:`chronosd.trace`); empty for none."""
     headers: Mapping[str, str] | None = None
     flow: FlowFacts = NO_FLOW
     defaults: str = ""
-    """Marks the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
+    """The marks of the arguments that the caller omitted; see :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
-    """How often it was requeued uncharged after a worker's death."""
+    """How often the task was requeued uncharged after a worker's death."""
     timeout_s: float | None = None
-    """The time limit that its enqueue call has set."""
+    """The time limit per attempt that the enqueue call has set; None if it has set none."""
     has_overrun: bool = False
-    """Its last crash was a kill for its own timeout."""
+    """Whether the task's last crash was a kill of its worker for exceeding the task's timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,17 +78,23 @@ class Delivery:
 
     tasks: list[Fetched]
     gone: list[str]
-    """Ids whose task had been deleted; their entries are dropped."""
+    """The ids whose entries were dropped, because the task was deleted or is in another location."""
     is_withheld: bool = False
-    """Ready tasks were left for siblings."""
+    """Whether the fetch left ready tasks for the other workers, to balance their loads."""
     has_more: bool = False
-    """Another fetch may bring more at once, even if this one was not full."""
+    """Whether another fetch may deliver more tasks at once, even if this fetch was not full."""
     has_key_limits: bool = False
-    """The queue has limits per key or kind, so no blocking read may claim its entries."""
+    """Whether the queue has limits per key or kind, so that no blocking read may claim its entries."""
     indexed_to: bytes = b""
-    """The newest indexed entry; empty without an index. With one, ``tasks`` are not in the stream's order."""
+    """The newest entry in the queue's index; empty if the queue has no index.
+
+    With an index, ``tasks`` are not in stream order.
+    """
     newest: bytes = b""
-    """In a queue with limits, the newest entry (``0-0`` for none), if new tasks were requested."""
+    """The stream's newest entry (``0-0`` for none).
+
+    It is empty unless the queue has limits and the fetch requested new tasks.
+    """
 
 
 def create_group(queue: QueueKeys) -> Command[bool]:
@@ -88,7 +103,10 @@ def create_group(queue: QueueKeys) -> Command[bool]:
 
 
 def id_and_message(task_id: bytes | None, msg: Any) -> tuple[str, Any]:
-    """A task's id and message. If the id is missing or not UTF-8, an empty id and the entry's content."""
+    """Returns a task's decoded id and its message.
+
+    If the id is missing or is not UTF-8, returns an empty id and the entry's content instead.
+    """
     if not task_id:
         return "", msg
     try:
@@ -112,7 +130,7 @@ def parse_delivery(reply: Any) -> Delivery:
             tasks.append(_with_details(entry, task_id, msg, details))
             continue
         if task_id and task_id.isascii():
-            # the common task, without the constructor's Python frame
+            # For the common task, this avoids the Python frame of the constructor.
             fields = (entry, task_id.decode(), msg, 0, 0.0, 0, "", None, flow, "", 0, None, False)
             tasks.append(tuple.__new__(Fetched, fields))
         else:
@@ -163,8 +181,8 @@ def fetch(
     Args:
         delivered: entries that are already pending for the consumer, such as those of a blocking read.
             Their tasks are returned too.
-        siblings: for each other worker that can take tasks, its load minus this worker's load. The consumer
-            gets no more tasks than keep the loads level.
+        siblings: for each other worker that can take tasks, its load minus this worker's load. The fetch
+            delivers only as many tasks as keep the loads balanced.
         limit: the queue's own limits. Limits per key or kind are stored in Redis.
         needs_key_limits: deliver nothing new while no limits per key or kind are stored.
         ended: the slots (`FlowFacts.slot`) of tasks that were acknowledged before this command.
@@ -176,9 +194,10 @@ def fetch(
 
 
 def watch(after: Mapping[QueueKeys, bytes], block_ms: int) -> Command[list[tuple[int, bytes]]]:
-    """Waits in ``XREAD BLOCK`` for an entry after the given one (``$``: a new entry). Claims nothing.
+    """Waits in ``XREAD BLOCK`` for a new entry in any of the queues, without claiming it.
 
-    The result has, for each queue with such an entry, the queue's index in ``after`` and the entry.
+    ``after`` maps each queue to the entry after which to read, or to ``$`` for its newest entry. The result
+    has a pair for each queue with a later entry: the queue's index in ``after``, and that entry.
     """
     return redis_command(
         *("XREAD", "COUNT", 1, "BLOCK", block_ms, "STREAMS", *(queue.stream for queue in after)),
@@ -196,7 +215,7 @@ def _entries_read(queues: Sequence[QueueKeys], reply: Any) -> list[tuple[int, by
 
 
 def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[list[tuple[int, bytes]]]:
-    """Waits in ``XREADGROUP ... BLOCK`` for work in any queue. The result has (queue index, entry) pairs.
+    """Waits in ``XREADGROUP ... BLOCK`` for a task in any queue. The result has (queue index, entry) pairs.
 
     At most one entry per queue is delivered. A script cannot block, so the entries' tasks are read by
     :func:`arrivals`, which is pipelined behind this command, or else by :func:`fetch`.
@@ -216,11 +235,13 @@ class Arrivals:
     at_ms: int
     """When the script ran, in Unix milliseconds by the server's clock."""
     deliveries: dict[int, Delivery]
-    """By the queue's index in the request; at most one entry per queue."""
+    """The delivery from each queue, keyed by the queue's index in the request; at most one entry each."""
 
 
 def arrivals(queues: Sequence[QueueKeys], consumer: str, seen: Sequence[bytes]) -> Command[Arrivals]:
-    """Reads and activates the tasks of a :func:`block` in the same pipeline, which saves a round trip.
+    """Reads the tasks that a :func:`block` has delivered, and makes them active.
+
+    It is sent in the same pipeline as the blocking read, which saves a round trip.
 
     Args:
         seen: for each queue, the newest entry that the consumer knows; empty for none.
@@ -262,12 +283,12 @@ def mark_running(queue: QueueKeys, runs: Iterable[tuple[bytes, str]]) -> Command
 
 
 def not_owned(queue: QueueKeys, consumer: str, entries: Sequence[bytes]) -> Command[list[bytes]]:
-    """The given entries that are no longer pending for the consumer (``XPENDING``)."""
+    """Finds the given entries that are no longer pending for the consumer (``XPENDING``)."""
     return call("not_owned", (queue.stream,), [GROUP, consumer, *entries], list)
 
 
 def pending_for(queue: QueueKeys, consumer: str, count: int = BATCH) -> Command[list[bytes]]:
-    """Up to ``count`` entries that are pending for a consumer, oldest first."""
+    """Lists up to ``count`` entries that are pending for a consumer, oldest first."""
     return redis_command(
         *("XPENDING", queue.stream, GROUP, "-", "+", count, consumer),
         parse=lambda reply: [r[0] for r in reply],

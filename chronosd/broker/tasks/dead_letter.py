@@ -1,15 +1,16 @@
-"""The task that follows a dead letter (``on_dead_letter``), enqueued by the script that archives.
+"""Builds the ``on_dead_letter`` task, which a script enqueues when it archives another task.
 
 Its arguments describe the dead letter::
 
     {"id": ..., "kind": ..., "queue": ..., "error": ..., "retried": ..., "crashes": ...,
      "died_at": unix seconds, "args": ...}
 
-``kind`` is empty if the message could not be read. Nothing follows the dead letter of the ``on_dead_letter``
-task itself, for it would follow itself for ever. A task with ``discard`` leaves no dead letter.
+``kind`` is empty if the message could not be read. A dead letter of the ``on_dead_letter`` task itself is not
+reported, because that could loop forever. A task with ``discard`` leaves no dead letter.
 
-A task that was cancelled, or expired without a failed attempt, is reported only on request: its user has
-asked for that end. Only then do the arguments have a ``reason``, which existing handlers might reject.
+A task that was cancelled, or expired without a failed attempt, is reported only if the configuration requests
+it, because its user has asked for that end. The arguments have a ``reason`` only with such a configuration,
+because existing handlers might reject it.
 """
 
 from __future__ import annotations
@@ -47,43 +48,58 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config, DeadLetterConfig
 
 OPTIONAL_REASONS = (CANCELLED, EXPIRED)
-"""Also the names of the keys that request them."""
+"""The ends of a task that ``on_dead_letter`` reports only on request.
+
+They are also the names of the settings that request them.
+"""
 
 MAX_ARGS_BYTES = 1024 * 1024
-"""Longer arguments are not copied; the archived task has them."""
+"""The maximum size of the arguments that are copied into the ``on_dead_letter`` task.
+
+Longer arguments are left out; the archived task still has them.
+"""
 
 TOO_LONG = "the results of its group exceed 32 MiB in total: store the data elsewhere and return its keys"
-"""As lua/parts/follow.lua has it."""
+"""The error of a group's callback whose results are too long; lua/parts/follow.lua has the same text."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetters:
-    """The task that follows every dead letter."""
+    """The settings of the ``on_dead_letter`` task, with methods that build it for a dead letter."""
 
     kind: str
     queue: QueueKeys
     options: TaskOptions = NO_OPTIONS
-    """As its kind declares them. ``unique`` has no effect: no two of these tasks have equal arguments."""
+    """The options that the kind of the ``on_dead_letter`` task declares.
+
+    ``unique`` has no effect, because no two of these tasks have equal arguments.
+    """
     also: tuple[str, ...] = ()
-    """The `OPTIONAL_REASONS` that are reported."""
+    """The `OPTIONAL_REASONS` that are reported in addition to failures."""
 
     @classmethod
     def of(cls, config: Config, declared: Declared | None = None) -> DeadLetters | None:
-        """From the configuration; None if nothing follows."""
+        """Creates an instance from a configuration, with the options that the task's kind declares.
+
+        Returns None if ``on_dead_letter`` is not set.
+        """
         found = cls.following_in(Namespace(config.namespace), config.on_dead_letter)
         return found and replace(found, options=TaskOptions.from_json((declared or {}).get(found.kind)))
 
     @classmethod
     def following_in(cls, namespace: Namespace, given: DeadLetterConfig | None) -> DeadLetters | None:
-        """For a namespace, from ``on_dead_letter``; None if nothing follows."""
+        """Creates an instance for a namespace from an ``on_dead_letter`` setting; None if it is not set."""
         if given is None:
             return None
         also = tuple(reason for reason in OPTIONAL_REASONS if getattr(given, reason))
         return cls(given.kind, namespace.queue(given.queue), also=also)
 
     def after(self, transitions: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
-        """The same transitions, each with its follow-up task if it makes a dead letter."""
-        made: dict[str, Sequence[NextTask]] = {}  # once for each group
+        """Returns the transitions, with the ``on_dead_letter`` task added to those that may need it.
+
+        The task is added as a follow-up, which the script enqueues only if the reported end occurs.
+        """
+        made: dict[str, Sequence[NextTask]] = {}  # caches the task for each group's callback
         followed: list[Transition] = []
         for transition in transitions:
             match transition:
@@ -148,7 +164,10 @@ class DeadLetters:
         message: Message | bytes | int | None,
         crashes: int = 0,
     ) -> Sequence[NextTask]:
-        """The task that follows a cancellation or an expiry, if that is reported."""
+        """Returns the ``on_dead_letter`` task for a cancellation or an expiry.
+
+        The sequence is empty if ``reason`` is not reported.
+        """
         if reason not in self.also:
             return ()
         try:
@@ -170,7 +189,10 @@ class DeadLetters:
         crashes: int = 0,
         reason: str = "failed",
     ) -> Sequence[NextTask]:
-        """The task that follows a dead letter."""
+        """Returns the ``on_dead_letter`` task that reports the given dead letter.
+
+        The sequence is empty if the dead letter is itself an ``on_dead_letter`` task.
+        """
         if kind == self.kind:
             return ()
         args = {
@@ -195,7 +217,10 @@ class DeadLetters:
 
 
 def _embedded(payload: bytes) -> orjson.Fragment | None:
-    """The arguments of a dead letter, unless they would keep its description from being read."""
+    """Returns a dead letter's arguments as JSON, for the arguments of the ``on_dead_letter`` task.
+
+    Returns None if they are too long, or would make that task's arguments unreadable.
+    """
     from pydantic_core import from_json  # clients import this module, and few need it
 
     if len(payload) > MAX_ARGS_BYTES:

@@ -1,4 +1,4 @@
-"""Decides whether the task of a dead worker runs again, is archived or has ended. No I/O.
+"""Decides whether the task of a dead worker runs again, is archived or has ended. Performs no I/O.
 
 A crash is *charged* to a task that was running, since it may be the cause: the task uses up a retry. A task
 that had not started is requeued uncharged, however often that happens, unless reading its message may be the
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
 
 _WAS_RUNNING = "was running when its worker died"
 NOT_RENEWED = "its lease was not renewed"
-"""The cause of a death that another host has noticed."""
+"""The cause that is recorded for a worker's death if another host has found its leases expired."""
 
 OVERRAN = "ran past its timeout, so its worker was killed"
-"""A value of `Death.culprits`."""
+"""The error, in `Death.culprits`, of a task whose worker was killed for the task's timeout."""
 
 SPIN_ADVICE = (
     "`concurrency: auto` had no CPU time for further tasks; if this task spins until others have started,"
@@ -51,8 +51,11 @@ SPIN_ADVICE = (
 OVERRAN_AT_CPU_LIMIT = f"{OVERRAN}; {SPIN_ADVICE}"
 
 MAX_REQUEUES = 3
-"""After this many worker deaths, a task is suspected of causing them outside its handler, or before Redis has
-recorded its start: see `due_action` and `is_suspect`."""
+"""The number of worker deaths after which a task that was only requeued is suspected of causing them.
+
+It may cause them outside its handler, or before Redis has recorded its start. See `due_action` and
+`is_suspect`.
+"""
 
 
 class Action(Enum):
@@ -62,17 +65,17 @@ class Action(Enum):
     """
 
     COMPLETE = "acknowledge"
-    """It had succeeded, and only the acknowledgement was missing."""
+    """Acknowledges the entry, because the task had succeeded and only the acknowledgement was missing."""
     CHARGE = "charge"
-    """It was running: the crash counts as an attempt."""
+    """Counts the crash as an attempt, because the task was running."""
     REQUEUE = "return"
-    """It had ended, but its outcome was lost with the worker: it runs again, uncharged."""
+    """Requeues the task uncharged, because it had ended, but its outcome was lost with the worker."""
     REQUEUE_UNSTARTED = "unstarted"
-    """It had not started, as far as is known: it is requeued, uncharged."""
+    """Requeues the task uncharged, because it had not started, as far as is known."""
     REQUEUE_UNCOUNTED = "restore"
-    """Requeued after a death whose cause is known; this does not count towards `MAX_REQUEUES`."""
+    """Requeues the task after a death with a known cause, which does not count towards `MAX_REQUEUES`."""
     CANCEL = "cancel"
-    """Its run was cancelled: it does not run again."""
+    """Ends the task without another attempt, because its run was cancelled."""
 
 
 class PendingEntry(NamedTuple):
@@ -80,7 +83,7 @@ class PendingEntry(NamedTuple):
 
     entry: bytes
     task_id: str | None
-    """None: the entry is deleted. Empty: it names no task."""
+    """The task's id; None if the entry was deleted, and empty if the entry names no task."""
     msg: bytes | int | None
     """The encoded message, or its length if it was too long for the reply."""
     state: bytes | None
@@ -90,52 +93,58 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The entry whose run was cancelled."""
+    """The entry of the task's run that was cancelled; None if no run was cancelled."""
     trace: bytes | None = None
-    """Its traceparent."""
+    """The task's W3C ``traceparent``; None if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """How a worker died, as its tasks will record it."""
+    """The facts of a worker's death that are recorded in its tasks."""
 
     cause: str
-    """E.g. "killed by signal 9 (SIGKILL)"."""
+    """The cause of the worker's death in words, such as "killed by signal 9 (SIGKILL)"."""
     worker: str
     at: float = field(default_factory=time.time)
-    """Unix seconds."""
+    """When the worker's death was recorded, in Unix seconds."""
     stack: str = ""
     """The stack trace of the tasks that caused the death."""
     culprits: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """Those tasks by queue and entry, each with its error, e.g. "crashed its worker: ..."."""
+    """The error of each task that caused the death, keyed by queue name and entry.
+
+    An example is "crashed its worker: ...".
+    """
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
-    """By queue and entry, how long each running task had run."""
+    """How many seconds each running task had run, keyed by queue name and entry."""
     senders: frozenset[tuple[str, str]] = frozenset()
     """The queue and entry of each task that had succeeded by only sending an adapter's message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The settings that a settlement needs."""
+    """The settings that decide how the tasks of a dead worker are settled."""
 
     max_crashes: int
     backoff: Callable[[str, int], float]
-    """Seconds until the next attempt, given the kind and the number of retries used."""
+    """Returns the seconds until a task's next attempt, given its kind and the number of retries used."""
     dead_letters: DeadLetters | None = None
-    """Adds the ``on_dead_letter`` task to transitions."""
+    """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
     final_timeouts: frozenset[str] = frozenset()
-    """The kinds whose ``retry_on`` leaves out TimeoutError."""
+    """The kinds that are not retried after a timeout, because their ``retry_on`` omits TimeoutError."""
     history: HistoryConfig | None = None
-    """Adds a record of each task that has ended."""
+    """The settings of the history, which gets a record of each ended task; None if it is disabled."""
 
 
 How = Literal["succeeded", "sent", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
-"""How an attempt ended. A ``crashed`` task runs again. ``sent`` (see `Death.senders`), ``requeued`` and
-``dropped`` (the task was deleted) do not count as attempts."""
+"""How a settlement has ended an attempt.
+
+A ``crashed`` task runs again. ``sent`` (see `Death.senders`), ``requeued`` and ``dropped`` (the task was
+deleted) do not count as attempts.
+"""
 
 
 class RecoveryDecision(NamedTuple):
-    """The transition of one entry, and how it is reported."""
+    """The transition for one entry of a dead worker, and the outcome under which it is reported."""
 
     move: Transition
     how: How
@@ -144,7 +153,11 @@ class RecoveryDecision(NamedTuple):
 
 
 def due_action(row: PendingEntry, action: Action) -> Action:
-    """The given action, unless the run was cancelled, or was requeued so often that it has to be charged."""
+    """Returns the action to apply to an entry, which is normally ``action``.
+
+    A cancelled run that has not succeeded gets `Action.CANCEL` instead. A task that was requeued so often
+    that it may cause the crashes gets `Action.CHARGE`, if it had run or its message is hard to read.
+    """
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL
     if is_suspect(number(row.requeues)) and (
@@ -155,9 +168,10 @@ def due_action(row: PendingEntry, action: Action) -> Action:
 
 
 def is_suspect(requeues: int) -> bool:
-    """Whether a task has been requeued so often that its worker's next death is examined more closely.
+    """Whether a task has been requeued so often that it may be the cause of its workers' deaths.
 
-    A worker marks such a task in Redis before it starts it. Another host can then tell whether it ran.
+    A worker marks such a task as running in Redis before it starts it, so that another host can tell whether
+    the task ran.
     """
     return requeues + 1 >= MAX_REQUEUES
 
@@ -176,7 +190,10 @@ def _is_hard_to_read(row: PendingEntry) -> bool:
 def decide(
     queue: QueueKeys, row: PendingEntry, action: Action, death: Death, policy: Policy
 ) -> RecoveryDecision:
-    """Chooses an entry's transition. ``row.msg`` must be the whole message if the action needs it."""
+    """Chooses the transition for one entry of a dead worker.
+
+    To complete, charge or cancel a task, ``row.msg`` must be the whole message, and not its length.
+    """
     entry, task_id = row.entry, row.task_id
     if task_id is None or (task_id and row.msg is None):
         return RecoveryDecision(Completed(entry, task_id or ""), "dropped")
@@ -220,7 +237,8 @@ def _charge(
         error = f"{MAX_REQUEUES} workers died before starting it: {death.cause}"
     else:
         error = f"{_WAS_RUNNING}: {death.cause}"
-    # chronos-go may have stored a new task under an old id: crashes beyond its retries are the old task's.
+    # chronos-go may have stored a new task under an old id. If there are more crashes than retries, they
+    # belong to the old task.
     fits = number(row.crashes) <= message.retried
     crashes = (number(row.crashes) if fits else 0) + 1
     has_overrun = did in (OVERRAN, OVERRAN_AT_CPU_LIMIT)
@@ -247,12 +265,15 @@ def _charge(
 
 
 def attempt_number(row: PendingEntry, message: Message) -> int:
-    """The number of the attempt that has ended, from 1."""
+    """Returns the number, from 1, of the attempt that the worker's death has ended."""
     return message.all_retries + number(row.free_starts) + 1
 
 
 def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:
-    """The attempt record of an uncharged task that was running; empty if it was not running."""
+    """Returns the attempt record for an uncharged task that was running when its worker died.
+
+    It is empty if the task was not running, or its message cannot be decoded.
+    """
     if (queue.name, text(row.entry)) not in death.ran_s:
         return b""
     try:

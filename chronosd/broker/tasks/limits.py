@@ -1,9 +1,10 @@
-"""Limits of a queue for the whole cluster (tasks in flight, starts per time), and paused queues.
+"""The limits of a queue across all hosts (``max_in_flight`` and ``rate_limit``), and paused queues.
 
-The script that fetches enforces the limits before it claims anything, and only there: a queue without limits
-pays nothing for them. chronos-go's servers do not know them. Every host must configure the same ones.
+Only the fetch script enforces the limits, before it claims anything, so a queue without limits pays nothing
+for them. chronos-go's servers ignore the limits. Every host must configure the same limits.
 
-The names of paused queues are one set, as chronos-go has it. It takes any name, also one of no queue.
+The names of paused queues are stored in one set, as in chronos-go. The set accepts any name, even if no such
+queue exists.
 """
 
 from __future__ import annotations
@@ -20,29 +21,32 @@ if TYPE_CHECKING:
     from chronosd.config.schema import QueueConfig
 
 BURST_S = 0.25
-"""How much earlier than an even spacing asks for a task may start. So at most one start, and as many as the
-rate gives in this time, come at once; and in any ``t`` seconds at most one and ``rate * (t + BURST_S)``."""
+"""How many seconds earlier than an even spacing a rate-limited task may start.
+
+At most ``1 + rate * BURST_S`` tasks therefore start at once, and at most ``1 + rate * (t + BURST_S)`` in any
+``t`` seconds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """The limits of one queue."""
+    """The concurrency limit and the rate limit of one queue, across all hosts."""
 
     max_in_flight: int = 0
-    """0 is any number."""
+    """The maximum number of the queue's tasks that may be active at once; 0 for no limit."""
     interval_us: float = 0.0
-    """Microseconds between two starts; 0 is any rate."""
+    """The microseconds between two starts; 0 for no rate limit."""
 
     @classmethod
     def of(cls, queue: QueueConfig) -> Self | None:
-        """None for a queue without limits."""
+        """Returns the limits in a queue's configuration; None if the queue has no limits."""
         if queue.max_in_flight is None and queue.rate_limit is None:
             return None
         return cls(queue.max_in_flight or 0, _interval_us(queue.rate_limit))
 
     @property
     def words(self) -> list[Any]:
-        """As the scripts take it."""
+        """The limits as script arguments: ``max_in_flight``, and the interval and burst in microseconds."""
         return [
             self.max_in_flight,
             f"{self.interval_us:.6f}" if self.interval_us else 0,
@@ -55,7 +59,7 @@ def _interval_us(rate: str | None) -> float:
 
 
 def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = False) -> Command[int]:
-    """How many waiting tasks may start now; 0 also where there is no consumer group yet.
+    """Counts the pending tasks that a queue's limits allow to start now; 0 if it has no consumer group.
 
     Args:
         only_if_behind: count none while the workers keep up with the queue's rate limit.
@@ -65,16 +69,17 @@ def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = Fa
 
 
 def count_startable_by_keys(queue: QueueKeys) -> Command[int | None]:
-    """How many waiting tasks the limits and pauses of keys or kinds let start now; None without limits.
+    """Counts the pending tasks that the limits and pauses of their keys or kinds allow to start now.
 
-    A key does not count while the workers keep up with its rate limit.
+    The result is None if the queue has no such limits. A key does not count while the workers keep up with
+    its rate limit.
     """
     words = [GROUP, queue.task_prefix, round(BURST_S * 1e6)]
     return call("count_startable_by_keys", (queue.stream, queue.flow), words, lambda count: count)
 
 
 def paused_of(namespace: Namespace, queues: Sequence[str]) -> Command[frozenset[str]]:
-    """Those of the queues that are paused."""
+    """Reads which of the named queues are paused."""
     return redis_command(
         *("SMISMEMBER", namespace.paused, *queues),
         parse=lambda reply: frozenset(
@@ -84,21 +89,24 @@ def paused_of(namespace: Namespace, queues: Sequence[str]) -> Command[frozenset[
 
 
 def pause(namespace: Namespace, queue: str) -> Command[bool]:
-    """Pauses a queue: no worker fetches from it. True if it was not paused before."""
+    """Pauses a queue, so that no worker fetches from it. The result is True if it was not paused before."""
     return redis_command("SADD", namespace.paused, queue, parse=bool)
 
 
 def resume(namespace: Namespace, queue: str) -> Command[bool]:
-    """Ends a pause. True if the queue was paused before."""
-    # what a shell passes on may be no UTF-8, and so may be what others put there
+    """Resumes a paused queue. The result is True if the queue was paused."""
+    # A name from a shell may not be valid UTF-8, and neither may a name that other programs added to the set.
     return redis_command("SREM", namespace.paused, queue.encode("utf-8", "surrogateescape"), parse=bool)
 
 
 def copy_pause(queue: QueueKeys, is_paused: bool) -> Command[object]:
-    """On a cluster: notes on the queue's own node whether it is paused. That of the set may fail alone."""
+    """Stores a copy of a queue's paused state on the queue's own cluster node.
+
+    The copy is needed because the node with the set of paused queues may fail separately.
+    """
     return redis_command("SET", queue.paused, 1) if is_paused else redis_command("DEL", queue.paused)
 
 
 def has_copied_pause(queue: QueueKeys) -> Command[bool]:
-    """What `copy_pause` has noted."""
+    """Reads whether a queue is paused, according to the copy that `copy_pause` keeps on its node."""
     return redis_command("EXISTS", queue.paused, parse=bool)

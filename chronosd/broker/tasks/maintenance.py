@@ -11,10 +11,16 @@ from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.task import State
 
 LOCK_INTERVALS: Final = 6
-"""A running task's unique lock lasts at least this many heartbeats; by default as long as chronos-go's."""
+"""The minimum lifetime of a running task's unique lock, in heartbeat intervals.
+
+With the default interval, the lock lasts as long as in chronos-go.
+"""
 
 SETS_PER_BATCH: Final = 10
-"""The maximum number of backlogged sets in one batch: each script call should move many tasks."""
+"""The maximum number of backlogged sorted sets that one round trip forwards or trims.
+
+The sets share one batch of tasks, and each script call should still move many tasks.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,11 +29,11 @@ class Forwarded:
 
     moved: int
     dropped: int
-    """Ids in the set whose message had been deleted."""
+    """The number of due ids that were dropped, because their messages had been deleted."""
     next_due_s: float | None
     """Seconds until the next task is due; 0 if more are due now; None if the set is empty."""
     is_indexed: bool = False
-    """The queue has an index, which the supervisor has to maintain."""
+    """Whether the queue has an index, which the supervisor has to maintain."""
     due_jobs: tuple[str, ...] = ()
     """The queue's due maintenance jobs: ``due``, ``failed`` and ``unreported`` if those keys exist, and
     ``workflows`` if a check is due."""
@@ -46,7 +52,10 @@ def forward(queue: QueueKeys, state: State, limit: int = BATCH) -> Command[Forwa
 
 
 def needs_forward(queue: QueueKeys) -> Command[bool]:
-    """False if `forward` would have nothing to move or report, for either set. Cheaper than the script."""
+    """Checks whether `forward` may have anything to move or report, for the scheduled or the retry set.
+
+    This is cheaper than running the script.
+    """
     return redis_command("EXISTS", queue.scheduled, queue.retry, *_reported_keys(queue), parse=bool)
 
 
@@ -69,7 +78,10 @@ def renew_leases(
 
 
 def set_run_field(queue: QueueKeys, entry: str, task_id: str, field: str, value: bytes) -> Command[bool]:
-    """Sets a field of a running task's hash; False if the run that has ``entry`` no longer owns the task."""
+    """Sets a field of a running task's hash, if the run with ``entry`` still owns the task.
+
+    The result is False if the run no longer owns it.
+    """
     args = [queue.task(task_id), entry, field, value]
     return call("set_run_field", (queue.stream,), args, lambda reply: reply == 1)
 
@@ -81,27 +93,33 @@ def claim_for(queue: QueueKeys, consumer: str, entries: Sequence[str]) -> Comman
 
 
 def drop_consumer(queue: QueueKeys, consumer: str) -> Command[str]:
-    """Deletes a dead consumer if nothing is pending for it: ``deleted``, ``busy`` or ``absent``."""
+    """Deletes a dead consumer, unless it has pending entries.
+
+    The result is ``deleted``, ``busy`` (it has pending entries) or ``absent``.
+    """
     return call("drop_consumer", (queue.stream,), [GROUP, consumer], text)
 
 
 @dataclass(frozen=True, slots=True)
 class Trimmed:
-    """The numbers of tasks that one call of ``trim.lua`` deleted."""
+    """The result of one call of ``trim.lua``: how many tasks it deleted, and which it left for later."""
 
     aged: int
     over: int
-    """Deleted early, because the set exceeded ``keep``."""
+    """The number of tasks that were deleted early, because the set had more than ``keep`` tasks."""
     aged_members: tuple[str, ...] = ()
-    """Old dead letters, kept because they may be group members: see ``admin.actions.trim_members``."""
+    """The ids of dead letters that are too old, but were kept because they may be members of groups.
+
+    See ``admin.actions.trim_members``.
+    """
     over_members: tuple[str, ...] = ()
-    """Like ``aged_members``, for dead letters beyond ``keep``."""
+    """The ids of dead letters that exceed ``keep``, but were kept because they may be members of groups."""
     is_partial: bool = False
-    """The sample had too few old tasks; another call finds more."""
+    """Whether the sample of completed tasks had too few old tasks, so that another call finds more."""
 
 
 def count_trimmable(queue: QueueKeys, state: State, age_s: float | None, keep: int) -> Command[int]:
-    """How many archived or completed tasks :func:`trim` would delete in all."""
+    """Counts the archived or completed tasks that :func:`trim` would delete over all its calls."""
     age: Any = "" if age_s is None else round(age_s * 1000)
     return call("count_trimmable", (queue.set_of(state),), [age, keep], int)
 
@@ -126,24 +144,24 @@ def trim(
 
 
 class Memory(NamedTuple):
-    """A server's memory, in bytes."""
+    """The used memory and the capacity of a Redis server, in bytes."""
 
     used: int
     capacity: int
-    """Its ``maxmemory``, or else the machine's memory; 0 if it reports neither."""
+    """The server's ``maxmemory``, or else the machine's memory; 0 if the server reports neither."""
 
 
 def read_memory(queue: QueueKeys) -> Command[Memory | None]:
-    """The memory of the server that has a queue; None if INFO is forbidden."""
+    """Reads the memory usage of the server that stores a queue; None if ``INFO`` is forbidden."""
     return call("read_memory", (queue.archived,), [], lambda reply: Memory(*reply) if reply else None)
 
 
 class Weight(NamedTuple):
-    """The tasks of a queue in one state."""
+    """The number and the estimated memory usage of a queue's tasks in one state."""
 
     tasks: int
     size: int
-    """An estimate of their bytes, which tends to be low."""
+    """An estimate of the tasks' memory usage in bytes, which tends to be low."""
 
 
 def weigh_set(queue: QueueKeys, state: State, samples: int) -> Command[Weight]:
@@ -153,13 +171,14 @@ def weigh_set(queue: QueueKeys, state: State, samples: int) -> Command[Weight]:
 
 
 def weigh_archived(queue: QueueKeys, samples: int) -> Command[Weight]:
-    """`weigh_set` for a queue's dead letters."""
+    """Counts a queue's dead letters, and estimates their memory from at most ``samples`` of them."""
     return weigh_set(queue, State.ARCHIVED, samples)
 
 
 def probe(queue: QueueKeys) -> Command[int]:
-    """A write that changes nothing, and fails while the queue's leases cannot be renewed.
+    """Tests whether a queue accepts writes, and so whether its leases can be renewed.
 
-    Its key is missing, so a cluster also refuses it while the queue's hash slot moves.
+    The command deletes a key that never exists, so it changes nothing. Because the key is missing, a cluster
+    also rejects the command while the queue's hash slot migrates.
     """
     return redis_command("DEL", queue.missing, parse=int)

@@ -11,19 +11,19 @@ from chronosd.config.schema import JanitorConfig
 
 
 class NextWork(NamedTuple):
-    """The prospects of one queue, which hold until one of its keys is written."""
+    """When a queue next has work, and its state. Both are valid until one of the queue's keys is written."""
 
     in_s: float
-    """0 if it has work now; at most a day."""
+    """The seconds until the queue next has work; 0 if it has work now, and at most a day."""
     is_empty: bool
-    """It has no task in any state."""
+    """Whether the queue has no task in any state."""
     is_indexed: bool
     limits: str
-    """Its stored limits per key or kind."""
+    """The JSON of the queue's stored limits per key or kind; empty for none."""
 
 
 def next_work(queues: Sequence[QueueKeys], janitor: JanitorConfig) -> Command[list[NextWork]]:
-    """On a cluster, pass one queue at a time."""
+    """Reads for each queue when a daemon next has work there. On a cluster, pass one queue at a time."""
 
     def parse(reply: Any) -> list[NextWork]:
         return [

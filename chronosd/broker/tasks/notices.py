@@ -1,10 +1,10 @@
-"""Tells an adapter's library of the tasks that were cancelled or deleted before they could tell it.
+"""Tells an adapted library about its tasks that were cancelled or deleted without its knowledge.
 
-Only a worker has the application, but a deletion must not need one. So the script that ends such a task keeps
-its payload in the queue's set ``unreported`` (lua/parts/unreported.lua). A daemon then enqueues a *notice*
-with that payload, whose handler reports a revocation.
+Only a worker has imported the application, but a deletion must not depend on a worker. The script that ends
+such a task therefore keeps its payload in the queue's set ``unreported`` (lua/parts/unreported.lua). A daemon
+then enqueues a *notice*: a task with that payload, whose handler reports a revocation.
 
-A notice has a kind of its own, so that no worker of an earlier version can run the task in it.
+A notice has a dedicated kind, so that no worker of an earlier version can run the task in its payload.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ from chronosd.broker.message import DEFAULT_MAX_RETRY, frame_of_new
 from chronosd.task import State
 
 NOTICE_KIND = "celery.chronosd_revoked"
-"""As lua/parts/unreported.lua has it. Celery's tools take a task with this prefix for a built-in one."""
+"""The kind of a notice, the task that reports a revocation; lua/parts/unreported.lua has the same name.
+
+Celery's tools treat a task with this prefix as built in.
+"""
 
 
 def enqueue_notices(queue: QueueKeys) -> Command[int]:
-    """Enqueues one batch of notices. Returns how many are left."""
+    """Enqueues notices for one batch of a queue's unreported tasks. The result is how many tasks are left."""
     frame = frame_of_new(NOTICE_KIND, queue.name, DEFAULT_MAX_RETRY, False, 0, int(State.PENDING))
     args = [queue.task_prefix, BATCH, BATCH_BYTES, *frame]
     return call("enqueue_notices", (queue.stream, queue.unreported), args, int)

@@ -1,10 +1,10 @@
-"""Calls that take effect once, although a call without an answer is sent again.
+"""Makes a call take effect only once, although it is resent if its reply is lost.
 
-If the reply to a call was lost, the queue does not show whether the call was carried out: its task may have
-run and be gone. So the script stores the name of the call and its reply, and gives the same call the same
-reply again. It stores them under the name of a caller, which makes one call at a time and overwrites its
-previous one. So enqueue calls need as many of these keys as there are calls under way, not one for each task.
-An operator's command leaves a key for ten minutes.
+After a lost reply, the queue does not show whether the call was executed, because its task may have run and
+been deleted. The script therefore stores the call's name and its reply, and answers a resent call with the
+same reply. It stores them under the name of a *caller*, a random id that is used for one call at a time, so
+each call overwrites the previous one. Enqueue calls therefore need one key for each concurrent call, not one
+for each task. An operator's command leaves a key for ten minutes.
 """
 
 from __future__ import annotations
@@ -21,31 +21,37 @@ from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Error
 T = TypeVar("T")
 
 RESEND_S: Final = 300.0
-"""How long a call is sent again; once.lua remembers it for twice as long."""
+"""The longest time for which a call without a reply is resent; once.lua keeps its reply twice as long."""
 
 PAUSE_S: Final = 0.05
-"""The pause before a command that was refused for the moment is sent again."""
+"""The pause before resending a command that the server has rejected temporarily."""
 
 _BRIEF_S: Final = 0.5
-"""An attempt with less time than this may time out on a healthy server."""
+"""The timeout below which an attempt to send commands may time out even on a healthy server."""
 
-_callers: list[str] = []  # those without a call under way; pop and append are atomic
-_pid = os.getpid()  # the process that they belong to; not every server that forks runs Python's fork hooks
+_callers: list[str] = []  # the callers without a call in progress; pop and append are atomic
+# The process that owns `_callers`. The pid is compared because not every forking server runs Python's fork
+# hooks.
+_pid = os.getpid()
 
 
 def call_once(
     name: str, queue: QueueKeys, keys: Sequence[str], args: Iterable[Any], parse: Callable[[Any], T]
 ) -> Command[T]:
-    """A command that runs a script which includes ``once.lua``: sent again, it gets the same reply."""
+    """Builds a command that takes effect only once, and gets the same reply if it is resent.
+
+    The script ``name`` must include ``once.lua``.
+    """
     caller = take_caller()
-    # random: a clock may stand still, and processes restored from one snapshot share callers and counters
+    # The call's name is random, because a clock may stand still, and processes that are restored from one
+    # snapshot share callers and counters.
     script_, call_name = script(name), os.urandom(8).hex()
     words = ("EVALSHA", script_.sha, len(keys) + 1, *keys, queue.call(caller), *fitted([call_name, *args]))
     return Command(words, parse, script_, True, caller)
 
 
 def take_caller() -> str:
-    """The name of a caller that has no call under way."""
+    """Returns a caller id that has no call in progress, under which a script can store the call's reply."""
     global _pid
     if _pid != os.getpid():
         _callers.clear()
@@ -57,8 +63,11 @@ def take_caller() -> str:
 
 
 def release_callers(commands: Iterable[Command[Any]]) -> None:
-    """Makes the callers of these commands free for other calls. Only for commands that were sent once and
-    have their reply: a copy that is still on its way would find another call's name, and be carried out."""
+    """Makes the caller ids of these commands available for other calls.
+
+    Use it only for commands that were sent once and have their reply. A copy that is still in transit would
+    find another call's name under the id, and be executed again.
+    """
     for command in commands:
         if command.caller:
             _callers.append(command.caller)
@@ -76,15 +85,16 @@ def resend_until_answered(
 ) -> Attempts[list[Any]]:
     """Sends commands until each has an answer, or until the monotonic time *until*.
 
-    Commands that the server refuses for a moment (LOADING, BUSY, a demoted node) are sent again too. If they
-    could not be sent at all, they fail at once. Every command must take effect only once if it is sent again.
+    Commands that the server rejects temporarily (LOADING, BUSY, a demoted node) are resent too. If the
+    commands could not be sent at all, they fail at once. Every command must take effect only once if it is
+    resent.
 
     Args:
         sent_before: the commands may have been sent already, so they do not fail at once.
-        beside: commands that are sent along each time. Their results do not matter.
-        confirm: a command has its answer only once its writes are confirmed.
-        on_failure: called with the reason before commands are sent again.
-        first: the results or the error of the first attempt, if the caller has made it.
+        beside: further commands that are sent with every attempt. Their results are ignored.
+        confirm: a command counts as answered only once its writes are confirmed.
+        on_failure: called with the error before commands are resent.
+        first: the results or the error of the first attempt, if the caller has already made it.
 
     Returns for each command its result or its BrokerError, whose ``maybe_enqueued`` covers all attempts.
     """
@@ -99,7 +109,7 @@ def resend_until_answered(
             if isinstance(made, BrokerError):
                 raise made
             answers = made or (yield attempt)[len(beside) :]
-        except BrokerRefused as exc:  # the login, so nothing was sent this time
+        except BrokerRefused as exc:  # the login was rejected, so this attempt sent nothing
             for i in left:
                 if not getattr(results[i], "maybe_enqueued", False):
                     results[i] = exc
@@ -132,9 +142,12 @@ def resend_until_answered(
 
 
 def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
-    """The result after another attempt. Running out of time does not hide why the earlier one failed."""
+    """Combines a command's earlier result with the answer to a resend, and returns the result to keep.
+
+    A resend that only runs out of time does not hide why the earlier attempt failed.
+    """
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
-    if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored all the same
+    if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored nevertheless
         return BrokerUnavailable(
             f"{earlier}; then {answer}", maybe_enqueued=True, trouble=ErrorClass.OPERATOR
         )

@@ -1,9 +1,9 @@
-"""Storing tasks that come from an outbox: a table in the application's database.
+"""The commands that store tasks from an outbox, which is a table in the application's database.
 
-The application writes a task into the table with its own transaction, and sends it after the commit. Some
-seconds later a relay sends the tasks that are still in the table, and deletes their rows. Both may send the
-same task, because each can die at any moment. So the script that stores a task also stores a receipt, and
-does nothing if there is one.
+The application writes a task into the table in its own transaction, and sends the task after the commit. Some
+seconds later, a relay sends the tasks that are still in the table, and deletes their rows. Both may send the
+same task, because either can die at any moment. The script that stores a task therefore also stores a
+receipt, and does nothing if the receipt already exists.
 """
 
 from __future__ import annotations
@@ -16,19 +16,23 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.enqueue import EnqueueReply, NewTask, long_form, replies_of
 
 RECEIPT_S: Final = 7 * 86_400
-"""How long a receipt is kept while the task may be in the table."""
+"""How long a task's receipt is kept while the task's row may still be in the outbox table."""
 
 LAST_RECEIPT_S: Final = 600
-"""How long it is kept once the task is deleted there: the application may have been stopped just before it
-sent the task."""
+"""How long a task's receipt is kept after the task's row was deleted from the outbox table.
+
+The application may have been suspended just before it sent the task, and may still send it.
+"""
 
 
 def enqueue_from_outbox(
     queue: QueueKeys, tasks: Sequence[NewTask], receipts: Sequence[str]
 ) -> Command[list[EnqueueReply]]:
-    """Stores tasks, each with the name of its receipt. Returns for each what
-    :func:`~chronosd.broker.tasks.enqueue.enqueue` does, or ``sent``: it was stored before. A task
-    that was refused before gets the same refusal."""
+    """Stores tasks that have no receipt yet. ``receipts`` has the name of each task's receipt.
+
+    The result for each task is as for :func:`~chronosd.broker.tasks.enqueue.enqueue`, or ``sent`` if the task
+    was stored before. A task that was rejected before gets the same rejection.
+    """
     args: list[Any] = [queue.task_prefix, RECEIPT_S * 1000, queue.flow]
     for task, receipt in zip(tasks, receipts, strict=True):
         args += (*long_form(task), queue.receipt(receipt))
@@ -36,5 +40,5 @@ def enqueue_from_outbox(
 
 
 def shorten_receipts(queue: QueueKeys, receipts: Iterable[str]) -> list[Command[Any]]:
-    """Keeps receipts only a little longer, because their tasks are deleted from the table."""
+    """Returns commands that shorten the TTL of receipts whose rows were deleted from the outbox table."""
     return [redis_command("PEXPIRE", queue.receipt(receipt), LAST_RECEIPT_S * 1000) for receipt in receipts]

@@ -1,8 +1,8 @@
-"""The plan of a workflow: the options of its later tasks that chronos-go's message has no fields for.
+"""The plan of a workflow: the options of its later tasks for which chronos-go's message has no fields.
 
 The plan has a line for each such task, in the order of the workflow: a line feed, the task's id without the
 UUID, a space, and JSON with the fields of `Flow`. It is stored in the hash field ``plan``. The script that
-stores a task applies that task's line and hands on the later lines: see lua/parts/plan.lua.
+stores a task applies that task's line, and passes the later lines on: see lua/parts/plan.lua.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _UUID_LENGTH: Final = 36
 
 
 def plan_line(task_id: str, flow: Flow | None, *, allow_failures: bool = False) -> str:
-    """The line of a task; empty if it has no such options. ``allow_failures`` is for a callback."""
+    """Returns a task's line of a workflow's plan; empty if the task has no options that need one.
+
+    ``allow_failures`` is for a group's callback.
+    """
     options = {"allow_failures": True} if allow_failures else {}  # first, where scripts look for it
     if flow is not None:
         options |= {name: value for name, value in flow._asdict().items() if value}
@@ -26,7 +29,10 @@ def plan_line(task_id: str, flow: Flow | None, *, allow_failures: bool = False) 
 
 
 def planned_flow(plan: str, task_id: str) -> Flow:
-    """The options of a task in a plan that this client has written."""
+    """Returns a task's options from a workflow's plan.
+
+    The plan is not validated, so it must be one that this client has written.
+    """
     options: dict[str, Any] = orjson.loads(_options_text(plan, task_id) or "{}")
     return Flow(**{name: options[name] for name in options.keys() & Flow._fields})
 

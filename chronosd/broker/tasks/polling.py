@@ -1,4 +1,7 @@
-"""The lease of the daemon that polls for others; see :mod:`chronosd.supervisor.maintenance.polling`."""
+"""The lease that decides which daemon polls a set of queues.
+
+See :mod:`chronosd.supervisor.maintenance.polling`.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,15 @@ LEASE_MS: Final = 3000
 
 
 def lease_polling(key: str, owner: str) -> Command[bool]:
-    """Takes or renews the lease; False if another daemon holds it."""
+    """Takes or renews the polling lease. The result is False if another daemon holds it."""
     return call("lease_polling", (key,), [owner, LEASE_MS], bool)
 
 
 def release_polling(key: str, owner: str) -> Command[bool]:
-    """Deletes the lease, unless another daemon holds it."""
+    """Releases the polling lease, unless another daemon holds it."""
     return call("lease_polling", (key,), [owner, 0], bool)
 
 
 def is_leased(key: str) -> Command[bool]:
-    """Whether any daemon holds the lease. It runs no script, because many daemons ask often."""
+    """Reads whether any daemon holds the polling lease. It uses no script, because many daemons ask often."""
     return redis_command("PTTL", key, parse=lambda left_ms: 0 < left_ms <= LEASE_MS)

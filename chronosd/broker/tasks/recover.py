@@ -19,30 +19,30 @@ START = "0-0"
 
 @dataclass(frozen=True, slots=True)
 class Takeover:
-    """The terms on which entries are taken over."""
+    """The settings with which a recoverer takes over the entries whose leases have expired."""
 
     consumer: str
-    """Holds the entries until they are settled."""
+    """The name of the consumer that holds the claimed entries until they are settled."""
     min_idle_s: float
-    """A lease that has not been renewed for this long has expired."""
+    """The seconds without a renewal after which a lease has expired."""
     policy: Policy
-    """Decides whether an interrupted task is retried or archived."""
+    """The settings that decide whether an interrupted task is retried or archived."""
     count: int = 100
-    """The maximum number of entries in one pass."""
+    """The maximum number of entries that one recovery pass claims."""
 
 
 @dataclass(slots=True)
 class Recovered:
-    """The result of one pass over a part of the stream's pending entries list."""
+    """The result of one recovery pass over a part of a queue's pending entries list."""
 
     cursor: str
-    """Where the next pass continues."""
+    """The position in the pending entries list at which the next pass continues."""
     settled: Settled
     claimed: int = 0
     has_clock_jumped: bool = False
-    """Nothing was taken over: the server's clock has jumped ahead, so every lease looks old."""
+    """Whether nothing was taken over because the server's clock has jumped, so every lease looks expired."""
     is_shared_with_go: bool = False
-    """A server of chronos-go serves the queue too."""
+    """Whether a chronos-go server serves the queue too."""
 
 
 def recover(
@@ -55,8 +55,8 @@ def recover(
     """Takes over entries whose leases have expired, and settles them.
 
     Args:
-        own: the entries that this host's workers hold, with their consumers. Those workers are alive,
-            although an outage can make their leases look old, so they get their entries back.
+        own: the entries that this host's workers hold, mapped to their consumers. Those workers are alive,
+            although an outage can make their leases look expired, so they get their entries back.
         latest_at: the latest time that the server's clock can show, in Unix seconds, unless it has jumped.
 
     Raises:
@@ -66,7 +66,8 @@ def recover(
     if reply is None:
         return Recovered(cursor, Settled(), has_clock_jumped=True)
     following, entries, vanished, is_shared_with_go = reply
-    # entries that an operator or a trim deleted while they were pending: the server has cleared them
+    # `vanished` counts the entries that an operator or a trim deleted while they were pending. The server has
+    # already cleared them.
     summary = Settled(dropped=vanished)
     alive = [e for e in entries if text(e) in own]
     if alive:
@@ -84,7 +85,7 @@ _LOCKS, _MAX_CALLS = 200, 200
 
 
 def hold_locks(queue: QueueKeys) -> Operation[None]:
-    """Resets the expiry of the unique locks of up to 40,000 tasks in retry to its full duration.
+    """Restores the full TTL of the unique locks of up to 40,000 tasks in a queue's retry set.
 
     chronos-go shortens the locks of the tasks that it runs. Raises BrokerError.
     """
@@ -95,7 +96,11 @@ def hold_locks(queue: QueueKeys) -> Operation[None]:
 
 
 def _action(row: PendingEntry) -> Action:
-    """Charges a task that was marked as running. A task of chronos-go has no mark, so its state decides."""
+    """Returns the action for an entry with an expired lease: charge a started task, and requeue any other.
+
+    A task has started if it has the running mark. chronos-go sets no mark, so for its runs the task's state
+    decides.
+    """
     has_started = row.run == row.entry if row.sid == row.entry else row.state == b"2"
     return Action.CHARGE if has_started else Action.REQUEUE_UNSTARTED
 
@@ -103,7 +108,7 @@ def _action(row: PendingEntry) -> Action:
 def _claim(
     queue: QueueKeys, takeover: Takeover, cursor: str, latest_at: float | None
 ) -> Command[tuple[str, list[bytes], int, bool] | None]:
-    """Runs ``XAUTOCLAIM`` in ``recover.lua``.
+    """Claims the entries whose leases have expired, with ``XAUTOCLAIM`` in ``recover.lua``.
 
     The result is the next cursor, the claimed entries, the number of deleted entries, and whether chronos-go
     serves the queue too. It is None if the server's clock has jumped.
@@ -112,7 +117,8 @@ def _claim(
     def parse(reply: Any) -> tuple[str, list[bytes], int, bool] | None:
         if not isinstance(reply, list):
             return None
-        # servers before 7.0 do not list deleted entries: they are among the claimed ones, and dropped later
+        # Servers before 7.0 do not list deleted entries. Those are among the claimed entries, and are dropped
+        # later.
         return text(reply[0]), [e for e in reply[1] if e], reply[2], reply[3] == 1
 
     latest_ms = "" if latest_at is None else round(latest_at * 1000)

@@ -36,54 +36,60 @@ from chronosd.values.opaque import has_opaque
 
 
 class Ended(NamedTuple):
-    """An attempt that a settlement has ended."""
+    """An attempt that has ended by the settlement of a dead worker, for the log and the counters."""
 
     queue: str
     entry: str
     task_id: str
     kind: str
-    """Empty where the message cannot be read."""
+    """The task's kind; empty if its message cannot be read."""
     how: How
     attempt: int
     trace: str = ""
-    """Its trace context; empty for none."""
+    """The task's trace context; empty for none."""
     error: str = ""
-    """Why it did not succeed."""
+    """The error of the attempt, if the task was retried or archived with one."""
     is_adapted: bool = False
 
 
 @dataclass(slots=True)
 class Settled:
-    """The counts of a settlement. ``errors`` names the queues that could not be settled, with the reason."""
+    """The results of settling a dead worker's entries, mostly as counts by outcome.
+
+    ``errors`` maps the queues that could not be settled to their errors.
+    """
 
     completed: int = 0
     requeued: int = 0
     retried: int = 0
     archived: int = 0
     discarded: int = 0
-    """Failed without a dead letter: the task had asked for it (``no_archive``)."""
+    """The number of unsuccessful tasks that were deleted, because they have ``discard`` (``no_archive``)."""
     dropped: int = 0
-    """Entries whose task had been deleted."""
+    """The number of entries whose task had been deleted."""
     lost: int = 0
-    """Settled by another daemon meanwhile; not included in any other count."""
+    """The number of entries that another daemon had settled meanwhile. No other count includes them."""
     archived_ids: list[str] = field(default_factory=list)
     retried_ids: list[str] = field(default_factory=list, compare=False)
-    """For the log, like ``archived_ids``."""
+    """The ids of the tasks that were retried, for the log."""
     ends: list[Ended] = field(default_factory=list, compare=False)
-    """For the log and the counters."""
+    """The attempts that the settlement has ended, for the log and the counters."""
     moved: dict[tuple[str, str], bool] = field(default_factory=dict, compare=False)
-    """By queue and entry, every entry that was pending: True if it was settled here, False if lost."""
+    """Whether this settlement has moved each pending entry, keyed by queue name and entry.
+
+    False means that the entry was lost, because another daemon had settled it.
+    """
     by_queue: dict[str, int] = field(default_factory=dict, compare=False)
     """The number of settled entries in each queue."""
     errors: dict[str, BrokerError] = field(default_factory=dict)
 
     @property
     def total(self) -> int:
-        """Entries that were settled."""
+        """The total number of entries that were settled."""
         return self.completed + self.requeued + self.retried + self.archived + self.discarded + self.dropped
 
     def count(self, queue: str, row: PendingEntry, decision: RecoveryDecision) -> None:
-        """Counts the decision for one entry."""
+        """Adds the decision for one settled entry to the counts, the lists of ids and ``ends``."""
         transition, how, message = decision
         if how == "cancelled":
             counter = "discarded" if message and message.no_archive else "archived"
@@ -118,7 +124,7 @@ def read_pending(queue: QueueKeys, consumer: str, first: str = "-") -> Command[l
 
 
 def read_entries(queue: QueueKeys, entries: Sequence[bytes]) -> Command[list[PendingEntry]]:
-    """Reads the given entries with their tasks."""
+    """Reads the given stream entries, with the hash fields of their tasks."""
     return call("read_entries", (queue.stream,), [queue.task_prefix, BATCH_BYTES, *entries], _rows)
 
 
@@ -145,7 +151,7 @@ def settle(
     It is idempotent, because a settled entry is no longer pending.
 
     Args:
-        actions: by queue name and entry id, derived from the worker's board.
+        actions: the action for each entry on the worker's board, keyed by queue name and entry id.
         otherwise: the action for entries that are pending but not on the board.
     """
     settled = Settled()
@@ -174,14 +180,17 @@ def settle_rows(
     policy: Policy,
     settled: Settled,
 ) -> Operation[None]:
-    """Decides, applies and counts the transitions in one round trip, plus one per very long message and one
-    for the history."""
+    """Decides and applies the transitions of a dead worker's entries, and counts them in ``settled``.
+
+    It takes one round trip, plus one for each very long message, and one for the history.
+    """
     decided: dict[
         tuple[str, bytes], tuple[PendingEntry, RecoveryDecision]
-    ] = {}  # two queues may have equal entries
+    ] = {}  # an entry's id is unique only within its queue
     made: list[tuple[str, Command[Any], list[bytes]]] = []
     for queue, rows in found:
-        # only `consume.fetch` writes the entry's id to the task's hash
+        # Only `consume.fetch` writes the entry's id to the task's hash, so other entries are batched
+        # separately.
         ours, others = (
             Completions(queue, policy.dead_letters),
             Completions(queue, policy.dead_letters, fetched=False),
@@ -204,10 +213,11 @@ def settle_rows(
     applied: dict[str, list[tuple[PendingEntry, RecoveryDecision]]] = {queue.name: [] for queue, _ in found}
     for (name, _, entries), result in zip(made, results, strict=True):
         if isinstance(result, BrokerError):
-            settled.errors[name] = result  # these are settled, and counted, by the next attempt
+            settled.errors[name] = result  # the next attempt settles and counts these entries
             continue
         lost = set(result)
-        for entry in result.expired if isinstance(result, RequeueReply) else ():  # so the crash is final
+        # A task that expired instead of being retried has ended with this crash.
+        for entry in result.expired if isinstance(result, RequeueReply) else ():
             row, decision = decided[name, entry]
             is_discarded = decision.message is not None and decision.message.no_archive
             decided[name, entry] = row, decision._replace(how="discarded" if is_discarded else "archived")
@@ -221,13 +231,13 @@ def settle_rows(
     if history := policy.history:
         lines = {queue: _records(queue, applied[queue.name], death, history.values) for queue, _ in found}
         if additions := [command for queue in lines for command in add_ended(queue, history, lines[queue])]:
-            yield additions  # no task depends on them, so a refusal is ignored
+            yield additions  # no task depends on the history, so errors are ignored
 
 
 def _records(
     queue: QueueKeys, applied: Iterable[tuple[PendingEntry, RecoveryDecision]], death: Death, has_values: bool
 ) -> Iterator[bytes]:
-    """The history's records of the tasks that have ended for good."""
+    """Yields the encoded history records of the settled tasks that will not run again."""
     for row, (move, how, message) in applied:
         if message is None or how in ("crashed", "sent", "requeued", "dropped"):
             continue
@@ -235,7 +245,7 @@ def _records(
         if how != "succeeded":
             ending = _error_of(move) or death.culprits.get(key) or f"its worker died: {death.cause}"
         elif has_opaque(message.payload):
-            continue  # the board says the same of an adapter's task that has only retried or expired
+            continue  # the board also shows a success for an adapted task that has only retried or expired
         else:
             ending = "<lost with its worker>"
         texts = (preview.of_json(message.payload), preview.of_text(ending)) if has_values else ("", "")

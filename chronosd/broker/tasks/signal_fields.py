@@ -1,4 +1,4 @@
-"""How the values of a signal are stored in a task's hash, and how a step records which of them it has taken.
+"""The hash fields that store a signal's values, and the step results that record which value was taken.
 
 The first value of a signal is in ``signal:NAME``. Appended values follow in ``signal:NAME\\x1f2`` and so on,
 and ``signal:NAME\\x1fcount`` then has the last position. ``arrived:FIELD`` is the time of a value's arrival.
@@ -23,7 +23,10 @@ from chronosd.broker.tasks.steps import RACE_MARK, SIGNAL_MARK
 NO_VALUE: Final = b"null"
 
 _RECEIPT_MARK: Final = b"\r"
-"""Tells a `SignalResult` from a result that is a list. `SIGNAL_MARK` or `RACE_MARK` follows it."""
+"""The byte that distinguishes a stored `SignalResult` from a step result that is a plain list.
+
+`SIGNAL_MARK` or `RACE_MARK` follows it.
+"""
 
 _RECEIPT = re.compile(
     rb'\[("(?:[^"\\]|\\.)*"),(\d+),(.*)\]%b[%b%b]' % (_RECEIPT_MARK, SIGNAL_MARK, RACE_MARK), re.DOTALL
@@ -31,32 +34,35 @@ _RECEIPT = re.compile(
 
 
 class SignalValue(NamedTuple):
-    """One position of a signal."""
+    """The value at one position in the sequence of a signal's values, which may not have arrived yet."""
 
     position: int
-    """From 1."""
+    """The value's position among the signal's values, from 1."""
     raw: bytes | None
-    """The JSON; None if the value has not arrived yet."""
+    """The value as JSON; None if it has not arrived yet."""
     arrived_at: float | None = None
-    """Unix seconds by the server's clock; None also if release 0.4 has sent it."""
+    """When the value arrived, in Unix seconds by the server's clock.
+
+    It is None if the value has not arrived, or release 0.4 has sent it.
+    """
     wait: str = ""
-    """The name of the wait for which the console has sent it; empty if any wait may take it."""
+    """The name of the wait for which the console has sent the value; empty if any wait may take it."""
 
 
 class SignalResult(NamedTuple):
-    """The result of a step that has taken a value of a signal."""
+    """The result of a step that has taken a signal's value, with the signal and the value's position."""
 
     signal: str
     position: int
     result: bytes
 
     def encode(self) -> bytes:
-        """The caller appends the mark of its type of step."""
+        """Encodes the result for the step's field. The caller appends the mark of the step's type."""
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod
     def of(cls, stored: bytes) -> SignalResult | None:
-        """From the field of a step; None if that holds anything else."""
+        """Parses the stored field of a step; None if the field does not hold a `SignalResult`."""
         found = _RECEIPT.fullmatch(stored) if stored[-2:-1] == _RECEIPT_MARK else None
         try:
             return found and cls(orjson.loads(found[1]), int(found[2]), found[3])
@@ -65,18 +71,18 @@ class SignalResult(NamedTuple):
 
 
 def result_of(stored: bytes) -> bytes:
-    """The JSON of a step's result, without the rest of a `SignalResult` or a mark."""
+    """Returns the plain JSON of a stored step result, without its mark or its `SignalResult` wrapper."""
     signal_result = SignalResult.of(stored)
     return signal_result.result if signal_result else stored.rstrip()
 
 
 def label_of(name: str, position: int) -> str:
-    """What people see of a value: ``NAME`` for the first, then ``NAME #2``."""
+    """Returns the display name of a signal's value: ``NAME`` for the first value, then ``NAME #2``."""
     return name if position <= 1 else f"{name} #{position}"
 
 
 def received_values(fields: Mapping[str, bytes]) -> dict[str, bytes]:
-    """The values of signals among the fields of a task's hash, by their labels."""
+    """Returns the signal values among the fields of a task's hash, keyed by their `label_of`."""
     found = []
     for field, raw in fields.items():
         if field.startswith(Field.SIGNAL) and raw != NO_VALUE:

@@ -1,4 +1,4 @@
-"""The last lines that an unsuccessful attempt has logged, as its task's hash keeps them."""
+"""The last log lines of an unsuccessful attempt, which are kept in the task's hash."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import orjson
 
 MAX_LINES = 50
 MAX_LINE = 1000
-"""In characters."""
+"""The maximum length of one stored log line, in characters."""
 MAX_BYTES = 8 << 10
-"""Of all lines as JSON."""
+"""The maximum size of an attempt's stored log, in bytes of JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogLine:
-    """A record of ``logging``, or an event of structlog."""
+    """One line that an attempt has logged: a record of ``logging``, or an event of structlog."""
 
     at: float
-    """Unix seconds by the worker's clock."""
+    """When the line was logged, in Unix seconds by the worker's clock."""
     level: str
-    """In lower case, such as ``info``."""
+    """The line's log level in lower case, such as ``info``."""
     logger: str
-    """Empty if it has no name."""
+    """The name of the logger; empty if it has no name."""
     text: str
-    """The message, its fields and its exception."""
+    """The line's text: the message, its fields and its exception."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +34,18 @@ class TaskLog:
     """The last lines that one attempt has logged."""
 
     attempt: int
-    """Its number."""
+    """The number of the attempt that logged the lines."""
     lines: tuple[LogLine, ...]
-    """Oldest first."""
+    """The stored lines, oldest first."""
     omitted: int
-    """How many lines it logged before these."""
+    """How many earlier lines the attempt logged that were not stored."""
 
 
 def encode_log(attempt: int, lines: Sequence[LogLine], count: int) -> bytes:
-    """The field's value, with the newest lines that fit. ``count`` is the number of all lines logged."""
+    """Encodes an attempt's log for the task's hash, with the newest lines that fit into `MAX_BYTES`.
+
+    ``count`` is the total number of lines that the attempt has logged.
+    """
     room = MAX_BYTES - len(orjson.dumps(TaskLog(attempt, (), count)))
     kept: list[LogLine] = []
     for line in reversed(lines):
@@ -54,7 +57,7 @@ def encode_log(attempt: int, lines: Sequence[LogLine], count: int) -> bytes:
 
 
 def read_log(stored: Any) -> TaskLog | None:
-    """The log in a hash field; None if it is missing or damaged."""
+    """Parses the field ``log`` of a task's hash; None if it is missing or damaged."""
     try:
         found = orjson.loads(stored or b"")
         lines = tuple(

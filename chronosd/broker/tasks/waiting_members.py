@@ -20,19 +20,25 @@ from chronosd.errors import MessageError
 from chronosd.task import State
 
 _LONG_S = 86_400
-"""Stream entries that are younger are not read: a healthy queue has no others."""
+"""The minimum age of the stream entries that are searched for waiting members.
+
+A healthy queue has no entries that old.
+"""
 
 
 class Waiting(NamedTuple):
-    """A page of task ids."""
+    """A page of the ids of tasks that may be waiting members of groups."""
 
     ids: list[str]
     cursor: str
-    """Where the next page begins; empty if this was the last one."""
+    """The cursor of the next page; empty if this was the last page."""
 
 
 def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Command[Waiting]:
-    """A page of the old entries of the stream (PENDING), or of the members of groups in a waiting set.
+    """Lists a page of the ids of tasks in one state that may be waiting members of groups.
+
+    For PENDING, these are all tasks whose stream entries are at least a day old. For a sorted set, they are
+    the ids that look like those of members.
 
     Args:
         cursor: empty for the first page.
@@ -55,16 +61,19 @@ def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Com
 
 
 def hold_groups(queue: QueueKeys, ids: Sequence[str]) -> Operation[int]:
-    """Renews the groups of those tasks that are members; returns how many groups. Raises BrokerError."""
+    """Extends the TTL of the groups of which these tasks are members, and returns the number of groups.
+
+    Raises BrokerError.
+    """
     task_of_group = {group: id_ for id_ in ids for group, member_id in [group_of(id_)] if member_id}
     holds: list[GroupWaits] = []
     for task in (yield from read_tasks(queue, list(task_of_group.values()))).values():
-        with suppress(MessageError):  # the next worker archives it
+        with suppress(MessageError):  # the worker that fetches the task archives it
             holds += keep_group_open(queue.namespace, decode(task.raw or b""), GROUP_S)
     yield from send_all([hold_group(hold) for hold in holds])
     return len(holds)
 
 
 def hold_group(hold: GroupWaits) -> Command[None]:
-    """Makes a group wait longer, if it is open."""
+    """Extends the time for which a group waits for its members, if the group is still open."""
     return call("hold_group", (hold.queue.group(hold.group_id),), follow_words([hold]))
