@@ -1,4 +1,4 @@
-"""The producers' side: enqueues tasks and reads their results.
+"""The clients, with which applications enqueue tasks and read their results.
 
 ``client`` and ``async_client`` define the two clients, which have the same methods. Both delegate to
 ``core``, which holds their ``settings`` and connections. An enqueue call takes three steps:

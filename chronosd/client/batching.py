@@ -22,9 +22,9 @@ from chronosd.errors import BrokerUnavailable
 
 T = TypeVar("T")
 
-_MAX_CALLS = 2000  # that share a round trip
+_MAX_CALLS = 2000  # the most calls that share a round trip
 
-_AHEAD = 4  # batches of an enqueue_many call under way at once
+_AHEAD = 4  # the most batches of an enqueue_many call that are in flight at once
 
 
 @dataclass(slots=True, eq=False)
@@ -38,17 +38,17 @@ class _Call:
 
 
 def _most_calls(unsent: Sequence[_Call]) -> int:
-    """How many calls share the next round trip. Those whose order matters must fit into one batch."""
+    """Returns how many calls may share the next round trip. Ordered calls must fit into one batch."""
     flows = [call.draft.new.flow for call in unsent[:_MAX_CALLS]] if len(unsent) > BATCH else ()
     return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MAX_CALLS
 
 
 class Batcher:
-    """The connection of one event loop, and the calls that wait for it.
+    """Sends the concurrent calls of one event loop in shared round trips, on that loop's connection.
 
-    Calls that arrive during a round trip wait and go together in the next one. A single call is sent at once:
-    there is no timer that collects. On a cluster the calls for each queue have round trips of their own: one
-    whose node does not answer keeps no others waiting.
+    Calls that arrive during a round trip wait, and are sent together in the next one. A single call is sent
+    at once, without a timer that collects others. On a cluster, each queue has separate round trips, so that
+    a node that does not answer delays no other queue.
     """
 
     def __init__(self, given: ClientSettings) -> None:
@@ -56,7 +56,7 @@ class Batcher:
         self._timeout_s = given.timeout_s
         self._confirm = given.confirm
         self._failure = ""
-        """Why a delivery is being repeated, for calls that time out meanwhile."""
+        """The error for which a delivery is being resent. Calls that time out meanwhile report it."""
         self._new_runner = partial(
             async_runner,
             given.url,
@@ -67,11 +67,14 @@ class Batcher:
         )
         self._runner = self._new_runner()
         self._writers: list[AsyncRunner] = []
-        """Idle runners for confirmed writes."""
+        """The idle runners for writes that wait for a confirmation, each with a dedicated connection."""
         self._writing = asyncio.Semaphore(self._runner.target.max_connections or MAX_CONFIRMING)
         self._is_cluster = given.drafter.namespace.is_cluster
         self._unsent: defaultdict[str, list[_Call]] = defaultdict(list)
-        """By queue on a cluster; else all under the empty name, as the tasks that send them below."""
+        """The calls that wait to be sent, keyed by queue on a cluster, and otherwise by the empty string.
+
+        ``_senders`` has the same keys.
+        """
         self._open: deque[_Call] = deque()  # oldest first, so one timer serves all
         self._timer: asyncio.Handle | None = None
         self._answered_at = float("-inf")
@@ -83,7 +86,7 @@ class Batcher:
         await anext(self._lifetime)
 
     async def aclose(self) -> None:
-        """Waits for the calls under way and closes the connection."""
+        """Waits for the calls in progress, and closes the connection."""
         if self._senders:
             await asyncio.wait(self._senders.values())
         await self._lifetime.aclose()
@@ -108,7 +111,7 @@ class Batcher:
         self._timer = asyncio.get_running_loop().call_soon(self._expire)
 
     def _expire(self) -> None:
-        # A call behind ten thousand others waits long although the server answers: calls time out only if
+        # A call behind ten thousand others waits long although the server answers. So calls time out only if
         # the server has answered none of them for the whole timeout.
         loop, calls = asyncio.get_running_loop(), self._open
         self._timer = None
@@ -125,13 +128,17 @@ class Batcher:
             calls.popleft()
 
     async def drive(self, procedure: Procedure[T]) -> T:
-        """Runs a procedure. Raises BrokerError."""
+        """Runs a procedure's requests on the shared connection, and returns its result.
+
+        Raises BrokerError.
+        """
         return await self._runner.drive(procedure)
 
     async def write(self, begin: Callable[[], Procedure[T]]) -> T:
-        """Runs a procedure that enqueues. Raises BrokerError.
+        """Runs the writing procedure that ``begin`` creates, and returns its result. Raises BrokerError.
 
-        With ``confirm`` it has a connection to itself: waits on one connection would add up.
+        With ``confirm``, it gets a dedicated connection, because the waits for confirmations on one
+        connection would add up.
         """
         if self._confirm is None:
             return await self._runner.drive(begin())
@@ -143,7 +150,7 @@ class Batcher:
                 self._writers.append(runner)
 
     async def deliver(self, batches: Sequence[Batch], *, maybe_enqueued: bool = False) -> None:
-        """Sends batches and gives every draft its reply."""
+        """Sends batches of drafts, and stores Redis's reply or the error in each draft."""
         await self.write(
             lambda: delivery(
                 batches,
@@ -172,7 +179,8 @@ class Batcher:
                     break
                 under_way.append(asyncio.create_task(deliver(batches)))
                 await asyncio.sleep(0)
-                # the first batch for a server connects and loads the script: others would overtake it
+                # The first batch for a server connects and loads the script, so later batches would overtake
+                # it.
                 queue = batches[0].drafts[0].queue.name if self._is_cluster else ""
                 ahead = _AHEAD if queue in queues and not self._confirm else 1
                 queues.add(queue)
@@ -207,7 +215,7 @@ class Batcher:
         try:
             await self.deliver(list(batched(call.draft for call in calls)))
         except BaseException as exc:
-            # the loop ends, or chronosd has a bug: no call may wait forever
+            # The loop is ending, or chronosd has a bug. No call may be left waiting forever.
             for call in calls:
                 if isinstance(exc, asyncio.CancelledError):
                     call.future.cancel()
@@ -221,7 +229,10 @@ class Batcher:
                 call.future.set_result(None)
 
     async def _until_the_loop_ends(self) -> AsyncGenerator[None, None]:
-        """Suspended until closed: by `aclose`, or by ``asyncio.run``, which ends with closing generators."""
+        """Closes the connections when this generator is closed, and is suspended until then.
+
+        It is closed by `aclose`, or by ``asyncio.run``, which closes all async generators at its end.
+        """
         try:
             yield
         finally:

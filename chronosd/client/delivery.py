@@ -1,4 +1,7 @@
-"""Sends drafts and turns the replies into results or errors. No I/O: a client makes the requests yielded."""
+"""Sends drafts, and turns the replies into results or errors.
+
+It performs no I/O: it yields requests, which a client executes.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +31,14 @@ from chronosd.errors import (
 from chronosd.handlers.kind import Call
 
 CHECKED_FIRST: Final = 5000
-"""Tasks of an enqueue_many call that are checked before the first one is sent."""
+"""How many tasks of an enqueue_many call are validated before the first task is sent."""
 
 CONFIRMED_AT_ONCE: Final = 5000
-"""Tasks of an enqueue_many call that share one confirmation."""
+"""How many tasks of an enqueue_many call share one confirmation."""
 
 
 class Batch:
-    """Drafts that are sent as one command. Sent again, the command is the same and takes effect once."""
+    """Drafts of one queue that are sent as one command. Resending that command has no further effect."""
 
     __slots__ = ("command", "drafts", "is_ordered")
 
@@ -43,8 +46,11 @@ class Batch:
         first, new = drafts[0], [draft.new for draft in drafts]
         self.drafts = drafts
         self.is_ordered = any([task.flow.is_ordered for task in new if task.flow])
-        """It has tasks with a key, or debounced ones. It is sent only when the previous such batch of its
-        queue has its reply: a command that is refused for a moment is sent again, after later ones."""
+        """Whether the batch has tasks with a key or a debounce, whose order matters.
+
+        Such a batch is sent only after the previous ordered batch of its queue has its reply, because a
+        command that is temporarily rejected would be resent after later commands.
+        """
         self.command: Command[Any]
         if first.receipt:
             self.command = enqueue_from_outbox(first.queue, new, [draft.receipt for draft in drafts])
@@ -52,7 +58,7 @@ class Batch:
             self.command = enqueue(first.queue, new)
 
     def answer(self, result: Sequence[EnqueueReply] | BrokerError) -> None:
-        """Gives each draft its reply."""
+        """Stores Redis's reply for each task, or the error of the whole command, in the drafts."""
         if isinstance(result, BrokerError):
             for draft in self.drafts:
                 draft.reply = result
@@ -64,7 +70,7 @@ class Batch:
 
 
 def accepted(draft: Draft) -> TaskInfo:
-    """The result of an enqueue call whose draft has its reply. Raises the error that the reply means."""
+    """Returns the `TaskInfo` of a draft that Redis has accepted, or raises the error for its reply."""
     reply = draft.reply
     if isinstance(reply, str):
         if reply == "conflict":
@@ -89,7 +95,7 @@ def _copy(error: BrokerError, more: str = "", *, maybe_enqueued: bool = False) -
 
 
 def batched(drafts: Iterable[Draft]) -> Iterator[Batch]:
-    """Groups drafts by queue, in order; limits the number and bytes of a batch."""
+    """Groups drafts by queue into batches, in order, with at most `BATCH` tasks or `BATCH_BYTES` each."""
     open_: dict[str, list[Draft]] = {}
     sizes: dict[str, int] = {}
     for draft in drafts:
@@ -107,7 +113,7 @@ def batched(drafts: Iterable[Draft]) -> Iterator[Batch]:
 
 
 class Bulk:
-    """An enqueue_many call under way: makes its batches and collects their replies.
+    """An enqueue_many call in progress, which creates the batches and collects their replies.
 
     Args:
         drafter: checks the tasks and writes their messages.
@@ -131,14 +137,14 @@ class Bulk:
         return self._checked
 
     def batches(self) -> Iterator[Batch]:
-        """The batches, in order. Ends after a failure, so that no later task is sent."""
+        """Yields the batches in order. Stops after a failure, so that no later task is sent."""
         for batch in batched(self._draw()):
             if self.is_cut_off:
                 return
             yield batch
 
     def rounds(self, most_tasks: int) -> Iterator[list[Batch]]:
-        """The batches in lists, each for one round trip and one confirmation."""
+        """Yields the batches in lists, each of which shares one round trip and one confirmation."""
         batches: list[Batch] = []
         tasks = size = 0
         for batch in self.batches():
@@ -162,7 +168,7 @@ class Bulk:
             self._failure = exc  # the tasks before it are still sent
 
     def add_replies(self, batch: Batch) -> None:
-        """Counts what was enqueued, and keeps errors for `result`."""
+        """Counts the enqueued tasks of an answered batch, and keeps its errors for `result`."""
         for draft in batch.drafts:
             reply = draft.reply
             if reply == "conflict":
@@ -177,7 +183,7 @@ class Bulk:
 
     @property
     def started(self) -> bool:
-        """Whether a task has been enqueued."""
+        """Whether at least one task of the call has been enqueued."""
         return self._stored > 0
 
     @property
@@ -186,7 +192,10 @@ class Bulk:
         return isinstance(self._failure, BrokerError)
 
     def result(self) -> list[TaskInfo]:
-        """One TaskInfo for each task, in order. Raises the first error, with the number of enqueued tasks."""
+        """Returns a TaskInfo for each task, in order.
+
+        Raises the first error, with the number of enqueued tasks.
+        """
         count = f" (tasks enqueued: {self._stored})"
         failure = self._failure
         if isinstance(failure, BrokerUnavailable) and failure.maybe_enqueued:
@@ -216,13 +225,13 @@ class Bulk:
 def delivery(
     batches: Sequence[Batch], until: float, *, maybe_enqueued: bool = False, **options: Any
 ) -> Attempts[None]:
-    """Sends batches, again if there is no answer, until the monotonic time ``until``; fills in the replies.
+    """Returns the procedure that sends batches, and stores the replies in their drafts.
 
-    Ordered batches of one queue take a round trip each, with as much time as the first. After one has failed,
-    the later ones are not sent.
+    Unanswered batches are resent until the monotonic time ``until``. Ordered batches of one queue take a
+    round trip each, with as much time as the first. After one has failed, the later ones are not sent.
 
     Args:
-        maybe_enqueued: the batches, or some of their call, may have been stored already.
+        maybe_enqueued: these batches, or other batches of the same call, may have been stored already.
         options: ``confirm`` and ``on_failure`` of :func:`~chronosd.broker.tasks.once.resend_until_answered`.
     """
     send = _send if len(batches) == 1 else _send_in_rounds
@@ -243,7 +252,7 @@ def _send_in_rounds(
 
 
 def _first_round(batches: Sequence[Batch]) -> tuple[Sequence[Batch], Sequence[Batch]]:
-    """The batches that can be sent together, and the others."""
+    """Splits batches into those that can share the next round trip, and those that must wait for it."""
     now: list[Batch] = []
     later: list[Batch] = []
     streams: set[str] = set()
@@ -256,7 +265,7 @@ def _first_round(batches: Sequence[Batch]) -> tuple[Sequence[Batch], Sequence[Ba
 
 
 def _without_queue(batches: Sequence[Batch], queue: QueueKeys, error: BrokerError) -> list[Batch]:
-    """Fails the batches of a queue with the error of an earlier one, and returns the others."""
+    """Fails a queue's batches with the error of an earlier batch, and returns the other queues' batches."""
     if isinstance(error, BrokerUnavailable):  # these were not sent
         error = BrokerUnavailable(str(error), trouble=error.trouble)
     for batch in batches:
@@ -268,7 +277,7 @@ def _without_queue(batches: Sequence[Batch], queue: QueueKeys, error: BrokerErro
 def _send(
     batches: Sequence[Batch], until: float, maybe_enqueued: bool, options: Mapping[str, Any]
 ) -> Attempts[None]:
-    # the names of the queues are registered with every request: after a FLUSHALL they are missing again
+    # The queue names are registered with every request, because a FLUSHALL removes them.
     names: dict[Namespace, set[str]] = {}
     for batch in batches:
         queue = batch.drafts[0].queue
@@ -299,7 +308,7 @@ def group_delivery(plan: GroupPlan, timeout_s: float, confirm: Confirm | None = 
         until = monotonic() + min(timeout_s, RESEND_S)
         (result,) = yield from resend_until_answered([command], until, beside=plan.beside, confirm=confirm)
         if isinstance(result, BrokerUnavailable) and command is not commands[-1]:
-            # no member starts before the last request; the server forgets the messages of the others
+            # No member starts before the last request. The messages of the earlier requests expire.
             raise BrokerUnavailable(str(result), trouble=result.trouble) from result.__cause__
         if isinstance(result, BrokerError):
             raise result

@@ -1,4 +1,4 @@
-"""Earlier releases had the public names of :mod:`chronosd.inspector` here. They can still be imported."""
+"""An alias of :mod:`chronosd.inspector`, whose public names were in this module in earlier releases."""
 
 from importlib import import_module
 from typing import Any

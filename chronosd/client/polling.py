@@ -1,4 +1,4 @@
-"""Paces the calls that wait by polling, and makes their reads. No I/O happens here.
+"""Paces the calls that wait by polling, and yields their reads. It performs no I/O itself.
 
 A pause is a twentieth of the time waited so far, so that polling lengthens a wait by at most 5 %. Many
 callers would flood the server at that pace, so the callers of a process share a budget of commands. While
@@ -19,18 +19,21 @@ from chronosd.errors import BrokerError, BrokerUnavailable
 T = TypeVar("T")
 
 _SHARE, _CROWDED_SHARE = 0.05, 0.5
-"""A pause as a share of the time waited: within the budget, and at most beyond it."""
+"""A pause between polls as a share of the time waited so far: normally, and at most when over budget."""
 
 _COMMANDS_PER_S = 1_000
 _MAX_DEBT_S = 0.25
-"""The budget is restored this soon after a crowd of callers has left."""
+"""The longest delay that the poll budget imposes, so that it recovers soon after many callers have left."""
 
 ONE_POLL_S = 2.0
-"""Time for one poll if ``timeout`` leaves none."""
+"""The time limit for a single poll, if the call's ``timeout`` leaves no time for it."""
 
 
 class PollBudget:
-    """The polls' rate of commands. Threads share it without a lock: a lost update only shortens a pause."""
+    """The command rate that all polling callers of a process share.
+
+    Threads use it without a lock, because a lost update only shortens a pause.
+    """
 
     def __init__(self) -> None:
         self._repaid_at = 0.0
@@ -47,7 +50,7 @@ _PROCESS_BUDGET = PollBudget()
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """The pauses of one wait."""
+    """Computes the growing pauses between the polls of one wait."""
 
     began_at: float
     shortest_s: float = 0.005
@@ -55,7 +58,7 @@ class Pace:
     budget: PollBudget = _PROCESS_BUDGET
 
     def pause_s(self, commands: int, now: float) -> float:
-        """The pause after a poll of this many commands."""
+        """Returns the pause after a poll of this many commands, and charges them to the budget."""
         waited_s = now - self.began_at
         crowded_s = min(self.budget.spend(commands, now), self.shortest_s + waited_s * _CROWDED_SHARE)
         return min(max(self.shortest_s, waited_s * _SHARE, crowded_s), self.longest_s)
@@ -63,19 +66,24 @@ class Pace:
 
 @dataclass(slots=True)
 class Poller:
-    """The reads and pauses of one call."""
+    """Yields the reads of one call that polls, and the pauses between them, until its deadline."""
 
     until: float
     """The call's monotonic deadline."""
     reply_s: float = 0.0
-    """A read waits at least this long for its reply, even beyond the deadline. A shorter wait would blame a
-    healthy server, and close a connection that other coroutines share."""
+    """The minimum time that a read waits for its reply, even beyond the deadline.
+
+    A shorter wait would blame a healthy server, and close a connection that other coroutines share.
+    """
     pace: Pace = field(default_factory=lambda: Pace(monotonic()))
     _commands: int = field(default=0, init=False)
-    """Sent since the last pause."""
+    """The number of commands that were sent since the last pause."""
 
     def read(self, commands: Sequence[Command[Any]]) -> Attempts[list[Any]]:
-        """The results of commands that only read, resent until the deadline. Raises BrokerError."""
+        """Runs read-only commands, resending them until the deadline, and returns their results.
+
+        Raises BrokerError.
+        """
         return checked((yield from self._read_each(commands)))
 
     def _read_each(self, commands: Sequence[Command[Any]]) -> Attempts[list[Any]]:
@@ -92,7 +100,7 @@ class Poller:
         results = yield from resend_until_answered(commands, until, sent_before=True, first=first)
         for result in results:
             if isinstance(result, BrokerUnavailable):
-                result.maybe_enqueued = False  # they enqueue nothing
+                result.maybe_enqueued = False  # reads enqueue nothing
         is_partly_resent = isinstance(first, list) and any(isinstance(r, BrokerUnavailable) for r in first)
         is_answered = not any(isinstance(result, BrokerError) for result in results)
         if is_partly_resent and is_answered and len(commands) > 1 and monotonic() < self.until:
@@ -100,7 +108,7 @@ class Poller:
         return results
 
     def run(self, steps: Operation[T]) -> Attempts[T]:
-        """`read` for a procedure."""
+        """Runs a read-only operation, resending its commands until the deadline, and returns its result."""
         try:
             commands = next(steps)
             while True:

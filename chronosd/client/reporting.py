@@ -25,14 +25,20 @@ _Hook = Callable[..., Any]
 _Announced = list[tuple[Draft, OutgoingTask]]
 
 _in_hook = ContextVar("chronosd_in_hook", default=False)
-"""The tasks that a hook enqueues are not reported, or it would call itself forever."""
+"""Whether an enqueue hook is running in this context.
+
+The tasks that a hook enqueues are not reported, because the hook would otherwise call itself forever.
+"""
 
 _order_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
 
 @contextmanager
 def reporting(drafts: Sequence[Draft]) -> Iterator[None]:
-    """Announces the drafts before a block that sends them or writes their rows; then reports rejections."""
+    """Calls the ``before_enqueue`` hooks for drafts, and after the block ``not_enqueued`` for failures.
+
+    The block sends the drafts, or writes their outbox rows.
+    """
     announced: _Announced = []
     has_raised = True
     try:
@@ -46,7 +52,7 @@ def reporting(drafts: Sequence[Draft]) -> Iterator[None]:
 
 @asynccontextmanager
 async def areporting(drafts: Sequence[Draft]) -> AsyncIterator[None]:
-    """`reporting` for coroutines."""
+    """Calls the enqueue hooks around a block that sends drafts, as `reporting` does, from a coroutine."""
     announced: _Announced = []
     has_raised = True
     try:
@@ -60,17 +66,23 @@ async def areporting(drafts: Sequence[Draft]) -> AsyncIterator[None]:
 
 
 def report_rejected(drafts: Iterable[Draft], wait: Callable[[Any], Any] | None = None) -> None:
-    """Reports the drafts from an outbox that the server has rejected. ``wait`` awaits an async hook."""
+    """Calls the ``not_enqueued`` hooks for the outbox drafts that Redis has rejected.
+
+    ``wait`` awaits the result of an async hook.
+    """
     _retract(_tasks_of(filter(_rejection, drafts)), False, wait)
 
 
 async def areport_rejected(drafts: Iterable[Draft]) -> None:
-    """`report_rejected` for coroutines."""
+    """Calls the ``not_enqueued`` hooks for the outbox drafts that Redis has rejected, from a coroutine."""
     await _aretract(_tasks_of(filter(_rejection, drafts)), False)
 
 
 def _order_lock(drafts: Sequence[Draft]) -> asyncio.Lock:
-    """Concurrent calls with a key or a debounce keep their order, however long their hooks take."""
+    """Returns the lock that keeps concurrent calls with a key or a debounce in order during their hooks.
+
+    Other calls get a new lock, which delays nothing.
+    """
     if _in_hook.get() or not any(draft.new.flow and draft.new.flow.is_ordered for draft in drafts):
         return asyncio.Lock()
     return _order_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock())
@@ -106,7 +118,7 @@ def _retractions(
     tasks: Iterable[tuple[Draft, OutgoingTask]], has_raised: bool
 ) -> Iterator[tuple[_Hook, OutgoingTask, str]]:
     for draft, task in tasks:
-        is_accepted = isinstance(draft.reply, str) or (draft.receipt and not has_raised)  # by an outbox
+        is_accepted = isinstance(draft.reply, str) or (draft.receipt and not has_raised)  # or by an outbox
         if reason := _rejection(draft) or ("" if is_accepted else "error"):
             for hook in _hooks_of("not_enqueued"):
                 yield hook, task, reason
@@ -128,7 +140,7 @@ async def _aretract(tasks: Iterable[tuple[Draft, OutgoingTask]], has_raised: boo
 
 @contextmanager
 def _logging_errors(task: OutgoingTask) -> Iterator[None]:
-    """The hook's exception must not replace the outcome of the enqueue call."""
+    """Logs and suppresses a hook's exception, which must not replace the outcome of the enqueue call."""
     try:
         yield
     except Exception:

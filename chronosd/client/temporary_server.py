@@ -1,4 +1,4 @@
-"""Puts a temporary server in the place of the application's own, for the pytest fixtures.
+"""Replaces the application's Redis server with a temporary server, for the pytest fixtures.
 
 An application creates its clients at import, before any fixture. So a client is redirected when it is used:
 `TemporaryServer` takes over the attribute ``core`` of all clients, which costs nothing outside of tests.
@@ -37,7 +37,7 @@ class TemporaryServer:
         self._application_urls = application_urls
         self._redirects_urls = redirects_urls
         self.replaced: set[str] = set()
-        """The servers that were replaced in this test, without their passwords."""
+        """The addresses of the servers that were replaced in this test, without their passwords."""
         self.reached: set[str] = set()
         """The servers of the application that a client was allowed to use in this test."""
         self._workers: list[tuple[str, Callable[[], bool]]] = []
@@ -45,10 +45,10 @@ class TemporaryServer:
         self.test_servers: set[str] = set()
         """The URLs of the servers that fixtures have started, which are never replaced."""
         self.worker_url = ""
-        """While it is set, this server stands in."""
+        """The URL of a test worker's server. While it is set, clients are redirected there instead."""
         self._own_url = ""
         self._cores: dict[tuple[Core, str], Core] = {}
-        """By a client's own core and `worker_url`, the core that it uses in this test."""
+        """The core that each client uses in this test, keyed by its own core and `worker_url`."""
         self._lock = threading.RLock()
         self._cleanup = ExitStack()
 
@@ -70,7 +70,10 @@ class TemporaryServer:
                     core.close()
 
     def url_for_worker(self, url: str, is_running: Callable[[], bool], *, is_from_file: bool) -> str | None:
-        """The URL to use instead of ``url``; None if the test has chosen that server. Raises ConfigError."""
+        """Returns the URL that a `Worker` must use instead of ``url``; None if the test chose that server.
+
+        Raises ConfigError.
+        """
         if not self._is_application_server(url, is_from_file):
             return None
         with self._lock:
@@ -127,7 +130,7 @@ class TemporaryServer:
 
 
 class _Redirected(Core):
-    """A core with the settings of another, on a single server without a password or replicas."""
+    """A copy of a client's core that uses the temporary server, without a password or confirmations."""
 
     def __init__(self, original: Core, url: str) -> None:
         own = original.drafter
@@ -140,7 +143,7 @@ class _Redirected(Core):
 
 
 def _set_core(client: Any, core: Core) -> None:
-    """A client that shares a redirected client must not stay redirected after the test."""
+    """Stores a client's original core, so that a client that shares a redirected one is restored too."""
     vars(client)["core"] = core.original if isinstance(core, _Redirected) else core
 
 

@@ -1,8 +1,9 @@
 """Tasks in an outbox: the table ``chronosd_outbox`` of an application's database.
 
-The application writes a task with the transaction that saves an order, say: either both are stored, or
-neither. After the commit it sends the task to Redis. If it dies before that, or Redis does not answer, a
-relay sends the task. If both send it, the second finds a receipt in Redis, and the task is not stored again.
+The application writes a task in the same transaction as its own data, such as an order, so that either both
+are stored, or neither. After the commit it sends the task to Redis. If it dies before that, or Redis does not
+answer, a relay sends the task. If both send it, the second finds a receipt in Redis, and the task is not
+stored again.
 
 This module converts between tasks and rows. `OutboxTask` is defined here because pickles name this module.
 The other modules are::
@@ -52,37 +53,42 @@ _ROW_OPTIONS: Final = OPTIONS.keys() - {
     "timeout",
     *FlowOptions.__annotations__,
 }
-"""The options that a row has as they were given."""
+"""The names of the options that are stored in a row unchanged."""
 
 _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
-"""Finds the marks of default arguments in the text of `_context_of`."""
+"""Matches the note on default arguments in the string that `_context_of` returns."""
 
 _BACKOFF_FACTOR: Final = 5
-"""After a call without an answer, the application sends nothing for five times as long as it waited.
-Otherwise each of its requests would wait while Redis does not answer. The relay sends those tasks."""
+"""After a failed send, the application sends nothing for this many times the duration of that send.
+
+Otherwise each of its requests would wait while Redis does not answer. The relay sends the skipped tasks.
+"""
 
 _backoff_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
-"""The monotonic end of that backoff, by the drafter of each client."""
+"""When each client's backoff after a failed send ends, in monotonic seconds, keyed by its drafter."""
 
 
 class OutboxRow(NamedTuple):
-    """What the application writes into the table."""
+    """A row of the outbox table, as the application writes it."""
 
     created_at: float
-    """Unix seconds."""
+    """When the row was written, in Unix seconds."""
     task_id: str
     kind: str
     args: str
-    """JSON, as it is stored with the task."""
+    """The task's arguments as JSON, exactly as they are stored with the task."""
     options: str
-    """JSON: the options of the enqueue call that differ from the defaults, durations and instants in seconds;
-    also ``namespace``, the instant ``expires_at``, for a task with an id of its own the name of its
-    ``receipt``, and the ``digest`` for ``unique`` or ``debounce`` if that is not the SHA-256 of ``args``."""
+    """A JSON object with the enqueue options that differ from the defaults; times and durations in seconds.
+
+    It also holds ``namespace`` and the time ``expires_at``; ``receipt``, the receipt's name, if the
+    application chose the task's id; and ``digest``, for ``unique`` or ``debounce``, if the digest is not the
+    SHA-256 of ``args``.
+    """
 
 
 class UnknownOption(InvalidTask):
-    """A row has an option that this version does not know; a newer one may have written it."""
+    """An outbox row has an option that this version does not know, perhaps from a newer version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,17 +98,20 @@ class OutboxTask(TaskInfo):
     row: OutboxRow = field(repr=False)
     draft: Draft = field(repr=False, compare=False)
     call: tuple[Any, Any, Mapping[str, Any]] = field(default=("", NO_ARGS, {}), repr=False, compare=False)
-    """Its kind, arguments and options, for a recording client."""
+    """The kind, arguments and options of the enqueue call, for a recording client."""
 
 
 def draft_outbox_task(drafter: Drafter, kind: Any, args: Any, options: Mapping[str, Any]) -> OutboxTask:
-    """Checks a task as ``enqueue`` does, and makes its row. Raises InvalidTask, PayloadTooLarge."""
+    """Validates a task as ``enqueue`` does, and builds its outbox row.
+
+    Raises InvalidTask, PayloadTooLarge.
+    """
     declared, declared_args = drafter.declared(kind, args, options)
     draft = drafter.draft(declared, declared_args, **options)
     options, now = options_of(declared, options), time()
     check_for_outbox(options)
     new = draft.new = _with_instants(draft.new, math.ceil(now * 1000))
-    # the id of a random task is used once, but one that the application chose may come again
+    # A random id is used only once, so it can name the receipt. A custom id may be used again.
     draft.receipt = new_id() if new.is_custom else new.id
     message, digest = decode(new.msg), draft.digest
     stored: dict[str, Any] = {
@@ -113,7 +122,8 @@ def draft_outbox_task(drafter: Drafter, kind: Any, args: Any, options: Mapping[s
         "at": None if new.at_ms is None else new.at_ms / 1000,
         "unique": new.lock_ms / 1000 or None,
         "retention": draft.retention or None,
-        # An earlier relay leaves a row with this option in the table. It must not send the task without it.
+        # Older relays do not know this option, so they leave the row in the table instead of sending the task
+        # without it.
         "reuse_id": None if new.may_reuse_id else False,
         **_flow_options(new),
         "trace": _context_of(draft, message.payload) or None,
@@ -147,7 +157,10 @@ def check_for_outbox(options: Mapping[str, Any]) -> None:
 
 
 def _with_instants(task: NewTask, now_ms: int) -> NewTask:
-    """Delay and expiry count from now, and not from when the task is sent. A debounce counts from then."""
+    """Converts a task's delay and expiry to absolute times, so that they count from now, not from the send.
+
+    The delay of a debounced task stays relative, and counts from the send.
+    """
     if task.flow and (in_ms := task.flow.expires_in_ms):
         task = task._replace(flow=task.flow._replace(expires_in_ms=0, expires_at_ms=now_ms + in_ms))
     if task.delay_ms and not (task.flow and task.flow.debounce):
@@ -156,9 +169,10 @@ def _with_instants(task: NewTask, now_ms: int) -> NewTask:
 
 
 def _context_of(draft: Draft, payload: bytes) -> str:
-    """The trace context, headers, fingerprint and marks of default arguments, as one text.
+    """Encodes the trace context, headers, fingerprint and marks of default arguments as one string.
 
-    Earlier relays would refuse a row with more options. They ignore a header without a value.
+    The last two are stored as headers without a value, which older relays ignore. Those relays would reject a
+    row with additional options.
     """
     task, encoded, notes = draft.new, draft.new.headers, []
     if draft.fingerprint and draft.fingerprint != fingerprint(payload):
@@ -182,7 +196,11 @@ def _flow_options(task: NewTask) -> dict[str, Any]:
 
 
 def draft_of_row(row: OutboxRow) -> Draft:
-    """The task of a row. Raises UnknownOption, InvalidTask, MessageError: other programs may write rows."""
+    """Rebuilds a task's draft from its outbox row.
+
+    Raises UnknownOption, InvalidTask or MessageError for an invalid row, which another program may have
+    written.
+    """
     try:
         options = orjson.loads(row.options)
         namespace, receipt = options.pop("namespace"), options.pop("receipt", None)
@@ -208,28 +226,28 @@ def draft_of_row(row: OutboxRow) -> Draft:
     draft.receipt = receipt or row.task_id
     if marks := _DEFAULTS.search(context):
         draft.new = draft.new._replace(defaults=marks[1])
-    if expires_at is not None:  # not as an option: by now it may be earlier than the task is due
+    if expires_at is not None:  # not as an option: it may now be before the due time
         flow = (draft.new.flow or Flow())._replace(expires_at_ms=at_ms_of(expires_at, "expires_at") or 1)
         draft.new = draft.new._replace(flow=flow)
     return draft
 
 
 def with_new_receipt(options: str) -> str:
-    """The options of a row, changed so that Redis takes it for a row that was never sent."""
+    """Returns a row's options with a new receipt, so that Redis treats the row as never sent."""
     return orjson.dumps(orjson.loads(options) | {"receipt": new_id()}).decode()
 
 
 @cache
 def _drafter(namespace: str) -> Drafter:
-    # without a limit of its own: the application has checked the size
+    # The largest possible limit, because the application has already checked the payload's size.
     return Drafter(namespace, MAX_PAYLOAD)
 
 
 @contextmanager
 def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batch]]:
-    """Around the delivery of tasks whose transaction has been committed: yields the batches to deliver.
+    """Yields the batches in which the caller delivers the tasks of a committed transaction.
 
-    What fails in the block is logged and not raised: the relay sends it.
+    An exception in the block is logged and not raised, because the relay will send the tasks.
     """
     tasks, started_at = list(tasks), monotonic()
     if started_at < _backoff_until.get(drafter, 0.0):
@@ -237,7 +255,7 @@ def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batc
     batches = list(batched(task.draft for task in tasks))
     try:
         yield batches
-    except Exception as error:  # the transaction is committed, so its request has to succeed
+    except Exception as error:  # The transaction is committed, so the application's request must not fail.
         _log.warning(
             "could not send %s to Redis; a daemon will retry: %s", counted(len(tasks), "task"), error
         )
@@ -255,14 +273,14 @@ def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batc
 
 
 def log_refusals(tasks: Iterable[OutboxTask]) -> None:
-    """Warns of each task whose id or unique lock was in use."""
+    """Logs a warning for each task that Redis has rejected, because its id or unique lock was in use."""
     for task in tasks:
         if (problem := refusal(task.draft)) is not None:
             _log.warning("task %s was not enqueued: %s", task.id, problem)
 
 
 def refusal(draft: Draft) -> str | None:
-    """Why Redis has rejected a task, such as a duplicate; None if it has not."""
+    """Explains why Redis has rejected a task as a duplicate or an id conflict; None if it has not."""
     if isinstance(draft.reply, Holder):
         return str(duplicate(draft, draft.reply))
     return str(conflict(draft)) if draft.reply == "conflict" else None

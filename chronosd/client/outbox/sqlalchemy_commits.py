@@ -5,7 +5,7 @@ session's ``after_commit`` also fires inside an outer transaction, and when Post
 of a failed transaction into a rollback. Neither sees savepoints written in SQL.
 
 So the dialect's ``do_commit`` is wrapped. After a commit with tasks, their rows are read back by primary key,
-and those that exist are sent. Whatever this misses, such as a two-phase commit, the relay sends.
+and those that exist are sent. The relay sends the tasks that this misses, as after a two-phase commit.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ from chronosd.client.outbox.table import TABLE
 _log = logging.getLogger("chronosd.client")
 
 _KEY: Final = "chronosd.outbox"
-"""In a connection's ``info``: its `_Uncommitted`. In a session's: the sends that wait for its end."""
+"""The key in SQLAlchemy's ``info`` dicts.
+
+A connection stores its `_Uncommitted` there, and a session the sends that wait for its transaction to end.
+"""
 
 _table = table(TABLE, column("seq"), *map(column, OutboxRow._fields))
 _wrapped: WeakSet[Dialect] = WeakSet()
@@ -41,7 +44,10 @@ class _Written(NamedTuple):
 
 
 class _Uncommitted(NamedTuple):
-    """The tasks of one transaction. The references are weak, so that a pool gets a leaked connection back."""
+    """The outbox tasks of one open transaction.
+
+    The references are weak, so that a pool gets a leaked connection back.
+    """
 
     transaction: ref[Any]
     owner: ref[Session | Connection]
@@ -49,7 +55,10 @@ class _Uncommitted(NamedTuple):
 
 
 def write_and_send(transaction: Any, core: Core, task: OutboxTask) -> Awaitable[None] | None:
-    """Writes a task with a session or connection, to be sent after its commit. Await it for an async one."""
+    """Writes a task's row with a session or connection, and arranges to send the task after the commit.
+
+    For an async session or connection, returns an awaitable that the caller must await.
+    """
     if callable(transaction):  # a scoped session
         transaction = transaction()
     if hasattr(transaction, "run_sync"):
@@ -61,7 +70,7 @@ def write_and_send(transaction: Any, core: Core, task: OutboxTask) -> Awaitable[
 
 def _write(owner: Session | Connection, written: _Written) -> None:
     insert, row = _table.insert(), written.task.row._asdict()
-    # with the statement, a session that routes reads to a replica chooses the primary
+    # Pass the INSERT, so that a session that routes reads to a replica chooses the primary.
     connection = owner.connection({"clause": insert}) if isinstance(owner, Session) else owner
     if connection.dialect.insert_returning:
         seq = connection.execute(insert.returning(_table.c.seq), row).scalar_one()
@@ -94,7 +103,10 @@ def _wrap_commit(dialect: Dialect) -> None:
 def _read_back(
     dialect: Dialect, connection: PoolProxiedConnection, by_seq: Mapping[int, _Written]
 ) -> list[_Written]:
-    """The tasks whose rows exist. SQLite gives the ``seq`` of a row that was rolled back to the next row."""
+    """Returns the tasks whose outbox rows exist after the commit.
+
+    Rows are matched by task id and options, because SQLite reuses the ``seq`` of a row that was rolled back.
+    """
     try:
         try:
             with closing(connection.cursor()) as cursor:
@@ -103,14 +115,17 @@ def _read_back(
                 found = set(map(tuple, cursor.fetchall()))
         finally:
             dialect.do_rollback(connection)
-    except Exception as error:  # the transaction is committed, so its request has to succeed
+    except Exception as error:  # The transaction is committed, so the application's request must not fail.
         _log.warning("could not read the outbox after the commit; a daemon will send its tasks: %s", error)
         return []
     return [written for written in by_seq.values() if (written.task.id, written.task.row.options) in found]
 
 
 def _when_released(owner: Session | Connection | None, send: Callable[[], None]) -> None:
-    """A session first commits its other databases, and returns its connections to the pool."""
+    """Calls ``send`` at once or, if ``owner`` is a session in a transaction, when that transaction ends.
+
+    By then the session has committed its other databases, and returned its connections to the pool.
+    """
     if not isinstance(owner, Session) or not owner.in_transaction():
         send()
         return

@@ -1,4 +1,4 @@
-"""The table ``chronosd_outbox``, as each database creates it."""
+"""The definition of the table ``chronosd_outbox`` for each database."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ CREATE TABLE chronosd_outbox (
     error text
 );""",
 }
-"""The statement that creates the table, by database. MariaDB takes that of MySQL.
+"""The statement that creates the outbox table, by database. MariaDB uses MySQL's statement.
 
-``created_at`` is a number, because drivers and time zones differ in what they make of a time. ``args`` is a
-text, because a JSON column would change it, and with it the key of a unique lock.
+``created_at`` is a number, because the handling of timestamps depends on the driver and time zone. ``args``
+is text, because a JSON column would reformat it, which would change the key of a unique lock.
 """

@@ -1,7 +1,7 @@
 """``using(transaction=...)``: writes a task into the outbox, and sends it when the transaction has committed.
 
-SQLAlchemy is built in (``sqlalchemy_commits``); an alias goes to Django (`chronosd.framework`). A plain
-driver does not report its commits, so the relay sends those tasks.
+Commits are detected for SQLAlchemy (``sqlalchemy_commits``); a database alias is passed to Django
+(`chronosd.framework`). A plain driver does not report its commits, so the relay sends those tasks.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from chronosd.handlers.kind import Call
 def enqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
     """Enqueues a task if and only if the transaction commits.
 
-    Raises InvalidTask, PayloadTooLarge, and what the driver raises; TypeError if ``transaction`` is async or
-    has no transaction, such as an engine.
+    Raises InvalidTask, PayloadTooLarge, and the driver's errors; TypeError if ``transaction`` is async or has
+    no transaction, such as an engine.
     """
     if isinstance(transaction, str):
         info: TaskInfo = _project().enqueue_in_transaction(_blocking(client), transaction, call)
@@ -37,7 +37,7 @@ def enqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
 
 
 async def aenqueue_in(client: BaseClient, transaction: Any, call: Call) -> TaskInfo:
-    """`enqueue_in` for an async session or connection."""
+    """Enqueues a task if and only if the transaction of an async session or connection commits."""
     if isinstance(transaction, str):
         info: TaskInfo = await _project().aenqueue_in_transaction(_blocking(client), transaction, call)
         return info

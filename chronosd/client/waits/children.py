@@ -44,23 +44,33 @@ from chronosd.task import Task
 _log = logging.getLogger("chronosd.worker")
 
 _SLEEP_S: Final = 24 * 3600.0
-"""A parent checks its child after this time, in case no daemon could wake it."""
+"""The longest sleep of a parent task, which then checks its child, in case no daemon could wake it."""
 
 _MAX_POLL_S: Final = 10
-"""The end of a grandchild wakes only its own parent, so a task polls for it, after 1, 2, 3 s and so on."""
+"""The longest pause between a task's checks of its cancelled grandchildren, after 1, 2, 3 s and so on.
+
+It must poll, because the end of a grandchild wakes only the grandchild's own parent.
+"""
 
 _MIN_RETENTION_S: Final = 3600
 
 
 class Children:
-    """The children of one attempt. ``wait`` is what is stored of a step; it has no ``child`` at first."""
+    """Enqueues, reads and cancels the subtasks of one attempt.
+
+    In its methods, ``wait`` is the stored state of the step, which has no ``child`` before the child is
+    enqueued.
+    """
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
         self._core, self._waits, self._task = core, core.waits, task
         self._steps, self._ledger, self._errors = steps.waits, steps.ledger, steps.ledger.errors
 
     def result(self, name: str, child: Chain | Group, wait: Wait) -> Calls[bytes]:
-        """The JSON of a child's result. Raises `Sleep` while it runs, and SubtaskFailed."""
+        """Returns the JSON of a child's result, and enqueues the child first if necessary.
+
+        Raises `Sleep` while the child runs, and SubtaskFailed if it has failed.
+        """
         if wait.failed_id:
             raise self._failure(name, wait)
         if wait.child and self._is_single(child):  # the usual child takes one read instead of three
@@ -77,12 +87,15 @@ class Children:
             error = "its result is no longer stored; `janitor.max_completed` may have deleted it"
         wait = wait._replace(failed_id=failed_id, error=error)
         failure = self._failure(name, wait)
-        # If the handler catches it, every attempt takes that path.
+        # The failure is stored, so that every later attempt takes the same path if the handler catches it.
         yield from self._steps.store_failure(name, wait)
         raise failure
 
     def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:
-        """When a child has ended, by the server's clock; None if unknown. Raises `Sleep` while it runs."""
+        """Returns when a child ended, by the server's clock; None if unknown.
+
+        Raises `Sleep` while it runs.
+        """
         _, reading = yield from self._ended(name, child, wait)
         if reading is None:
             return None
@@ -101,7 +114,7 @@ class Children:
             yield from request(self._core, procedure())
 
     def stop(self, name: str) -> Calls[list[Sleep]]:
-        """Cancels the child of a cancelled wait. Returns a sleep while it, or a child of it, still runs."""
+        """Cancels the child of a cancelled wait. Returns a `Sleep` while it or its descendants still run."""
         # The end of an attempt cancels its waits too, as at a drain. The next attempt needs their children.
         self._ledger.suspension.check()
         if self._ledger.suspension.is_over:
@@ -113,7 +126,8 @@ class Children:
         if wait.has_stopped:
             return []
         if _is_running(reading := (yield from self._read(wait))):
-            if not wait.is_abandoned:  # first: a retry must not take the cancellation for the child's failure
+            # Stored first, so that a retry does not mistake the cancellation for the child's failure.
+            if not wait.is_abandoned:
                 wait = wait._replace(is_abandoned=True, is_enqueued=True)
                 yield from self._steps.store_wait(name, wait)
             yield from self.cancel(wait)
@@ -126,7 +140,10 @@ class Children:
         return []
 
     def _stop_descendants(self, child: Reading) -> Calls[bool]:
-        """Whether all have stopped. A sleeping parent is archived at once, before its children stop."""
+        """Cancels the running descendants of a cancelled child, and returns whether all have stopped.
+
+        A sleeping parent is archived at once, before its own children have stopped.
+        """
         ended, have_stopped = [] if self._core.is_recording else [child], True
         while ended:
             for root in (yield from request(self._core, self._waits.read_left_children(ended.pop()))):
@@ -150,7 +167,10 @@ class Children:
         )
 
     def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
-        """Enqueues the child if need be, and raises `Sleep` while it runs. Without a record, reads None."""
+        """Enqueues the child if necessary, and returns the updated wait and the ended child's state.
+
+        Raises `Sleep` while the child runs. The state is None if the child's record is no longer stored.
+        """
         near, record = queues_of(child), None
         if wait.child:
             record = yield from request(self._core, self._waits.find_record(wait.child, near))
@@ -172,7 +192,10 @@ class Children:
         return wait, reading
 
     def _refuse_to_resume(self, name: str) -> NoReturn:
-        """The child has not failed, and a new one would repeat the work that it has done."""
+        """Archives the task, because its child was cancelled with it and cannot be resumed.
+
+        The child has not failed, and a new child would repeat the work that it has done.
+        """
         self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
         refusal = SkipRetry(
             f"step {name!r}: {NOT_RESUMABLE}; run it with --from-start (from_start=True), which repeats all"
@@ -207,7 +230,7 @@ class Children:
         return wait
 
     async def _send_fully(self, send: Callable[[Any], Awaitable[object]], first: object) -> None:
-        """Delays a cancellation until the child has arrived: otherwise it could not be found and stopped."""
+        """Sends a child, and delays a cancellation until it is stored, so it can be found and stopped."""
         if self._core.is_recording:
             await send(first)
             return
@@ -221,7 +244,7 @@ class Children:
             raise
 
     def _ordered_keys(self) -> Calls[list[tuple[str, str]]]:
-        """The ordered keys that the task and its ancestors keep while they wait."""
+        """Returns the ordered keys, as (queue, key), that the task and its ancestors hold while they wait."""
         task, held = self._task, list[tuple[str, str]]()
         if is_recorded(task.id) and is_child(task.id):
             own = yield from request(self._core, self._waits.find_record(task.id, [task.queue]))
@@ -251,7 +274,7 @@ def _warn_of_new_start(name: str, child: Reading) -> None:
 
 
 def as_workflow(name: str, child: Any) -> Chain | Group:
-    """The child of the step ``name``. Raises InvalidTask."""
+    """Converts the child of the step ``name`` to a chain or group. Raises InvalidTask."""
     if isinstance(child, Chain | Group):
         return child
     if not isinstance(child, Call):
@@ -266,7 +289,7 @@ def as_workflow(name: str, child: Any) -> Chain | Group:
 
 
 def declared_result(part: Call | WorkflowTask | Chain | Group) -> Any:
-    """The type of a part's result, by the annotations of its last functions."""
+    """Returns the result type of a call, chain or group, from the annotations of its last functions."""
     if isinstance(part, Call):
         return _result_of_kind(part.kind.name)
     if isinstance(part, WorkflowTask):
@@ -288,7 +311,7 @@ def _result_of_kind(kind: str) -> Any:
 
 
 def _keeping_result(part: Any) -> Any:
-    """A copy whose last tasks have a retention, so that any worker stores their results."""
+    """Copies a workflow or task, and gives its last tasks a retention, so that their results are stored."""
     if isinstance(part, WorkflowTask):
         own_s = part.message.retention
         retention = max(own_s, _MIN_RETENTION_S) if own_s else CHILD_RETENTION_S

@@ -1,4 +1,4 @@
-"""The Redis operations behind `Client.signal` and ``waiter``. A recording client has its own."""
+"""The Redis operations behind `Client.signal` and ``waiter``. A recording client replaces them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Waits:
     def signal(
         self, task_id: str, queue: str | None, name: str, value: Any, append: bool = False
     ) -> Procedure[bool]:
-        """The requests of `chronosd.Client.signal`."""
+        """Sends a signal to a task, for `chronosd.Client.signal`. Returns False if it is a duplicate."""
         raw = _encoded(name, value)
         reply = yield from self.send_signal(task_id, queue, name, raw, append)
         if reply not in ("stored", "duplicate"):
@@ -56,7 +56,7 @@ class Waits:
     def send_signal(
         self, task_id: str, queue: str | None, name: str, value: bytes, append: bool
     ) -> Procedure[str]:
-        """Returns a reply of lua/send_signal.lua."""
+        """Sends an encoded signal to a task, and returns the script's reply, such as ``stored``."""
         settings = self._settings
         until = time.monotonic() + min(settings.timeout_s, RESEND_S)
         try:
@@ -71,7 +71,10 @@ class Waits:
         return str(checked(replies)[0])
 
     def signal_wait(self, task_id: str, queue: str, wait: OpenWait, value: Any) -> Procedure[bool]:
-        """Like `signal`, for one wait. False if the task does not sleep in that wait; nothing is stored."""
+        """Sends a signal to one specific wait of a task.
+
+        Returns False, and stores nothing, if the task does not sleep in that wait.
+        """
         keys, raw = self._namespace.queue(queue), _encoded(wait.signal, value)
         command = send_signal(keys, task_id, wait.signal, raw, append=wait.takes_appended, wait=wait.name)
         until = time.monotonic() + min(self._settings.timeout_s, RESEND_S)
@@ -83,22 +86,25 @@ class Waits:
         return reply == "stored"
 
     def read_signal(self, task: Task[Any], name: str, *, is_last: bool) -> Procedure[bytes | None]:
-        """See `chronosd.broker.workflows.waiting.read_signal`."""
+        """Reads the JSON of a task's signal; None if it has not arrived.
+
+        With ``is_last``, a missing signal is stored as ``null``, so that a later one is rejected as too late.
+        """
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(read_signal(queue, task.id, name, is_last=is_last)))
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
-        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        """Reads the first value of a task's signal at or after ``position``, or the next free position."""
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(read_next_signal(queue, task.id, name, position)))
 
     def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
-        """See `chronosd.broker.workflows.waiting.drop_signal`."""
+        """Deletes the signal's value at ``position`` if it still equals ``value``. Idempotent."""
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(drop_signal(queue, task.id, name, value, position)))
 
     def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
-        """Deletes the waits of a decided race's options."""
+        """Deletes these fields from a task's hash: the waits of the options of a race that is decided."""
         return self._with_resends(
             send(redis_command("HDEL", self._namespace.queue(task.queue).task(task.id), *fields))
         )
@@ -113,14 +119,14 @@ class Waits:
         return self._with_resends(find_record(self._namespace, any_id, near))
 
     def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
-        """See `chronosd.broker.workflows.waiting.read_single_result`."""
+        """Reads the JSON result of a child that is one task in its parent's queue; None if not stored."""
         return self._with_resends(send(read_single_result(self._namespace.queue(task.queue), root)))
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
-        """See `chronosd.broker.workflows.waiting.read_left_children`."""
+        """Reads the ids of the children that the archived tasks of a workflow were waiting for."""
         return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:

@@ -1,14 +1,14 @@
 """`Task.first`: one step that waits for the first of several children and signals.
 
-Each option is an open wait of its own, named ``RACE[OPTION]``, so it is woken, shown and cancelled with its
-parent like any other. The winner is the event that reached the server first, however late the task wakes.
-The decision is stored before anything follows from it, so a race has one winner even if its worker dies:
+Each option is a separate open wait, named ``RACE[OPTION]``, so it is woken, shown and cancelled with its
+parent like any other. The winner is the event that reached the server first, however late the task wakes. The
+decision is stored before anything follows from it, so a race has one winner even if its worker dies:
 
 1. the race's `Wait` names the winner;
 2. the losing children are cancelled, and their waits deleted;
 3. the result replaces the race's `Wait`, and the winner's wait is deleted.
 
-If the winner is a child that has failed, step 3 does not happen, and its wait behaves as that of `Task.run`.
+If the winner is a child that has failed, step 3 does not happen, and its wait behaves as in `Task.run`.
 """
 
 from __future__ import annotations
@@ -53,16 +53,16 @@ class _Option(NamedTuple):
 class _Event(NamedTuple):
     option: _Option
     at: float | None
-    """By the server's clock; None if an earlier version or chronos-go has caused it."""
+    """When the event happened, by the server's clock; None if an earlier version or chronos-go caused it."""
     position: int = 0
-    """Of a signal's value."""
+    """The position of the value among the values of its signal; 0 for a child."""
 
 
 class Race:
-    """One call of `chronosd.Task.first`. Raises InvalidTask.
+    """One call of `chronosd.Task.first`, which waits for the first of several events. Raises InvalidTask.
 
     Args:
-        until: its deadline if it begins now, or 0.
+        until: the deadline in Unix seconds if the race begins now, or 0 for none.
     """
 
     def __init__(
@@ -89,11 +89,14 @@ class Race:
 
     @property
     def steps(self) -> list[str]:
-        """The names under which its options are stored."""
+        """The step names under which the race's options are stored."""
         return [option.step for option in self._options.values()]
 
     def poll(self, wait: Wait | None) -> Calls[bytes]:
-        """See `chronosd.handlers.durable.waits.Waiting`."""
+        """Decides the race, cancels the losing children, and returns the result as JSON.
+
+        Raises `Sleep` while no option has won, and the timeout has not passed.
+        """
         if wait is None or not wait.is_decided:
             wait = yield from self._decide(wait)
             yield from self._steps.store_wait(self._name, wait)
@@ -108,30 +111,31 @@ class Race:
         return (yield from self._result(winner, wait)) + RACE_MARK
 
     def clean_up(self) -> Calls[None]:
-        """See `chronosd.handlers.durable.waits.Waiting`."""
+        """Deletes the stored waits of the race's options, once the race's result is stored."""
         return self._forget([*self._open()])
 
     def stop(self) -> Calls[list[Sleep]]:
-        """See `chronosd.handlers.durable.waits.Waiting`."""
+        """Cancels the children of a cancelled race. Returns a `Sleep` for each child that still runs."""
         sleeps = []
         for field in self._open():
             sleeps += yield from self._children.stop(field.removeprefix(Field.STEP))
         return sleeps
 
     def read(self, raw: bytes) -> tuple[str | None, Any]:
-        """The name and the value of the winner, from the JSON of the result."""
+        """Decodes a race's stored result into the winner's name and value; ``(None, None)`` for a timeout."""
         if not (found := _RESULT.fullmatch(raw)):
             reject_change(self._name, "first", "another sort of step")
         name = orjson.loads(found[1])
         return (None, None) if name is None else (name, self._known(name).read(found[2]))
 
     def _decide(self, wait: Wait | None) -> Calls[Wait]:
-        """The wait with the decision. Raises `Sleep` if there is none yet."""
+        """Returns the race's wait with its winner or timeout recorded. Raises `Sleep` if it is undecided."""
         is_new, wait = wait is None, wait or self.unbegun
         while True:
             is_over = time_left(wait) <= 0
             events, sleeps = yield from self._poll(self._begun(), wait)
-            if not events and not is_over:  # only now, so that a signal that is already here starts no child
+            # Children start only now, so that a signal that has already arrived starts none.
+            if not events and not is_over:
                 if is_new and wait.until:
                     yield from self._steps.store_wait(self._name, wait)
                 begun = self._begun()
@@ -152,7 +156,7 @@ class Race:
                 )
 
     def _begun(self) -> list[_Option]:
-        """The signals, and the children that may have been enqueued."""
+        """Returns the options that are signals, and the children that may already have been enqueued."""
         return [
             option
             for option in self._options.values()
@@ -160,7 +164,7 @@ class Race:
         ]
 
     def _poll(self, options: Sequence[_Option], race: Wait) -> Calls[tuple[list[_Event], dict[str, Sleep]]]:
-        """The events that have happened, and the sleeps of the other options by name."""
+        """Checks options, and returns the events that have happened, and the others' sleeps by name."""
         events, sleeps = [], {}
         for option in options:
             wait = self._ledger.waits.get(_field(option), Wait())
@@ -181,7 +185,10 @@ class Race:
         return events, sleeps
 
     def _first_of(self, events: list[_Event], until: float) -> Calls[_Event | None]:
-        """The earliest event that did not come after ``until``, if that is not 0. Unknown times come last."""
+        """Returns the earliest event that was not after ``until``, where 0 is no limit.
+
+        Unknown times are last.
+        """
         for event in sorted(events, key=lambda event: math.inf if event.at is None else event.at):
             if not until or not (yield from is_late(self._core, event.at, until)):
                 return event
@@ -208,7 +215,7 @@ class Race:
         return b"[%b,%b]" % (name, raw)
 
     def _open(self) -> dict[str, Wait]:
-        """The waits of its options by field, also of those that a deployment has removed."""
+        """Returns the stored waits of the race's options by field, even of options removed from the code."""
         return {field: wait for field, wait in list(self._ledger.waits.items()) if wait.race == self._name}
 
     def _forget(self, fields: list[str]) -> Calls[None]:
@@ -240,7 +247,7 @@ def _option(race: str, name: str, source: Any) -> _Option:
             f" got {type(source).__name__}"
         )
     child = as_workflow(step, source)
-    if isinstance(child, Chain) and not child.tasks:  # before another option is enqueued
+    if isinstance(child, Chain) and not child.tasks:  # checked before any option is enqueued
         raise InvalidTask(f"step {step!r}: the chain has no tasks")
     return _Option(
         name, step, result_reader(declared_result(child), f"the result of step {step!r}"), "", child

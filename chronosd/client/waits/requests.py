@@ -13,7 +13,10 @@ T = TypeVar("T")
 
 
 def request(core: Core, procedure: Procedure[T]) -> Calls[T]:
-    """Makes the requests of an operation. Its errors end the wait, which cannot catch them."""
+    """Runs a procedure through the task's client, sync or async, and returns its result.
+
+    Its errors end the wait, which cannot catch them.
+    """
     result: T = yield Blocking(core.drive, core.adrive, (procedure,))
     return result
 

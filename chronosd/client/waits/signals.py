@@ -28,7 +28,7 @@ _MAX_REJECTION: Final = 500
 _MAX_TYPE_NAME: Final = 200
 
 Read = Callable[[bytes], Any]
-"""Validates the JSON of a value. Raises InvalidPayload."""
+"""A function that decodes and validates the JSON of a signal's value or result. It raises InvalidPayload."""
 
 
 def time_left(wait: Wait) -> float:
@@ -37,22 +37,23 @@ def time_left(wait: Wait) -> float:
 
 
 def expected_type(wanted: Any) -> str:
-    """`Wait.expects` for a wait's ``type=``."""
+    """Returns the short name of a wait's ``type=``, for `Wait.expects`; empty for None."""
     return "" if wanted is None else shortened(short_type_name(wanted), _MAX_TYPE_NAME)
 
 
 class Signals:
-    """The signals of one attempt."""
+    """Reads and consumes the signals of a task for one attempt's waits."""
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
         self._core, self._waits, self._task = core, core.waits, task
         self._steps, self._ledger = steps.waits, steps.ledger
 
     def take(self, name: str, unbegun: Wait, read: Read, wait: Wait | None) -> Calls[bytes]:
-        """The result of ``wait_for``: the oldest value that no step has taken, unless it came too late.
+        """Consumes the oldest value of a signal that no step has taken, and returns it as the wait's result.
 
-        Without ``signal=``, the signal has the step's name, and the timeout rejects a first value as late.
-        Other values stay for the next wait.
+        A value that came too late gives a timeout. Without ``signal=``, the signal has the step's name, and
+        after the timeout a first value is rejected as late. Other values stay for the next wait. Raises
+        `Sleep` while there is no value.
         """
         is_new, wait = (
             wait is None,
@@ -81,16 +82,19 @@ class Signals:
                 return stored + SIGNAL_MARK
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:
-        """For a wait without ``signal=``, a result without the mark is a timeout, a signal that release 0.4
-        has read, or the result of another type of step."""
-        is_given = self._ledger.store is None or self._core.is_recording  # by a test
+        """Checks that a stored result belongs to a ``wait_for`` without ``signal=``, or fails the task.
+
+        A result without the signal's mark may be a timeout, a signal that release 0.4 has read, or the result
+        of another type of step.
+        """
+        is_given = self._ledger.store is None or self._core.is_recording  # a test has supplied the result
         if stored.endswith(SIGNAL_MARK) or is_given:
             return
         if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
             reject_change(name, "wait_for", "another sort of step")
 
     def watch(self, signal: str) -> None:
-        """Warns if the handler returns while this signal has a value that no step has taken."""
+        """Arranges for a warning if the handler returns while this signal has an unconsumed value."""
         if self._ledger.store is not None:
             self._steps.last_checks[signal] = partial(self._warn_of_untaken, signal)
 
@@ -110,7 +114,10 @@ class Signals:
         )
 
     def peek(self, name: str, wait: Wait, read: Read) -> Calls[SignalValue]:
-        """The oldest valid value of a wait's signal that is free for this wait; else raises `Sleep`."""
+        """Returns the oldest valid value of a wait's signal that no other wait has taken.
+
+        Raises `Sleep` if there is none.
+        """
         taken, signal, position = self._ledger.taken, wait.signal or name, 1
         while True:
             asked, releases = taken.first_free(signal, position), taken.releases
@@ -129,7 +136,10 @@ class Signals:
                     return value
 
     def _pass_over(self, signal: str, value: SignalValue) -> Calls[int]:
-        """For a value that is meant for another wait. Returns the position from which to read on."""
+        """Skips a value that was sent for another wait, and returns the position from which to read on.
+
+        The value is deleted if that wait has ended.
+        """
         assert value.raw is not None
         if Field.STEP + value.wait in self._ledger.waits:
             return value.position + 1
@@ -138,7 +148,7 @@ class Signals:
         return value.position
 
     def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
-        """See `chronosd.broker.workflows.waiting.read_next_signal`."""
+        """Reads the first value of a signal at or after ``position``, or the next free position."""
         return request(self._core, self._waits.read_next_signal(self._task, signal, position))
 
     def _drop(self, name: str, wait: Wait, value: SignalValue) -> Calls[Wait]:

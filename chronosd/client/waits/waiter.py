@@ -30,13 +30,13 @@ from chronosd.task import Task
 
 
 class Waiter:
-    """The waits of one attempt."""
+    """Implements `Task.run`, `Task.wait_for` and `Task.first` for one attempt."""
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
         self._core, self._task, self._steps = core, task, steps
 
     def run(self, name: str, child: Any, type_: Any) -> Any:
-        """See `chronosd.Task.run`."""
+        """Enqueues a child once, and waits for its result: see `chronosd.Task.run`."""
         if not (
             isinstance(child, Call) and self._steps.ledger.has_result(name)
         ):  # a replay needs only its type
@@ -54,7 +54,7 @@ class Waiter:
         return self._steps.waits.wait(name, "run", Waiting(poll, read, stop=stop))
 
     def wait_for(self, name: str, timeout: Any, type_: Any, signal: str | None) -> Any:
-        """See `chronosd.Task.wait_for`."""
+        """Waits for a signal, and returns its value: see `chronosd.Task.wait_for`."""
         until, signals = _deadline("wait_for", timeout), Signals(self._core, self._task, self._steps)
         read_value = result_reader(Any if type_ is None else type_, f"the value of signal {signal or name!r}")
 
@@ -70,7 +70,7 @@ class Waiter:
         return self._steps.waits.wait(name, "wait_for", waiting)
 
     def first(self, name: str, options: Mapping[str, Any], timeout: Any) -> Any:
-        """See `chronosd.Task.first`."""
+        """Waits for the first of several children and signals: see `chronosd.Task.first`."""
         race = Race(self._core, self._task, self._steps, name, options, _deadline("first", timeout))
         ledger = self._steps.ledger
         for step in (name, *race.steps):
@@ -81,7 +81,7 @@ class Waiter:
 
 
 def _deadline(method: str, timeout: Any) -> float:
-    """Unix seconds; 0 for none."""
+    """Converts a wait's timeout to a deadline in Unix seconds; 0 for no timeout."""
     until = 0.0 if timeout is None else time.time() + duration("timeout", timeout)
     if is_like_unix_time(timeout):
         warn_of_unix_time(method)

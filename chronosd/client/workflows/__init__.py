@@ -42,7 +42,10 @@ from chronosd.task import Child, State
 T = TypeVar("T")
 
 MAX_MEMBERS: Final = 10_000
-"""The largest group: one script starts all members, and one message holds all their results."""
+"""The maximum number of a group's members.
+
+One script starts them all, and one message holds their results.
+"""
 
 _RESTRICTED = [option for option in OPTIONS.values() if option.in_workflow is not ...]
 _REASONS = {
@@ -66,12 +69,18 @@ class ChainInfo:
     """A chain that has been enqueued."""
 
     id: str
-    """Its tasks have the ids ``<id>:0``, ``<id>:1`` and so on. A group in it has such an id too; its members
-    are ``<id>:1:m0`` and so on, and its callback is ``<id>:1:cb``."""
+    """The chain's id, from which its tasks' ids are derived: ``<id>:0``, ``<id>:1`` and so on.
+
+    A group in the chain has such an id too; its members are ``<id>:1:m0`` and so on, and its callback is
+    ``<id>:1:cb``.
+    """
     first: TaskInfo
-    """Its first task, or the first member of the group with which it begins."""
+    """The chain's first task, or the first member of the group with which it begins."""
     last_id: str = ""
-    """The id of its last task, for ``result``; its own id if it ends with a group without a callback."""
+    """The id of the chain's last task, for ``result``.
+
+    It is the chain's own id if the chain ends with a group without a callback.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +89,9 @@ class GroupInfo:
 
     id: str
     members: tuple[TaskInfo, ...]
-    """In the order in which they were added; for a chain, its first task."""
+    """The members, in the order in which they were added. A chain is represented by its first task."""
     callback_id: str
-    """Empty for a group without a callback."""
+    """The id of the group's callback; empty if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,23 +102,23 @@ class WorkflowTask:
     delay_ms: int
     at_ms: int | None
     defaults: frozenset[str] = frozenset()
-    """Marks the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
+    """The marks of the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
     flow: Flow | None = None
     given: Mapping[str, Any] | None = None
-    """The options of the call if it has named the kind, whose declaration may apply later."""
+    """The call's options if it gave the kind by name, so that a declaration may apply later; else None."""
 
     @property
     def wait_ms(self) -> int:
-        """How long it waits from now on, by this host's clock."""
+        """The milliseconds from now until the task is due, by this host's clock."""
         return self.delay_ms + max((self.at_ms or 0) - int(time.time() * 1000), 0)
 
     @property
     def state(self) -> State:
-        """The state in which it is enqueued."""
+        """The state in which the task is enqueued: SCHEDULED or PENDING."""
         return State.SCHEDULED if self.wait_ms else State.PENDING
 
     def link(self) -> dict[str, Any]:
-        """The form in which an earlier task carries it."""
+        """Returns the task as a chain link, the form in which an earlier task's message carries it."""
         return link_of(self.message, self.delay_ms)
 
 
@@ -193,15 +202,18 @@ class Chain(Child):
 
     @property
     def steps(self) -> list[WorkflowTask | Group]:
-        """The earlier name of ``tasks``."""
+        """An alias of ``tasks``, which was its name in earlier releases."""
         return self.tasks
 
     def links(self) -> list[dict[str, Any]]:
-        """The tasks after the first one, in the form in which the first one carries them."""
+        """Returns the chain's links after the first, as the first task's message carries them."""
         return [part.link() for part in self.tasks[1:] if any(tasks_of(part))]
 
     def first(self, chain_id: str) -> tuple[Message, WorkflowTask]:
-        """The message of the first task, and that task. The chain must not begin with a group."""
+        """Returns the message of the chain's first task, with the later links, and that task.
+
+        The chain must not begin with a group that has members.
+        """
         first = numbered(self)[0]
         assert isinstance(first, WorkflowTask)
         workflow = {"chain": self.links(), "chain_id": chain_id}
@@ -210,7 +222,7 @@ class Chain(Child):
         return replace(first.message, id=f"{chain_id}:0", workflow=workflow), first
 
     def check(self, where: str = "the chain") -> None:
-        """Raises InvalidTask if it cannot be enqueued; the message begins with ``where``."""
+        """Raises InvalidTask if the chain cannot be enqueued; the message begins with ``where``."""
         if not any(tasks_of(self)):
             raise InvalidTask(f"{where} is empty")
         for number, link in enumerate(self.tasks[:-1], 1):
@@ -229,9 +241,9 @@ class Group(Child):
     """
 
     callback: WorkflowTask | None = None
-    """The task that runs last."""
+    """The task that runs after all members have ended, if any."""
     allows_failures = False
-    """Whether it also runs if members fail."""
+    """Whether the callback also runs if members fail."""
 
     def __init__(self) -> None:
         self.members: list[WorkflowTask | Chain] = []
@@ -263,7 +275,7 @@ class Group(Child):
         """Adds a chain as a member; its last result is the member's. Do not change the chain afterwards.
 
         Raises:
-            InvalidTask: the chain is empty, contains a group, or has an option that is not possible in one.
+            InvalidTask: the chain is empty, contains a group, or has an option that a group does not allow.
         """
         where = f"member {len(self) + 1} of the group"
         if not isinstance(chain, Chain):
@@ -328,29 +340,29 @@ class Group(Child):
 
     @property
     def end(self) -> WorkflowTask | None:
-        """The earlier name of ``callback``."""
+        """An alias of ``callback``, which was its name in earlier releases."""
         return self.callback
 
     def link(self) -> dict[str, Any]:
-        """The form in which a chain carries it: its callback, with the members beside it."""
+        """Returns the group as a chain link: its callback, with the members under the key ``group``."""
         members = [member.link() for member in self.members if isinstance(member, WorkflowTask)]
         if self.callback is None:
             return {"kind": "", "payload": "", "queue": members[0]["queue"], "max_retry": 0, "group": members}
         return {**self.callback.link(), "group": members}
 
     def check(self, where: str = "the group") -> None:
-        """Raises InvalidTask if it cannot be enqueued; the message begins with ``where``."""
+        """Raises InvalidTask if the group has too many members; the message begins with ``where``."""
         if len(self.members) > MAX_MEMBERS:
             raise InvalidTask(f"{where}: a group can have at most {MAX_MEMBERS} members (got {len(self)})")
 
 
 def numbered(chain: Chain) -> list[WorkflowTask | Group]:
-    """The parts of a chain as they get their ids: the callback of an empty group takes the group's place."""
+    """Returns a chain's links in the order of their ids, with each empty group replaced by its callback."""
     return [part.callback or part if isinstance(part, Group) and not part else part for part in chain.tasks]
 
 
 def tasks_of(part: WorkflowTask | Chain | Group) -> Iterator[WorkflowTask]:
-    """Every single task of a part of a workflow, in order."""
+    """Yields every task of a chain, group or single task, in order."""
     if isinstance(part, WorkflowTask):
         yield part
         return
@@ -360,12 +372,12 @@ def tasks_of(part: WorkflowTask | Chain | Group) -> Iterator[WorkflowTask]:
 
 
 def queues_of(workflow: Chain | Group) -> tuple[str, ...]:
-    """The queues of its tasks, in the order of their first use."""
+    """Returns the queues of a workflow's tasks, in the order of their first use."""
     return tuple(dict.fromkeys(task.message.queue for task in tasks_of(workflow)))
 
 
 def _check_call(where: str, method: str, kind: Any, more: Sequence[Any]) -> None:
-    """Says what to write instead of the forms that Celery has."""
+    """Rejects a nested workflow or positional arguments, as Celery accepts them, and says what to write."""
     if isinstance(kind, Chain | Group):
         given = "Chain" if isinstance(kind, Chain) else "Group"
         raise InvalidTask(
@@ -378,7 +390,7 @@ def _check_call(where: str, method: str, kind: Any, more: Sequence[Any]) -> None
 
 
 def _encoded(where: str, kind: Any, args: Any, options: WorkflowOptions) -> WorkflowTask:
-    """Checks and encodes a task. Errors begin with ``where``."""
+    """Validates and encodes one task of a workflow. Error messages begin with ``where``."""
     if isinstance(kind, WorkflowTask):  # the workflow is being copied
         return kind
     given: dict[str, Any] = options_of(kind, options)
@@ -400,7 +412,7 @@ def _encoded(where: str, kind: Any, args: Any, options: WorkflowOptions) -> Work
 
 
 def _refusal(option: Option) -> str:
-    """Why a workflow rejects an option."""
+    """Explains why a chain or group does not support an option."""
     if option.needs:
         return "not supported in a chain or group"
     advice = f"if the kind sets it, pass {option.name}={option.in_workflow}"
@@ -408,7 +420,7 @@ def _refusal(option: Option) -> str:
 
 
 def _check_later_expiry(where: str, task: WorkflowTask) -> None:
-    """After another task, the delay is rounded up to whole seconds."""
+    """Rejects a workflow's later task that would expire within its delay, rounded up to whole seconds."""
     delay_s = math.ceil(task.delay_ms / 1000)
     if task.flow and 0 < task.flow.expires_in_ms <= delay_s * 1000:
         raise InvalidTask(

@@ -1,4 +1,4 @@
-"""Applies declarations to the tasks that a chain or group has by name: see ``catalog``.
+"""Applies declarations to the tasks of a chain or group that are given by name: see ``catalog``.
 
 A workflow is built without a client, so its names are resolved when it is enqueued. It is then built again,
 and so passes the same checks as one that was made of the functions.
@@ -18,7 +18,10 @@ W = TypeVar("W", Chain, Group)
 
 
 def with_declarations(catalog: Catalog, workflow: W, expected: type[W]) -> W:
-    """The workflow, or a copy in which the declarations apply. Raises InvalidTask, PayloadTooLarge."""
+    """Returns the workflow, or a copy in which tasks given by name have their declared options.
+
+    Raises InvalidTask, PayloadTooLarge.
+    """
     if not isinstance(workflow, expected):
         raise InvalidTask(
             f"expected a {expected.__name__}, got {type(workflow).__name__};"
@@ -31,7 +34,7 @@ def with_declarations(catalog: Catalog, workflow: W, expected: type[W]) -> W:
         rebuilt: W = _rebuilt(catalog, workflow)
         return rebuilt
     for name, given in named:
-        catalog.resolve(name, None, given)  # it only warns
+        catalog.resolve(name, None, given)  # here it only warns
     return workflow
 
 

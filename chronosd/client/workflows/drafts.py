@@ -32,7 +32,7 @@ from chronosd.headers import of_call as headers_of_call
 from chronosd.trace import of_workflow as trace_of_workflow
 
 MAX_BYTES: Final = 16 << 20
-"""The longest a chain may be, with all arguments: each task carries the tasks that follow it."""
+"""The maximum size of a chain with all its arguments, because each task carries the tasks that follow it."""
 
 
 def id_for(drafter: Drafter, workflow: Chain | Group, *, is_child: bool = False) -> str:
@@ -50,9 +50,10 @@ def draft_chain(
     root: str = "",
     parent: Parent | None = None,
 ) -> Draft | GroupPlan:
-    """The first task of a new chain, or the group that it begins with; it carries all that follows.
+    """Drafts a chain's first task, or the group that the chain begins with, which carries all later links.
 
-    A child of `Task.run` has a ``parent``, and a given id ``root``. Raises InvalidTask, PayloadTooLarge.
+    A child of `Task.run` has a ``parent``, and its id is given as ``root``. Raises InvalidTask,
+    PayloadTooLarge.
     """
     chain.check()
     if isinstance(group := numbered(chain)[0], Group):
@@ -74,7 +75,7 @@ def draft_chain(
 
 
 def chain_info(first: TaskInfo, chain: Chain) -> ChainInfo:
-    """The chain whose first task has been enqueued: ``<chain>:0``, or ``<chain>:0:m0`` in a group."""
+    """Returns a chain's `ChainInfo`, from its enqueued first task: ``<chain>:0``, or ``<chain>:0:m0``."""
     chain_id = first.id.removesuffix(":m0").removesuffix(":0")
     last, last_id = numbered(chain)[-1], f"{chain_id}:{len(chain) - 1}"
     if isinstance(last, Group):
@@ -111,7 +112,7 @@ class GroupPlan:
         self.plan = _callback_plan(group, self.id) + later
         """The options of the callback and of later tasks; see :mod:`chronosd.broker.tasks.plan`."""
         self.beside: list[Command[Any]] = []
-        """Sent along with each request: on a cluster no script can register the queues."""
+        """Commands that accompany each request, to register the queues on a cluster, where no script can."""
         if drafter.namespace.is_cluster:
             self.beside.append(register_queues(drafter.namespace, queues_of(chain or group)))
         self.has_callback = group.callback is not None
@@ -167,11 +168,11 @@ class GroupPlan:
 
     @property
     def commands(self) -> list[Command[Any]]:
-        """The requests that store it, one after another; the last one makes all members start."""
+        """The commands that store the group, to be sent in order. The last one makes all members start."""
         return new_group(self._home, self.id, self.members, self.record, self.plan) if self._home else []
 
     def accepted(self) -> GroupInfo:
-        """What the caller gets once the group is stored."""
+        """Marks the drafts as accepted once the group is stored, and returns its `GroupInfo`."""
         for draft in self.drafts:
             draft.reply = draft.state.label
         members = tuple(draft.accepted(draft.state.label) for draft in self.drafts[: self._size])
@@ -198,7 +199,7 @@ def _successors(workflow: Chain | Group, root: str, first_ids: Sequence[str]) ->
 
 
 def _messages(part: WorkflowTask | Chain | Group, part_id: str) -> Iterator[Message]:
-    """The tasks of a part, with the ids that they will have."""
+    """Yields the messages of all tasks in a part of a workflow, with the ids that they will have."""
     if isinstance(part, WorkflowTask):
         yield replace(part.message, id=part_id)
     elif isinstance(part, Chain):
@@ -247,7 +248,7 @@ def _callback_plan(group: Group, group_id: str) -> str:
 
 
 def _with_plan(parts: Sequence[WorkflowTask | Chain | Group]) -> list[dict[str, Any]]:
-    """The links of these parts, each as long as it is together with its line of the plan."""
+    """Returns the links of these parts, each with its line of the plan, so that their size can be checked."""
     links: list[dict[str, Any]] = []
     for part in parts:
         if isinstance(part, WorkflowTask):
@@ -263,7 +264,7 @@ def _defaults(given: Chain | Group) -> str:
 
 
 def _check_tasks(drafter: Drafter, given: Chain | Group) -> None:
-    """Applies the client's own limits, which were not known when the tasks were added."""
+    """Checks a workflow's tasks against the client's names and limits, which `then` and `add` cannot know."""
     for task in tasks_of(given):
         if drafter.on_names is not None:
             drafter.on_names(task.message.kind, task.message.queue)

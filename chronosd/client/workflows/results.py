@@ -1,6 +1,6 @@
-"""What ``status``, ``watch`` and ``result`` learn from a workflow's record.
+"""Derives the answers of ``status``, ``watch`` and ``result`` from a workflow's record.
 
-They ask the record about the workflow as a whole, and about a task of it that is not stored.
+The record is used for the workflow as a whole, and for those of its tasks that are not stored.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DerivedStatus:
-    """The status of a workflow, or of one of its tasks."""
+    """The status of a workflow, or of one of its tasks that is not stored, as derived from its record."""
 
     id: str
     reading: Reading
@@ -27,7 +27,10 @@ class DerivedStatus:
 
     @classmethod
     def of(cls, any_id: str, reading: Reading) -> Self | None:
-        """None for a task that is stored. For a task, read only `Record.up_to` that task."""
+        """Derives the status of a workflow or of one of its tasks; None for a task that is stored.
+
+        For a task, ``reading`` must cover only `Record.up_to` that task.
+        """
         failure = reading.failure
         if any_id == reading.record.id:
             if failure:
@@ -52,11 +55,14 @@ class DerivedStatus:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether ``result`` keeps waiting. Behind a dead letter, a task waits for the rerun."""
+        """Whether ``result`` keeps waiting. A task after a dead letter waits for that task's rerun."""
         return self.state in (State.PENDING, State.ACTIVE)
 
     def why_no_result(self, hint: str = "") -> ChronosError:
-        """The error of ``result`` if it does not wait any longer. ``hint`` ends that of a timeout."""
+        """Returns the error that ``result`` raises when it stops waiting.
+
+        ``hint`` is appended to a timeout.
+        """
         name = f"{'workflow' if self.id == self.reading.record.id else 'task'} {self.id!r}"
         if self.state is State.PENDING:
             return self._not_enqueued(name, hint)
