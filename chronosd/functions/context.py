@@ -1,4 +1,4 @@
-"""The task that is running in this thread or asyncio task."""
+"""Gives a function access to the task that is running in this thread or asyncio task."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from chronosd.task import Task, running_task
 
 
 def current_task() -> Task[Any]:
-    """The task whose handler is running: its id, attempt, steps, progress and state.
+    """Returns the task whose handler is running, with its id, attempt, steps, progress and state.
 
     It works in every handler and middleware, and in the code that they call. A function that is called
     directly from a handler sees that handler's task.

@@ -1,7 +1,7 @@
 """Lets ``mock.patch("module.function.enqueue")`` also see the calls of copies that ``using`` has made.
 
 A patch sets an attribute on one object. A copy looks for such an attribute on the objects that it was made
-from, at each call: it may be older than the patch.
+from, at each call, because the copy may be older than the patch.
 """
 
 from __future__ import annotations
@@ -15,20 +15,23 @@ from chronosd.task import Task, running_task
 
 
 class Redirect(NamedTuple):
-    """The call of a copy, while a patch handles it."""
+    """A call of a ``using`` copy that has been redirected to a test's patch of the original function."""
 
     patched: object
     options: Mapping[str, Any]
-    """Those of the copy. They apply if the patch calls the real method, as with ``wraps``."""
+    """The copy's options. They apply if the patch calls the real method, as with ``wraps``."""
     task: Task[Any] | None
-    """The task that was running. A handler that the call runs inline makes calls of its own."""
+    """The task that was running at the call, to tell it from the calls of a handler that runs inline."""
 
 
 _redirect: ContextVar[Redirect | None] = ContextVar("chronosd_redirect", default=None)
 
 
 def patched_origin(origins: Sequence[object], method: str) -> object | None:
-    """The first of these functions whose method is patched, unless that patch is making this call."""
+    """Returns the first of these functions whose method a test has patched, if any.
+
+    Returns None if that patch is itself making the current call.
+    """
     for origin in origins:
         if method in vars(origin):
             return None if _redirect_to(origin) else origin
@@ -37,7 +40,7 @@ def patched_origin(origins: Sequence[object], method: str) -> object | None:
 
 @contextmanager
 def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
-    """Yields the patch, to be called in place of a copy with these options."""
+    """Yields the patched method of ``origin``, which the caller calls instead of a copy with ``options``."""
     token = _redirect.set(Redirect(origin, options, running_task.get()))
     try:
         yield vars(origin)[method]
@@ -46,7 +49,7 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 
 
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The function's own options, or those of the copy whose call its patch has passed on."""
+    """Returns a function's own options, or those of the ``using`` copy whose call a patch has passed on."""
     redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options
 

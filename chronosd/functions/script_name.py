@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 MAIN_MODULES = ("__main__", "__mp_main__")
-"""The second is the script in a child process of `multiprocessing`."""
+"""The module names of the main script. ``__mp_main__`` is its name in a child of `multiprocessing`."""
 
 
 def script_name(func: Any) -> str | None:
-    """The module of a function in the main script: ``pkg.app`` for ``-m pkg.app`` and for ``pkg/app.py``.
+    """Returns the importable name of the main script: ``pkg.app`` for ``-m pkg.app`` and ``pkg/app.py``.
 
-    None if it has none: in an interactive session, a notebook, ``python -c`` or a directory's __main__.py.
+    ``func`` is a function of that script. Returns None in an interactive session, a notebook, ``python -c``
+    or a directory's __main__.py.
     """
     func = inspect.unwrap(func)
     # a profiler or debugger runs the script with other globals than those of the module __main__

@@ -7,6 +7,6 @@ It is the daemon's engine, with threads in place of processes::
     engine      one run, for `Worker` and for ``chronosd run --in-process``
 
 ``engine`` joins ``supervisor/in_process`` and ``worker/process/in_process``, as ``cli/run``
-joins the daemon's supervisor and worker. The supervisor always has a thread of its own, so a handler that
+joins the daemon's supervisor and worker. The supervisor always has a dedicated thread, so a handler that
 blocks the event loop keeps its lease.
 """
