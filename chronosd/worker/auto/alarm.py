@@ -1,4 +1,4 @@
-"""A timer on the event loop that keeps the earliest of the times that it is set to."""
+"""A timer on the event loop that, if it is set several times, fires at the earliest of those times."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextvars import Context
 
 
 class Alarm:
-    """Calls ``callback`` once, outside the context of any task."""
+    """A one-shot timer that calls ``callback`` on the event loop, outside the context of any task."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -19,14 +19,14 @@ class Alarm:
         self.is_set = False
 
     def set(self, delay_s: float) -> None:
-        """Rings after a delay, unless it is set to ring earlier or is closed."""
+        """Sets the alarm to fire after a delay, unless it is already set to fire earlier or is closed."""
         if (due_at := time.monotonic() + delay_s) < self._due_at:
             self._cancel()
             self._due_at, self.is_set = due_at, True
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._ring, context=Context())
 
     def close(self) -> None:
-        """Never rings again."""
+        """Cancels the alarm permanently, so that later calls of `set` have no effect."""
         self._cancel()
         self._due_at, self.is_set = -math.inf, False
 

@@ -1,8 +1,8 @@
 """Makes glibc's allocator return freed memory to the system. With another C library it does nothing.
 
 glibc gives threads their own arenas, and keeps up to 64 MiB of free memory at the end of each, which
-``malloc_trim`` does not release. With one arena it does. A fixed ``M_MMAP_THRESHOLD`` would return memory
-too, but makes code with large temporary arrays several times slower.
+``malloc_trim`` does not release. With a single arena, ``malloc_trim`` releases that memory. A fixed
+``M_MMAP_THRESHOLD`` would return memory too, but makes code with large temporary arrays several times slower.
 
 Only a worker that owns its process may use this module.
 """
@@ -16,35 +16,44 @@ from chronosd.linux import libc
 
 _M_ARENA_MAX = -8
 _KEPT_BYTES = 16 << 20
-"""At the end of the arena, between two trims; otherwise temporary arrays fault their pages in again and
-again. glibc keeps twice the size of the largest mapped block that was freed."""
+"""The free memory that glibc should keep at the end of the arena between two trims.
+
+Without it, temporary arrays would fault their pages in repeatedly. glibc keeps twice the size of the largest
+mapped block that was freed.
+"""
 _INTERVAL_S = 4.0
-_TRIMMING_SHARE = 0.005  # of a core
+_TRIMMING_SHARE = 0.005  # the largest share of a core that periodic trimming may use
 
 
 def use_one_arena() -> None:
-    """Call it before threads start. It yields to the operator's own setting."""
+    """Limits glibc's allocator to one arena, unless the operator has configured the number of arenas.
+
+    Call it before any threads start.
+    """
     is_chosen = "MALLOC_ARENA_MAX" in os.environ or "malloc.arena_max" in os.environ.get("GLIBC_TUNABLES", "")
     if not is_chosen and hasattr(libc(), "malloc_trim"):
         libc().mallopt(_M_ARENA_MAX, 1)
-        bytes(_KEPT_BYTES // 2)  # allocated and freed at once
+        bytes(_KEPT_BYTES // 2)  # freed at once, which makes glibc keep twice this size
 
 
 def trim() -> None:
-    """Releases the free blocks. Tasks then have to fault those pages in again."""
+    """Returns the allocator's free blocks to the system. Tasks must then fault those pages in again."""
     if hasattr(libc(), "malloc_trim"):
         libc().malloc_trim(0)
 
 
 class PeriodicTrim:
-    """Trims every few seconds, if tasks have ended since the last time."""
+    """A callable that returns free memory to the system every few seconds, if tasks have ended meanwhile."""
 
     def __init__(self) -> None:
         self._due_at = time.monotonic() + _INTERVAL_S
         self._ended = 0
 
     def __call__(self, ended: int) -> None:
-        """``ended`` is how many tasks have ended in this process."""
+        """Calls `trim` if the interval has passed and tasks have ended since the last trim.
+
+        ``ended`` is the total number of tasks that have ended in this process.
+        """
         if ended != self._ended and time.monotonic() >= self._due_at:
             began_s = time.thread_time()
             trim()

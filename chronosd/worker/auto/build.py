@@ -31,11 +31,12 @@ def build_governor(
     is_timed: Callable[[int], bool],
     wake: Callable[[], None],
 ) -> Governor:
-    """The governor of a worker with ``concurrency: auto``.
+    """Builds the governor of a worker with ``concurrency: auto``.
 
     Args:
-        sampler: None if CPU time is no limit for this worker.
-        cores, is_timed: see `CpuBudget`.
+        sampler: None if CPU time does not limit this worker.
+        cores: the worker's share of the host's CPUs, at least 1.
+        is_timed: whether the tasks of a queue must start as soon as they are fetched.
     """
     limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]
     exempt = {stage for kind, limit in limits if limit.max_in_flight for stage in stages_of(kind)}

@@ -1,9 +1,10 @@
 """Decides how many sync tasks a worker has CPU time for. It performs no I/O, and reads no clock.
 
-The **cost** of a kind is the average CPU time of its recent tasks. A task counts as computing for that long
-after its start, whatever it does, and afterwards by what it is measured to do. This is its **demand**, from 0
-to 1. The **load** is the sum of the demands, and tasks start while it is below the limit. So tasks start
-about as fast as their CPU time can be supplied, whether they need it at once or after a wait.
+The **cost** of a kind is the average CPU time of its recent tasks. A task's **demand** is the share of a core
+that it wants, from 0 to 1. After its start, a task counts as computing for as long as its kind's cost,
+whatever it does; after that, its demand is measured. The **load** is the sum of the demands, and tasks start
+while the load is below the limit. So tasks start about as fast as their CPU time can be supplied, whether
+they need it at once or after a wait.
 
 A thread that waits for the GIL or for a core looks idle. Measured use is therefore divided by the **speed**:
 the share of a core that a computing task gets at the moment.
@@ -27,68 +28,84 @@ from typing import Any, NamedTuple
 from chronosd.ipc.costs import Costs
 
 _HEADROOM = 0.5
-"""Load beyond the cores: tasks still start beside one long computation, and no core idles between tasks."""
+"""The CPU load, in cores, that is allowed in addition to the cores that the worker uses.
+
+It lets tasks start beside one long computation, and keeps a core from idling between tasks.
+"""
 
 _CROWD = 2.0
-"""With this much load beyond the limit, tasks take several times as long as they would alone. It must stay
-below the load that the lower bound of the speed leaves to dozens of computing tasks: 4 for each core."""
+"""The CPU load above the limit, in cores, at which tasks take several times as long as they would alone.
+
+It must stay below 4 for each core, which is the load of dozens of computing tasks when the measured speed is
+at its lower bound.
+"""
 
 _MAX_EXCESS = 3.0
-"""The load beyond the limit up to which unknown kinds start."""
+"""The CPU load above the limit, in cores, up to which tasks of a kind with an unknown cost may start."""
 
 _UNKNOWN_S = 0.5
-"""The cost of a kind that has not run. A task that waits looks like one that will compute after its wait, so
-a lower value would start both types of task faster."""
+"""The CPU time that is assumed for each task of a kind that has not run yet.
+
+A task that only waits looks the same as a task that will compute after its wait, so a lower value would start
+both types of task faster.
+"""
 
 _SPREAD_S = 0.5
-"""A lower cost is spread over up to this time, so that cheap tasks are fetched and started in batches."""
+"""The longest period over which the expected CPU time of a cheap task is spread.
+
+Spreading lowers each task's share of the load, so that cheap tasks are fetched and started in batches.
+"""
 
 _MIN_SPREAD_S = 0.05
 _BATCHED_S = 0.015
-"""Tasks with a lower cost gain speed from large batches. Costlier ones only hold more memory."""
+"""The CPU time per task below which large batches speed tasks up.
 
-_MEMORY = 0.9  # the weight that a kind's average keeps with each task that is added to it
-_GUESS_WEIGHT = 0.25  # of a cost that this worker has not measured; a task has up to 1
-_MIN_WEIGHT = 0.05  # of a task that ends at once
+Large batches of costlier tasks would only hold more memory.
+"""
+
+_MEMORY = 0.9  # the share of its weight that a kind's average keeps when a task is added
+_GUESS_WEIGHT = 0.25  # the weight of a cost that this worker has not measured; a task weighs up to 1
+_MIN_WEIGHT = 0.05  # the weight of a task that ends at once
 _NEGLIGIBLE = 0.002  # 64 tasks with this demand hardly add to the load
-_RECENT_S = 1.0  # the time constant of a task's averages
+_RECENT_S = 1.0  # the time constant of a task's moving averages
 _SATURATED = 0.8  # threads that want this share of a core delay each other
-_ONE_CORE = 1.25  # threads that use more than this share compute outside the GIL
+_ONE_CORE = 1.25  # threads that use more than this share of a core compute outside the GIL
 _POLL_CPU_S = 0.00025  # a thread that polls runs for less than this at a time,
 _POLL_SHARE = 0.1  # and uses less than this share of a core
-_GIL_WAKES = 300  # a thread that waits for the GIL wakes less often in a second
-_PREEMPTIONS = 1500  # such threads preempt the one that computes about this often per second of its CPU time
+_GIL_WAKES = 300  # a thread that waits for the GIL wakes fewer times than this per second
+# Threads that wait for the GIL preempt the computing thread about this often per second of its CPU time.
+_PREEMPTIONS = 1500
 _WAKE_CPU_S = 0.00006  # waking up, without any work, takes less than this
 
 
 class Usage(NamedTuple):
-    """What a running task has used."""
+    """The age and the CPU use of one running task, as a sample shows them."""
 
     age_s: float
     cpu_s: float = 0.0
-    """CPU time of its thread since it started."""
+    """The CPU time that the task's thread has used since the task started."""
     slices: int = 0
-    """How often its thread was scheduled since the last sample."""
+    """How often the task's thread was scheduled since the last sample."""
     children: int = 0
-    """Runnable threads in its child processes."""
+    """The number of runnable threads in the task's child processes."""
 
 
 class Sample(NamedTuple):
-    """What the process has done since the last sample."""
+    """A measurement of the CPU use of the worker process and its tasks since the previous sample."""
 
     span_s: float
     cpu_s: float
     queued_s: float
-    """How long its threads waited for a core."""
+    """The total time for which the process's threads waited for a core."""
     shared_s: float
-    """CPU time of threads that may work for any task, such as a native library's pool."""
+    """The CPU time of threads that may work for any task, such as a native library's thread pool."""
     shared_children: int
-    """Runnable threads in child processes that may work for any task."""
+    """The number of runnable threads in child processes that may work for any task."""
     tasks: Mapping[Hashable, Usage]
 
     @property
     def is_saturated(self) -> bool:
-        """Whether its threads delayed each other."""
+        """Whether the process's threads wanted so much CPU time that they delayed each other."""
         return self.cpu_s + self.queued_s >= _SATURATED * self.span_s
 
 
@@ -98,22 +115,25 @@ class _Kind:
     cost_s: float
     is_exempt: bool
     weight: float = _GUESS_WEIGHT
-    """Of the average that ``cost_s`` is."""
+    """The total weight of the values that ``cost_s`` is the weighted average of."""
     running: int = 0
     load: float = 0.0
     oldest_s: float = 0.0
-    """The age of its oldest task in the last sample that had one."""
+    """The age of the kind's oldest task, in the last sample that contained a task of the kind."""
     computed_s: float = 0.0
     lasted_s: float = 0.0
-    """Weighted sums over its recent tasks. Unlike ``cost_s``, they contain no guess."""
+    """The weighted sum of the durations of the kind's recent tasks; ``computed_s`` sums their CPU time.
+
+    Unlike ``cost_s``, these sums contain no initial guess.
+    """
 
     @property
     def spread_s(self) -> float:
-        """For how long after its start a task counts by its kind's cost, if that cost is lower.
+        """The period after a task's start over which its expected CPU time is spread in the CPU load.
 
-        This does not change the rate of starts, only how many tasks run at once. Tasks that do nothing but
-        compute last the longer, the more of them run. With a third of their duration, their number halves
-        until two are left.
+        It matters only if that CPU time is shorter than the period. It does not change the rate of starts,
+        only how many tasks run at once. Purely CPU-bound tasks last longer when more of them run. With a
+        period of a third of their duration, their number halves until two are left.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
@@ -122,11 +142,14 @@ class _Kind:
 
     @property
     def demand(self) -> float:
-        """The demand of a task that has just started."""
+        """The share of a core, from 0 to 1, that a newly started task of this kind is expected to want."""
         return min(self.cost_s / self.spread_s, 1.0)
 
     def learn(self, cpu_s: float, age_s: float) -> None:
-        """Adds a task to the average. One that ends early counts for less: it may have failed at once."""
+        """Adds a task's CPU time to the kind's average.
+
+        A task that ends early has less weight, because it may have failed at once.
+        """
         weight = min(max(age_s / _UNKNOWN_S, _MIN_WEIGHT), 1.0)
         self.weight = _MEMORY * self.weight + weight
         self.cost_s += (cpu_s - self.cost_s) * weight / self.weight
@@ -142,11 +165,11 @@ class _Task:
     demand: float = 0.0
     seen: Usage = Usage(0.0)  # noqa: RUF009 - a tuple
     children: float = 0.0
-    """Its share of the runnable threads in child processes, at the last sample."""
+    """The task's share of the runnable threads in child processes, at the last sample."""
     cpu_s: float = 0.0
-    """With the work of other threads and of child processes."""
+    """The task's CPU time so far, including its share of the work of other threads and child processes."""
     is_learnt: bool = False
-    """It was added to its kind's average before its end."""
+    """Whether the task was added to its kind's average CPU time while it was still running."""
     recent_s: float = 0.0
     recent_cpu_s: float = 0.0
     recent_children_s: float = 0.0
@@ -154,16 +177,16 @@ class _Task:
 
     @property
     def share(self) -> float:
-        """The share of a core that threads of this process have recently used for it."""
+        """The share of a core that the threads of this process have recently used for the task."""
         return self.recent_cpu_s / max(self.recent_s, self.kind.spread_s)
 
     @property
     def runs_briefly(self) -> bool:
-        """Whether it wakes often and does little, like a task that polls."""
+        """Whether the task wakes often and does little work each time, as a task that polls does."""
         return self.recent_cpu_s < min(self.recent_slices * _POLL_CPU_S, self.recent_s * _POLL_SHARE)
 
     def note(self, usage: Usage, shared_s: float, children: float) -> None:
-        """Adds what it has used since the last call."""
+        """Adds the CPU use since the last call to the task's total and to its moving averages."""
         span_s = max(usage.age_s - self.seen.age_s, 0.0)  # an application's tests may freeze the clock
         cpu_s = usage.cpu_s - self.seen.cpu_s + shared_s
         children_s = span_s * min(children, 1.0)
@@ -176,7 +199,10 @@ class _Task:
         self.recent_slices = kept * self.recent_slices + usage.slices
 
     def estimate_demand(self, speed: float, *, is_gil_crowded: bool) -> float:
-        """A task that polls counts as waiting, because it may wait for a task that has yet to start."""
+        """Returns the share of a core, from 0 to 1, that the task currently wants.
+
+        A task that polls counts as waiting, because it may be waiting for a task that has yet to start.
+        """
         kind = self.kind
         wakes = self.recent_slices - self.recent_cpu_s * _PREEMPTIONS
         waits_for_gil = is_gil_crowded and wakes < self.recent_s * _GIL_WAKES
@@ -188,23 +214,25 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether tasks that run briefly do so because each gets so little of the GIL.
+    """Whether tasks that run only in short bursts do so because each of them gets so little of the GIL.
 
-    Together they then fill a core. On a crowded host they cannot, but still do more than just wake up.
+    Such tasks together fill a core. On a crowded host they cannot, but they still do more than just wake up.
     """
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)
 
 
 class CpuBudget:
-    """The rule for one worker. Queues are known by their index, and tasks by any key.
+    """Decides which sync tasks one worker has CPU time for.
+
+    Queues are identified by their index, and tasks by any hashable key.
 
     Args:
-        queues: how many the worker serves.
-        cores: its share of the host's CPUs, at least 1.
-        is_timed: whether the tasks of a queue cannot wait in the worker.
-        timeout_of: the timeout of the task with a key, in seconds.
-        costs: what earlier workers have learnt; this worker adds to it.
+        queues: the number of queues that the worker serves.
+        cores: the worker's share of the host's CPUs, at least 1.
+        is_timed: whether the tasks of a queue must start as soon as they are fetched.
+        timeout_of: returns the timeout of the task with a key, in seconds.
+        costs: the CPU time of each kind, as earlier workers have learnt it; this worker updates it.
         exempt: kinds that never add to the load, because the operator has chosen how many run at once.
     """
 
@@ -228,33 +256,39 @@ class CpuBudget:
         self._recent_s = self._recent_cpu_s = self._recent_queued_s = 0.0
         self._speed = 1.0
         self._demand = 0.0
-        """The sum of all demands: ``load``, and those of the exempt kinds."""
+        """The cores that all running tasks want together; unlike ``load``, it includes the exempt kinds."""
         self._fills_one_core = False
-        """The threads have recently wanted a whole core, and have not used more."""
+        """Whether the worker's threads have recently wanted a whole core, and have not used more than one."""
         self.negligible: set[str] = set()
-        """Kinds whose tasks need not be counted unless a sample finds them running."""
+        """The kinds that use so little CPU time that their tasks are counted only if a sample finds them."""
         self.load = 0.0
         self.limit = 1 + _HEADROOM
         self.tasks_per_core = [1.0] * queues
-        """How many tasks of each queue are expected to fit a core. It grows by one with each start, and falls
-        at once with a task that computes."""
+        """For each queue, how many of its tasks are expected to fit on one core.
+
+        The number grows by one with each start, and drops at once with a CPU-bound task.
+        """
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether tasks that compute have to wait."""
+        """Whether the CPU load has reached its limit, so that further CPU-bound tasks have to wait."""
         return self.load >= self.limit
 
     @property
     def sharing(self) -> int:
-        """How many tasks compute on the worker's one core; 0 if it has spare time, or uses several."""
+        """The number of tasks that compute on the worker's one core.
+
+        It is 0 if the worker has spare CPU time, or uses several cores.
+        """
         return round(self._demand) if self._fills_one_core else 0
 
     def admits(self, queue: int, kind: str) -> bool:
-        """Whether a task may start.
+        """Whether there is CPU time for another task of this kind from this queue.
 
-        A brief or unknown kind has some load of its own, unless the load is far beyond the limit: the
-        cheaper the kind, the farther it may be. One more core is allowed for a kind that does
-        not run yet, because the running tasks may be waiting for it, and for a task that cannot wait.
+        A cheap or unknown kind has a small allowance of its own, unless the total load is far above the
+        limit. The cheaper the kind, the further above the limit the load may be. One more core is allowed for
+        a kind that is not running yet, because the running tasks may be waiting for it, and for a task that
+        cannot wait.
         """
         known, excess = self._kind(kind), self.load - self.limit
         is_brief = known.is_exempt or known.cost_s <= _UNKNOWN_S
@@ -264,14 +298,17 @@ class CpuBudget:
         return excess < (1 if not known.running or self._is_timed(queue) else 0)
 
     def fetchable(self, queue: int) -> int:
-        """How many tasks to fetch from a queue. One whose tasks wait stays open beside one that computes."""
+        """Returns how many tasks of a queue there is CPU time for.
+
+        A queue whose tasks mostly wait can still be fetched from while the tasks of another queue compute.
+        """
         per_core = self.tasks_per_core[queue]
         reserved = int((_HEADROOM - self._queue_loads[queue]) * per_core)
         unused = 0 if self.is_exhausted else max(int((self.limit - self.load) * per_core), 1)
         return max(reserved, unused)
 
     def start(self, key: Hashable, queue: int, kind: str) -> bool:
-        """Counts a task as running if it may start. Returns whether it may."""
+        """Counts a task as running if there is CPU time for it. Returns whether the task may start."""
         known = self._kind(kind)
         per_core = math.inf if known.is_exempt or known.demand < _NEGLIGIBLE else 1 / known.demand
         self.tasks_per_core[queue] = min(self.tasks_per_core[queue] + 1, per_core)
@@ -280,7 +317,10 @@ class CpuBudget:
         return is_admitted
 
     def track(self, key: Hashable, queue: int, kind: str) -> None:
-        """Counts a task as running, unless it is counted already. Each task of a sample must be."""
+        """Counts a task as running, unless it is counted already.
+
+        Each task in a sample must be counted before the sample is passed to `observe`.
+        """
         if key not in self._tasks:
             known = self._kind(kind)
             known.running += 1
@@ -288,7 +328,10 @@ class CpuBudget:
             self._set_demand(task, known.demand)
 
     def end(self, key: Hashable, cpu_s: float, age_s: float) -> None:
-        """A task has ended, and its thread has used ``cpu_s``. The age is 0 if it never began."""
+        """Removes an ended task from the load, and adds its CPU time to its kind's average.
+
+        ``cpu_s`` is the CPU time that the task's thread has used. ``age_s`` is 0 if the task never began.
+        """
         task = self._tasks.pop(key)
         task.kind.running -= 1
         self._set_demand(task, 0.0)
@@ -298,14 +341,14 @@ class CpuBudget:
         self._publish(task.kind)
 
     def observe(self, sample: Sample) -> None:
-        """Corrects the demands of the running tasks, and the limit."""
+        """Updates the running tasks' estimated CPU use, and the limit of the load, from a new sample."""
         by_kind = self._share_out(sample)
         tasks = [self._tasks[key] for key in sample.tasks]
         self._measure_speed(sample, busiest=max((task.share for task in tasks), default=0.0))
         is_gil_crowded = _is_gil_crowded([task for task in tasks if task.runs_briefly], sample)
         for task in tasks:
             self._set_demand(task, task.estimate_demand(self._speed, is_gil_crowded=is_gil_crowded))
-        # Code outside the GIL shows by using the cores that it gets, and then gets another.
+        # Code that releases the GIL shows itself by using all allowed cores, and is then allowed another.
         children = sample.shared_children + sum(usage.children for usage in sample.tasks.values())
         used = round(self._recent_cpu_s / self._recent_s + children)
         self.limit = min(max(used, 1), self._cores) + _HEADROOM
@@ -319,9 +362,10 @@ class CpuBudget:
         return self._kinds[name]
 
     def _share_out(self, sample: Sample) -> dict[_Kind, list[_Task]]:
-        """Notes the use of each task, with a part of the shared work. Returns the tasks by kind.
+        """Records each task's CPU use, including its part of the shared work. Returns the tasks by kind.
 
-        The child processes of a task count for its whole kind: it may have started a pool that all use.
+        The child processes of a task count for its whole kind, because the task may have started a process
+        pool that all tasks of the kind use.
         """
         by_kind: defaultdict[_Kind, list[_Task]] = defaultdict(list)
         children: defaultdict[_Kind, int] = defaultdict(int)
@@ -338,7 +382,10 @@ class CpuBudget:
         return by_kind
 
     def _learn_from_running(self, kind: _Kind, tasks: Sequence[_Task]) -> None:
-        """Learns from tasks at half their timeout: they may not end until more of their kind have started."""
+        """Adds the running tasks that have passed half their timeout to their kind's average CPU time.
+
+        Such tasks may not end until more tasks of their kind have started.
+        """
         kind.oldest_s = max(task.seen.age_s for task in tasks)
         for task in tasks:
             if task.seen.age_s > task.timeout_s / 2 and not (task.is_learnt or self._is_crowded(kind)):
@@ -350,10 +397,11 @@ class CpuBudget:
         return kind.load >= self.limit + _CROWD
 
     def _publish(self, kind: _Kind) -> None:
-        """Updates `negligible` and the stored cost.
+        """Updates the kind's membership in `negligible`, and stores its CPU cost for other workers.
 
-        A crowd may end the worker, by a timeout or for lack of memory, before any of its tasks has shown the
-        true cost. The next worker must not repeat that, so a cautious cost is stored while the crowd lasts.
+        Too many tasks at once may end the worker, by a timeout or for lack of memory, before any of them has
+        shown the true cost. The next worker must not repeat that, so a cautious cost is stored while the
+        overload lasts.
         """
         if kind.demand < _NEGLIGIBLE:
             self.negligible.add(kind.name)

@@ -13,12 +13,15 @@ from chronosd.worker.execution.run import Run
 
 _MIN_INTERVAL_S = 0.03
 _MAX_INTERVAL_S = 0.5
-_SAMPLING_SHARE = 0.005  # of a core
+_SAMPLING_SHARE = 0.005  # the share of a core that sampling may normally use
 _SAMPLING_SHARE_WHILE_EXHAUSTED = 0.05
 
 
 class CpuMonitor:
-    """Samples for one worker. ``running`` is the live collection of its running tasks."""
+    """Applies one worker's CPU budget to its runs, and samples their CPU use while they run.
+
+    ``running`` is the live collection of the worker's running tasks.
+    """
 
     def __init__(self, budget: CpuBudget, sampler: Sampler, running: Collection[Run]) -> None:
         self.budget = budget
@@ -30,11 +33,14 @@ class CpuMonitor:
         self._was_idle = True
 
     def report_to(self, on_sampled: Callable[[bool], None]) -> None:
-        """Sets what is called after each sample, with whether the budget was exhausted before."""
+        """Sets the callback that follows each sample.
+
+        Its argument is whether the CPU budget was exhausted before the sample.
+        """
         self._on_sampled = on_sampled
 
     def start(self, run: Run, kind: str) -> bool:
-        """Counts a run as started, unless it has to wait. Returns whether it may start."""
+        """Counts a run as started if there is CPU time for it. Returns whether the run may start."""
         budget = self.budget
         if run.handler.is_async or (kind in budget.negligible and self._alarm.is_set):
             budget.tasks_per_core[run.queue] += 1
@@ -47,7 +53,10 @@ class CpuMonitor:
         return True
 
     def end(self, run: Run, took_ns: int) -> None:
-        """A measured run has ended. ``took_ns`` is 0 if its handler was not entered."""
+        """Removes an ended run, whose CPU time was measured, from the CPU budget.
+
+        ``took_ns`` is 0 if the run's handler was not entered.
+        """
         run.is_measured = False
         self.budget.end(run, run.cpu_s, took_ns / 1e9)
 
@@ -56,7 +65,7 @@ class CpuMonitor:
         self._alarm.close()
 
     def _sample_in(self, delay_s: float) -> None:
-        """Takes the next sample after a delay, or later if samples are costly."""
+        """Schedules the next sample after a delay, or later if sampling would use too much CPU time."""
         share = _SAMPLING_SHARE_WHILE_EXHAUSTED if self.budget.is_exhausted else _SAMPLING_SHARE
         affordable_in_s = self._sampled_at + self._cost_s / share - time.monotonic()
         self._alarm.set(max(delay_s, min(affordable_in_s, 2 * _MAX_INTERVAL_S)))
@@ -78,6 +87,6 @@ class CpuMonitor:
             run.is_measured = True
             self.budget.track(run, run.queue, stage_of(run))
         sample = self._sampler.sample(runs)
-        if not self._was_idle:  # else it covers the idle time, and only sets the baseline
+        if not self._was_idle:  # after an idle period, the first sample only sets the baseline
             self.budget.observe(sample)
         self._was_idle, self._cost_s = False, time.thread_time() - began_s

@@ -14,34 +14,46 @@ from chronosd.config.cgroups import cgroup_directories
 from chronosd.worker.auto.proc import Proc
 
 _NO_LIMIT = 1 << 60
-"""cgroup v1 shows the absence of a limit as a number close to 2**63."""
+"""The size that stands for "no memory limit"; any larger size means the same.
+
+cgroup v1 shows the absence of a limit as a number close to 2**63.
+"""
 _KERNEL_IN_USE = 8 << 20
-"""cgroup v1 does not show how much kernel memory is reclaimable. The rest is taken for cached file names."""
+"""The bytes of a v1 cgroup's kernel memory that are assumed to be in use.
+
+cgroup v1 does not show how much kernel memory is reclaimable. The rest is assumed to be cached file names.
+"""
 _LIMITS_S = 1.0
-"""Limits can be changed, but reading those of all ancestors takes half a millisecond."""
+"""How long the cgroups' memory limits are cached.
+
+The limits can change, but reading them for all ancestors takes half a millisecond.
+"""
 _LEAST_SHARED = 1 << 20
 _FORKED_WITHOUT_EXEC = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
 
 
 class Use(NamedTuple):
-    """The memory of a process with its descendants, in bytes, without mapped files."""
+    """The memory that a process and its descendants use, in bytes, excluding mapped files."""
 
     now: int
     peak: int
-    """The most since the last measurement, as far as the kernel's record shows it; at least ``now``."""
+    """The highest use since the last measurement, as far as the kernel shows it; at least ``now``."""
 
 
 class _Files(NamedTuple):
-    """What a version of cgroups calls its files, and the lines of ``memory.stat``."""
+    """The names that one version of cgroups uses for its memory files and the lines of ``memory.stat``."""
 
     limits: tuple[str, ...]
     usage: str
     reclaimable: tuple[bytes, ...]
-    """Not ``file`` or ``cache``, which include tmpfs."""
+    """The lines of ``memory.stat`` that count reclaimable memory.
+
+    ``file`` and ``cache`` are not among them, because they include tmpfs.
+    """
 
 
 class _Limit(NamedTuple):
-    """The limit of a cgroup, in bytes."""
+    """The memory limit of one cgroup, in bytes, and the location of the cgroup's files."""
 
     directory: str
     files: _Files
@@ -57,10 +69,12 @@ _V2 = _Files(
 
 
 class MemoryGauge:
-    """Without Linux's /proc it knows only the host's memory and this process.
+    """Measures the free memory, and the memory that this process and its descendants use.
+
+    Without Linux's /proc, it measures only the host's memory and this process.
 
     Args:
-        root: where the kernel describes processes.
+        root: the mount point of the proc file system.
         mount: where cgroups usually are. Some platforms show a limit there without a cgroup file system.
     """
 
@@ -76,13 +90,14 @@ class MemoryGauge:
         self.use()
 
     def free(self, daemon_bytes: int) -> int:
-        """The smallest margin among the host's memory, the cgroup's limit and those of its ancestors.
+        """Returns the free bytes: the minimum over the host, the process's cgroup and its ancestors.
 
         Args:
-            daemon_bytes: what the daemon's processes use. It counts where a limit is shown without the usage.
+            daemon_bytes: the memory that the daemon's processes use. It stands in for the usage of a cgroup
+                that shows only its limit.
         """
         if self._proc is None:
-            import psutil  # a daemon has /proc, and saves the memory
+            import psutil  # imported late to save memory, since a daemon always has /proc
 
             return psutil.virtual_memory().available
         self._refresh(self._proc)
@@ -91,7 +106,7 @@ class MemoryGauge:
         return max(min([host, _NO_LIMIT, *margins]), 0)
 
     def use(self) -> Use:
-        """What this process and its descendants use."""
+        """Returns the current and the peak memory use of this process and its descendants."""
         if self._proc is None:
             import psutil
 
@@ -107,20 +122,24 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """The part of `use` to leave out, so that the workers' sum has a preloaded application only once.
+        """Returns the bytes in `use` that are shared with other workers, and that those workers count.
 
-        It is 0 where the usage is shown, because the sum is not needed there.
+        Subtracting them makes the workers' sum include a preloaded application only once. The result is 0 if
+        the cgroups show their usage, because the sum is not needed then.
         """
         if self._proc is not None:
             self._refresh(self._proc)
         return self._of_siblings
 
     def oom_kills(self) -> int:
-        """How many processes the kernel has killed for lack of memory, in all cgroups of the host."""
+        """Returns how many processes the kernel has killed for lack of memory, in all cgroups of the host."""
         return _number(self._proc.read(f"{self._root}/vmstat"), b"oom_kill ", 0) if self._proc else 0
 
     def _refresh(self, proc: Proc) -> None:
-        """Reads what is costly and rarely changes."""
+        """Rereads the cgroups' limits, and the shared pages if needed, at most once every `_LIMITS_S`.
+
+        These figures are costly to read, and rarely change.
+        """
         if 0 <= (now := time.monotonic()) - self._limits_at < _LIMITS_S:
             return
         limits = (_limit(proc, directory, files) for directory, files in self._cgroups)
@@ -131,12 +150,13 @@ class MemoryGauge:
             self._read_sharing(proc)
 
     def _read_sharing(self, proc: Proc) -> None:
-        """Divides the shared pages among the workers of this template, whatever other pools there are.
+        """Computes how much of this process's shared memory the other workers of its template count.
 
-        That takes time in proportion to the size of the process.
+        The result does not depend on other pools. Reading it takes time in proportion to the size of the
+        process.
         """
         if any(self._is_fork(proc, child) for child in _children(proc, "self")):
-            return  # it would pass for a worker
+            return  # the forked child would be mistaken for a worker
         rollup = proc.read(f"{self._root}/self/smaps_rollup")
         shared, anonymous = (1024 * _number(rollup, name, 0) for name in (b"Shared_Dirty:", b"Anonymous:"))
         of_others = anonymous - 1024 * _number(rollup, b"Pss_Anon:", _NO_LIMIT)
@@ -153,12 +173,12 @@ class MemoryGauge:
         return stat is not None and bool(stat[0] & _FORKED_WITHOUT_EXEC)
 
     def _flags_and_faults(self, proc: Proc, process: str) -> tuple[int, int] | None:
-        """None if it has ended."""
+        """Returns a process's flags and its number of minor page faults; None if the process has ended."""
         words = proc.read(f"{self._root}/{process}/stat").rpartition(b") ")[2].split()
         return (int(words[6]), int(words[7])) if len(words) >= 8 else None
 
     def _sizes(self, proc: Proc, process: str) -> tuple[int, int]:
-        """A process's resident bytes, and those without mapped files; zeros if it has ended."""
+        """Returns a process's resident bytes, with and without mapped files; zeros if it has ended."""
         pages = [int(word) for word in proc.read(f"{self._root}/{process}/statm").split()[1:3]] or [0, 0]
         return pages[0] * mmap.PAGESIZE, (pages[0] - pages[1]) * mmap.PAGESIZE
 
@@ -170,9 +190,10 @@ class MemoryGauge:
         return total
 
     def _unshared(self, proc: Proc, child: str, size: int, parent_bytes: int) -> int:
-        """A fork shares its parent's pages until it writes to them, and each such write is a page fault.
+        """Estimates the bytes of a child process that it does not share with its parent.
 
-        The exact number is in ``smaps_rollup``, but reading that takes time in proportion to the size.
+        A fork shares its parent's pages until it writes to them, and each such write is a page fault. The
+        exact number is in ``smaps_rollup``, but reading that takes time in proportion to the process's size.
         """
         if (stat := self._flags_and_faults(proc, child)) is None:
             return 0
@@ -187,7 +208,7 @@ def _children(proc: Proc, parent: str) -> Iterator[str]:
 
 
 def _cgroups(process: Path, mount: Path) -> Iterator[tuple[str, _Files]]:
-    """The directories that can have a memory limit."""
+    """Yields each cgroup directory that can limit a process's memory, with its version's file names."""
     directories = [mount, mount / "memory"]
     with suppress(OSError, ValueError):
         directories += cgroup_directories(process, "memory")
@@ -200,13 +221,13 @@ def _cgroups(process: Path, mount: Path) -> Iterator[tuple[str, _Files]]:
 
 def _limit(proc: Proc, directory: str, files: _Files) -> _Limit:
     sizes = [_number(proc.read(f"{directory}/{name}"), b"", _NO_LIMIT) for name in files.limits]
-    if files is _V1:  # it also shows the limit of ancestors that are invisible
+    if files is _V1:  # v1 also shows the limit of ancestors that are not visible here
         sizes.append(_number(proc.read(f"{directory}/memory.stat"), b"hierarchical_memory_limit ", _NO_LIMIT))
     return _Limit(directory, files, min(sizes))
 
 
 def _margin(proc: Proc, limit: _Limit, daemon_bytes: int) -> int:
-    """What a cgroup's limit leaves."""
+    """Returns the bytes that remain below a cgroup's limit. Reclaimable memory counts as free."""
     usage = _number(proc.read(f"{limit.directory}/{limit.files.usage}"), b"", daemon_bytes)
     stat = proc.read(f"{limit.directory}/memory.stat")
     if limit.files is _V1:
@@ -216,6 +237,6 @@ def _margin(proc: Proc, limit: _Limit, daemon_bytes: int) -> int:
 
 
 def _number(text: bytes, label: bytes, default: int) -> int:
-    """The number after a label at the beginning of a line."""
+    """Returns the number that follows ``label`` at the beginning of a line; ``default`` if there is none."""
     words = (b"\n" + text).partition(b"\n" + label)[2].split(maxsplit=1)
     return int(words[0]) if words and words[0].isdigit() else default

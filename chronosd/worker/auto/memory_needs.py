@@ -1,7 +1,8 @@
 """Learns how much memory the tasks of each kind need. It performs no I/O, and reads no clock.
 
 Tasks share a process, so only their total can be measured. A rise of the total is divided among the running
-kinds, mostly by what each has yet to allocate. A fall is first credited to the tasks that have just ended.
+kinds, mostly in proportion to the memory that each has yet to allocate. A fall is first credited to the tasks
+that have just ended.
 
 A kind's **need** is the largest of three estimates:
 
@@ -13,13 +14,15 @@ estimate   what it is                                              how it falls
 ``peak``   what ended tasks have released; more if they differ     by 3 % with each task
 =========  ======================================================  =====================================
 
-A *round* is as many ended tasks as were running, so one small task cannot open the gates for 64 large ones.
-While the tasks of a kind neither grow nor end for longer than usual, all three fade to what they hold.
+A *round* is as many ended tasks as were running, so one small task cannot admit 64 large tasks at once. While
+the tasks of a kind neither grow nor end for longer than usual, all three estimates decay to the memory that
+the tasks hold.
 
 Memory that remains after a task may be a cache, or free blocks that the allocator keeps for the next task.
 It is therefore a **leftover** that the kind's next task takes over: that task then shows its full size
-although the total does not rise, while a cache is diluted as more tasks run. It is not forgotten when it
-survives a trim: so does a buffer in the application's pool, of which each further task adds one.
+although the total does not rise, while a cache is diluted as more tasks run. A leftover is not forgotten at
+once when it survives a trim, because a buffer in the application's pool survives too, and each further task
+adds such a buffer.
 """
 
 from __future__ import annotations
@@ -35,41 +38,57 @@ MIB = 1 << 20
 GIB = 1 << 30
 
 UNKNOWN = 100 * MIB
-"""The need of a kind that has not run."""
+"""The bytes that each task is assumed to need, for a kind that has not run yet."""
 
 _LEAST = MIB / 32  # about the stack of a thread
 _PER_ROUND = 0.25
 _PER_TASK = 0.97
 _PER_TASK_AFTER_KILL = 0.997
-"""The kill may have come from rare large tasks that happened to run together."""
+"""The share of a kind's peak estimate that remains with each ended task, after an out-of-memory kill.
+
+The estimate falls slowly, because the kill may have come from rare large tasks that happened to run together.
+"""
 _MAX_CORRECTION = 3
-"""Times a need. Other tasks may have released memory just when one of a light kind ended."""
+"""The most memory that is reassigned to an ended task from other kinds, as a multiple of its estimate.
+
+Other tasks may have released memory just when a small task ended.
+"""
 _UNCHANGED = 1.25
 _MIN_STEADY_S = 2.0
 _FADING_S = 4.0
-"""The half-life of a fading need. In 512 MiB, 64 small tasks that never end have started after 20 s."""
+"""The half-life of a kind's memory estimates while its tasks neither grow nor end.
+
+With this value, 64 small tasks that never end have started after 20 s in 512 MiB.
+"""
 _LEFTOVER_S = 10.0
-"""The half-life of a leftover that the allocator has not released on request: it is then no free block."""
+"""The half-life with which memory that ended tasks have left behind stops counting for their kind.
+
+It applies only if the allocator is trimmed regularly, because memory that survives a trim is not a free
+block.
+"""
 _AFTER_KILL_S = 60.0
-"""The longest that a first kill for lack of memory keeps a need from fading."""
+"""The longest time for which a first out-of-memory kill keeps a kind's memory estimates from decaying."""
 
 
 def stored_needs(runtime: Path | None) -> Costs:
-    """The table of the needs in a runtime directory. Its sizes are in GiB."""
+    """Opens the shared table of the kinds' memory estimates in a runtime directory. Its sizes are in GiB."""
     return Costs(runtime and runtime / "needs")
 
 
 @dataclass(slots=True)
 class _Spread:
-    """How much the sizes of recent tasks differ. Tasks that end together show only their total, in which one
-    large task passes for several of medium size; but the variance of the totals reveals it."""
+    """The moving mean and variance of the memory sizes of a kind's recent tasks.
+
+    Tasks that end together show only their total, in which one large task looks like several of medium size.
+    The variance of the totals reveals such a task.
+    """
 
     weight: float = 0.0
     mean: float = 0.0
     variance: float = 0.0
 
     def add(self, total: float, count: int) -> None:
-        """Adds tasks whose sizes have this total."""
+        """Adds ``count`` tasks, whose sizes sum to ``total``, to the mean and the variance."""
         squared = (total - count * self.mean) ** 2 / count if self.weight else 0.0
         self.weight = self.weight * _PER_TASK + 1
         self.mean += (total / count - self.mean) / self.weight
@@ -78,51 +97,54 @@ class _Spread:
 
 @dataclass(slots=True, eq=False)
 class MemoryNeed:
-    """The memory of one kind in one worker. Sizes are bytes."""
+    """The estimated memory per task of one kind, and the memory that its tasks hold in one worker.
+
+    Sizes are in bytes.
+    """
 
     key: int
     """The checksum of the kind's name."""
     guess: float
     share: float
     steady_s: float
-    """How long the estimates hold while none of its tasks ends."""
+    """How long the kind's estimates stay unchanged while none of its tasks ends, before they decay."""
     peak: float = 0.0
     peak_kept: float = _PER_TASK
-    """The share of ``peak`` that remains with each ended task."""
+    """The factor by which the estimate ``peak`` is multiplied for each task that ends."""
     spread: _Spread = field(default_factory=_Spread)
     largest: float = 0.0
-    """The most that was measured in this worker. The next worker begins with it."""
+    """The largest memory per task that this worker has measured. The next worker begins with this value."""
     running: int = 0
-    """Includes tasks that have ended since the last measurement."""
+    """The number of the kind's running tasks, including those that have ended since the last measurement."""
     held: float = 0.0
-    """By the running tasks."""
+    """The bytes that the kind's running tasks hold together."""
     most_held: float = 0.0
-    """Since the last end of a task."""
+    """The highest value of ``held`` since a task of the kind last ended."""
     leftover: float = 0.0
     leftover_tasks: int = 0
     left_alone: float = 0.0
-    """The most that a task has left that ran alone."""
+    """The most memory that a task has left behind while it was the kind's only running task."""
     changed_at: float = 0.0
-    """When it began to run, or its last task ended; monotonic."""
+    """The monotonic time at which the kind began to run, or at which one of its tasks last ended."""
     grown_to: float = 0.0
     grown_at: float = 0.0
-    """The last marked rise of ``largest``; monotonic."""
+    """The monotonic time at which ``largest`` last rose significantly."""
     has_ended: bool = False
-    """Whether one of its tasks has ended in this worker."""
+    """Whether a task of the kind has ended in this worker."""
 
     @property
     def measured(self) -> float:
-        """The need without the guess."""
+        """The bytes that a task of the kind needs according to measurements alone, ignoring the guess."""
         return max(self.share, self.peak)
 
     @property
     def size(self) -> float:
-        """The need."""
+        """The bytes that a task of the kind is estimated to need: the largest of the three estimates."""
         return max(self.guess, self.share, self.peak, _LEAST)
 
     @property
     def next_size(self) -> float:
-        """What one more task is expected to allocate."""
+        """The bytes that one more task is expected to allocate, beyond the leftover memory that it reuses."""
         return max(self.size - self._next_leftover, _LEAST)
 
     @property
@@ -131,20 +153,24 @@ class MemoryNeed:
 
     @property
     def may_be_shared(self) -> bool:
-        """Whether the running tasks hold only what a lone task has left, and are not expected to add much."""
+        """Whether the kind's memory may be shared by all its tasks, like a loaded model.
+
+        This is assumed if the running tasks together hold only about as much as a single task has left
+        behind, and are not expected to add much.
+        """
         is_unchanged = self.left_alone / 2 < self.held < _UNCHANGED * self.left_alone - self.peak
         return is_unchanged and self.pending(self.size) < self.size / 2
 
     def pending(self, size: float) -> float:
-        """What the running tasks have yet to allocate, if each needs ``size``."""
+        """Returns the bytes that the kind's running tasks have yet to allocate, if each needs ``size``."""
         return max(size * self.running - self.held, 0.0)
 
     def is_on_time(self, now: float) -> bool:
-        """Whether its running tasks can be expected to end, because they have not taken longer than usual."""
+        """Whether the kind's running tasks have not taken longer than usual, and so are expected to end."""
         return now - self.changed_at < self.steady_s
 
     def add_task(self, now: float) -> None:
-        """Counts a task as running."""
+        """Counts another task as running, and assigns it a share of the memory that ended tasks have left."""
         if not self.running:
             self.changed_at = now
         self.running += 1
@@ -155,7 +181,7 @@ class MemoryNeed:
             self.leftover_tasks -= 1
 
     def withdraw_task(self) -> None:
-        """Undoes `add_task` for a task that has not begun."""
+        """Stops counting a task as running because it never began. This undoes `add_task`."""
         if self.running:
             returned = self.held / self.running
             self.held -= returned
@@ -164,23 +190,27 @@ class MemoryNeed:
             self.running -= 1
 
     def note_end(self, age_s: float, now: float) -> None:
-        """Notes the duration of a task. It counts as running until the next measurement."""
+        """Records the duration of a task that has ended.
+
+        The task still counts as running until the next measurement.
+        """
         self.changed_at = now
         self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
 
     def note_held(self) -> None:
-        """Raises the estimates to what the running tasks hold, or the last ones have left."""
+        """Raises the estimates to the memory per task that running tasks hold or ended tasks have left."""
         self.most_held = max(self.most_held, self.held)
         average = self.held / self.running if self.running else self._next_leftover
         self.share = max(self.share, average)
         self.largest = max(self.largest, average)
 
     def remove_tasks(self, count: int, released: float, of_others: float) -> None:
-        """Learns from tasks that have ended.
+        """Removes ``count`` ended tasks, and updates the estimates from the memory that they released.
 
         Args:
-            released: has just been subtracted from ``held``.
-            of_others: was released too, but had been counted for other kinds, probably by mistake.
+            released: the bytes that the tasks have released, which the caller has just subtracted from
+                ``held``.
+            of_others: further released bytes that had been counted for other kinds, probably by mistake.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
@@ -191,7 +221,7 @@ class MemoryNeed:
         self.peak = max(self.peak * self.peak_kept**count, total / count, released_earlier, large)
         self.largest = max(self.largest, self.peak)
         self.held -= left
-        if self.has_ended or self.running > 1:  # else it is what the first task has imported or loaded
+        if self.has_ended or self.running > 1:  # else the first task's imports or loaded data remain
             self.leftover += left
             self.leftover_tasks += count
             if self.running == 1:
@@ -205,11 +235,11 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Turns what was measured into a guess: it may have been the memory of another kind."""
+        """Demotes the measured average ``share`` to a guess, because it may be another kind's memory."""
         self.guess, self.share = max(self.guess, self.share), 0.0
 
     def fade(self, span_s: float, now: float) -> None:
-        """Lowers the estimates if no task has ended for longer than usual, and the tasks no longer grow."""
+        """Lowers the estimates if no task has ended for longer than usual, and none is still growing."""
         if self.largest > 1.05 * self.grown_to + MIB:
             self.grown_to, self.grown_at = self.largest, now
         fading_s = min(span_s, now - self.changed_at - self.steady_s, now - self.grown_at - _MIN_STEADY_S)
@@ -221,10 +251,10 @@ class MemoryNeed:
 
 
 class MemoryNeeds:
-    """The needs of the kinds in one worker.
+    """The memory estimates of all kinds in one worker.
 
     Args:
-        table: what earlier workers have learnt; this worker adds to it.
+        table: the estimates that earlier workers have learnt; this worker updates it.
         is_trimmed: whether the allocator regularly returns its free blocks to the system.
     """
 
@@ -236,24 +266,24 @@ class MemoryNeeds:
         self._used: int | None = None
         self._measured_at = 0.0
         self.active: set[MemoryNeed] = set()
-        """The kinds with running tasks or a leftover."""
+        """The kinds that have running tasks, or memory that their ended tasks have left behind."""
 
     def of(self, kind: str) -> MemoryNeed:
-        """The need of a kind."""
+        """Returns the memory estimates of a kind, which are loaded from the shared table at first use."""
         if (need := self._by_name.get(kind)) is None:
             need = self._by_name[kind] = self._of_key(checksum(kind))
         return need
 
     def add_task(self, need: MemoryNeed, now: float) -> None:
-        """Counts a task as running."""
+        """Counts another task of a kind as running, and adds the kind to `active`."""
         need.add_task(now)
         self.active.add(need)
 
     def distrust(self, killed: Reservation, *, for_memory: bool, free: int) -> None:
-        """Treats the kinds that a killed worker was running as unknown.
+        """Raises the memory estimates of a killed worker's running kinds to at least that of an unknown kind.
 
-        If it was killed for lack of memory, each kind begins with one task, and waits for the end of that
-        task for longer than the killed tasks have lived: they may allocate late.
+        If the worker was killed for lack of memory, each kind begins with one task. It waits for the end of
+        that task for longer than the killed tasks had lived, because tasks may allocate late.
         """
         for key, age_s in killed.kinds.items():
             need = self._of_key(key)
@@ -265,10 +295,11 @@ class MemoryNeeds:
             self._store(need)
 
     def observe(self, used: int, peak: int, running: Mapping[str, int], now: float) -> None:
-        """Divides the change since the last call among the kinds.
+        """Divides the change in memory use since the last call among the kinds' estimates.
 
         Args:
-            used, peak: see `chronosd.worker.auto.memory_gauge.Use`.
+            used: the bytes that the worker uses now.
+            peak: the most bytes that it has used since the last call.
             running: the number of running tasks by kind, including those that `add_task` has not counted.
         """
         before = used if self._used is None else self._used
@@ -294,13 +325,16 @@ class MemoryNeeds:
             if self._is_trimmed:
                 need.leftover *= 0.5 ** (span_s / _LEFTOVER_S)
             else:
-                need.left_alone = 0.0  # it is more likely a free block than a cache
+                need.left_alone = 0.0  # the leftover is more likely a free block than a cache
             if not need.running and need.leftover < _LEAST:
                 need.leftover, need.leftover_tasks, need.left_alone = 0.0, 0, 0.0
                 self.active.discard(need)
 
     def _share_rise(self, size: float) -> None:
-        """Without running tasks, the rise belongs to the application."""
+        """Divides a rise in memory use, of ``size`` bytes, among the running kinds.
+
+        Without running tasks, the rise belongs to the application.
+        """
         weights = {need: need.pending(need.size) + need.size * need.running / 10 for need in self.active}
         total = sum(weights.values())
         for need, weight in weights.items():
@@ -310,9 +344,9 @@ class MemoryNeeds:
     def _share_fall(
         self, size: float, ended: Mapping[MemoryNeed, int]
     ) -> tuple[dict[MemoryNeed, float], float]:
-        """Takes the fall from the likeliest owners first.
+        """Subtracts a fall in memory use, of ``size`` bytes, from the kinds that most likely released it.
 
-        Returns what it has taken from each kind with ended tasks, and from all other kinds together.
+        Returns the bytes subtracted from each kind with ended tasks, and from all other kinds together.
         """
         before = {need: need.held for need in ended}
         others = self.active - ended.keys()
@@ -346,7 +380,7 @@ class MemoryNeeds:
         return self._by_key[key]
 
     def _store(self, need: MemoryNeed) -> None:
-        """Stores the estimates as they rise, so that they survive a kill."""
+        """Writes a kind's estimates to the shared table, so that they survive if the worker is killed."""
         self._table.set(f"{need.key} guess", need.guess / GIB)
         self._table.set(f"{need.key} largest", max(need.largest, need.share) / GIB)
         self._table.set(f"{need.key} steady", need.steady_s)

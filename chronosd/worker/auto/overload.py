@@ -1,4 +1,4 @@
-"""Tells `doctor` if a fixed ``concurrency`` lets far more tasks compute than there are cores."""
+"""Detects, for `doctor`, that a fixed ``concurrency`` runs far more CPU-bound tasks than there are cores."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _COMPUTED_S = 0.02
 
 
 def is_overloaded(sample: Sample, cores: int) -> bool:
-    """Whether the tasks of a sample take several times as long as they would alone."""
+    """Whether so many tasks of a sample compute that they take several times as long as they would alone."""
     usages = sample.tasks.values()
     if sum(usage.children > 0 for usage in usages) >= _TASKS_PER_CORE * cores:
         return True
@@ -24,7 +24,10 @@ def is_overloaded(sample: Sample, cores: int) -> bool:
 
 
 class OverloadCheck:
-    """Takes a sample now and then, while enough sync handlers run."""
+    """A periodic check of whether far more sync handlers compute than the worker has cores for.
+
+    It takes a sample only while enough sync handlers run.
+    """
 
     def __init__(self, sampler: Sampler, cores: int) -> None:
         self._sampler = sampler
@@ -33,7 +36,7 @@ class OverloadCheck:
         self._is_overloaded = False
 
     def __call__(self, running: Collection[Run]) -> bool:
-        """Whether the worker was overloaded at the last sample."""
+        """Takes a sample if one is due, and returns whether the last sample showed a CPU overload."""
         if (now_ns := time.monotonic_ns()) >= self._due_ns:
             self._due_ns = now_ns + _INTERVAL_NS
             runs = [run for run in running if run.thread]

@@ -1,8 +1,8 @@
-"""The names under which the CPU time and the memory of attempts are learnt.
+"""Names the *stages* of a kind, for which CPU time and memory are estimated separately.
 
 A handler that waits runs in several attempts, which do different work: the first may only start a child, and
-the second compute with its result. So each *stage* of a kind counts as a kind of its own. It is told by the
-number of steps that earlier attempts have stored.
+the second compute with its result. So each stage of a kind counts as a separate kind. An attempt's stage is
+the number of steps that earlier attempts have stored.
 """
 
 from __future__ import annotations
@@ -10,16 +10,19 @@ from __future__ import annotations
 from chronosd.worker.execution.run import Run
 
 _LAST_STAGE = 8
-"""All later ones count as this one: they are probably the iterations of a loop."""
+"""The highest stage number. Attempts with more stored steps share it, since they are probably in a loop."""
 
 
 def stage_of(run: Run) -> str:
-    """The name of a run's stage; that of the first stage is the kind."""
+    """Returns the name under which a run's CPU time and memory are estimated.
+
+    It consists of the kind and the number of stored steps. Without stored steps, it is just the kind.
+    """
     return _name(run.message.kind, min(len(run.stored or ()), _LAST_STAGE))
 
 
 def stages_of(kind: str) -> list[str]:
-    """The names of all stages of a kind."""
+    """Returns all names under which a kind's attempts are measured, one for each number of stored steps."""
     return [_name(kind, number) for number in range(_LAST_STAGE + 1)]
 
 

@@ -1,7 +1,8 @@
-"""Lets a new process wait for the memory that starting the application takes.
+"""Lets a new process wait until there is enough memory to start the application.
 
 A reload or a recycling starts new workers beside old ones, whose tasks may have filled the container. The new
-process reserves what the last start took. The old workers then start fewer tasks, until that much is free.
+process reserves as much memory as the last start used. The old workers then start fewer tasks, until that
+much is free.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from chronosd.worker.auto.memory_gauge import MemoryGauge
 from chronosd.worker.auto.memory_monitor import daemon_bytes
 from chronosd.worker.auto.memory_needs import GIB, MIB, stored_needs
 
-_WORKER = 14 * MIB  # what a worker takes in addition
+_WORKER = 14 * MIB  # the memory that a worker needs in addition to the application
 _POLL_S = 0.02
 
 _log = log.get_logger("chronosd.worker")
@@ -27,10 +28,13 @@ _log = log.get_logger("chronosd.worker")
 
 @contextmanager
 def memory_to_start(config: Config, name: str) -> Iterator[None]:
-    """Waits for the memory, for up to a quarter of the time limit of a start. Reserves it during the block.
+    """Waits until there is memory for a part of the application's start, and reserves it during the block.
+
+    The wait lasts at most a quarter of ``startup_timeout`` or ``reload_timeout``, whichever is shorter.
 
     Args:
-        name: of what the block does. Its size is stored under that name.
+        name: names the block's work. The memory that the block uses is stored under this name for the next
+            start.
     """
     runtime, limit_s = runtime_path(config), min(config.startup_timeout, config.reload_timeout) / 4
     gauge, table = MemoryGauge(), stored_needs(runtime)
@@ -48,7 +52,7 @@ def memory_to_start(config: Config, name: str) -> Iterator[None]:
 
 
 def _is_crowded_out(size: int, gauge: MemoryGauge, reservations: Reservations) -> bool:
-    """Whether the start does not fit, and the end of running tasks would help."""
+    """Whether a start that needs ``size`` bytes does not fit, and the end of running tasks would help."""
     others = reservations.others()
     held = sum(row.held for row in others)
     if held <= size / 4:
