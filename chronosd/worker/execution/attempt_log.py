@@ -1,8 +1,9 @@
 """Collects the last lines that each attempt logs, to be stored with its task if it does not succeed.
 
-A line is stored only as a log has shown it, so it is taken where it is written, after all levels, filters,
-formatters and processors. There are three such call sites: chronosd's own log, ``logging.StreamHandler.emit``
-(also for files), and the loggers with which structlog prints. What goes anywhere else is not collected.
+A line must be stored only as it has appeared in a log, so it is captured where it is written, after all
+levels, filters, formatters and processors. There are three such call sites: chronosd's own log,
+``logging.StreamHandler.emit`` (also for files), and the loggers with which structlog prints. Output that goes
+anywhere else is not collected.
 
 A line belongs to the task in whose context it is logged and written. The hooks are never removed, because
 another library may have wrapped them since. Outside a task they collect nothing.
@@ -34,11 +35,15 @@ from chronosd.task import running_task
 from chronosd.wording import shortened
 from chronosd.worker.execution.run import HeldLine, Run
 
-_HELD = 2 * MAX_LINE  # a longer text is masked before it is cut, which could hide a password's URL
+# Longer strings are masked before they are cut, because a cut could hide the URL around a password.
+_HELD = 2 * MAX_LINE
 _MAX_NAME = 100
 _SCALARS = (str, int, float, bool)
 _NOT_FIELDS = {"event", "level", "logger", "timestamp", "exc_info", "exception", "stack"}
-"""Keys of an event that a line has already, or that hold a whole traceback."""
+"""The keys of a log event that are not appended to a collected line's text.
+
+The line already contains their values, or they hold a whole traceback.
+"""
 
 _FILES = (io.TextIOWrapper, io.BufferedWriter, io.FileIO)
 _COLOR = re.compile(r"\x1b\[[\d;]*m")
@@ -48,14 +53,17 @@ _FRAMES = re.compile(
     rf"|\n[╭─ ]*{_TRACEBACK}.*(?:\n[ │╰].*)*"  # Python's or rich's
     rf'|{_TRACEBACK}:(?:\\n (?:[^"\\]|\\[^n])*+)++\\n'  # Python's in a JSON string
 )
-"""A traceback without the exception below it."""
+"""A pattern that matches the frames of a traceback, but not the exception below them."""
 
 _buffered: WeakKeyDictionary[logging.LogRecord, tuple[str, int] | None] = WeakKeyDictionary()
-"""The attempt that has logged each record in a ``MemoryHandler``. Another task may flush the record."""
+"""For each record in a ``MemoryHandler``, the task id and number of the attempt that has logged it.
+
+This is needed because another task may flush the record.
+"""
 
 
 def stored_log(run: Run) -> bytes:
-    """The run's lines as the value of the hash field; empty if it has logged nothing."""
+    """Encodes a run's collected log lines for the task's hash; empty if the run has logged nothing."""
     if run.log_lines is None:
         return b""
     try:
@@ -73,12 +81,12 @@ def _shown(text: str, most: int) -> str:
 
 
 def _plain(text: str) -> str:
-    """Without colors, and without the frames of tracebacks, which would fill the line."""
+    """Removes color codes from a log line, and the frames of tracebacks, which would fill the line."""
     return _FRAMES.sub("", _COLOR.sub("", text))
 
 
 def _add(run: Run, level: str, name: str, text: str, record: logging.LogRecord | None = None) -> None:
-    """Adds a line, or replaces the text that an earlier handler has written for the same record."""
+    """Adds a line to a run's log, replacing any line that an earlier handler wrote for the same record."""
     if len(text) > _HELD:
         text = mask(_plain(text))[:_HELD]
     line = time.time(), level, name, text, None if record is None else ref(record)
@@ -97,7 +105,10 @@ def _is_from(line: HeldLine, record: logging.LogRecord) -> bool:
 
 
 def _is_log(stream: Any) -> bool:
-    """Whether a stream shows all that it is given. One with its own ``write`` may redact or discard it."""
+    """Whether a stream is a plain file, which shows everything that is written to it.
+
+    A stream with its own ``write`` may redact or discard text.
+    """
     return (
         type(stream) in _FILES and "write" not in vars(stream) and getattr(stream, "name", None) != os.devnull
     )
@@ -117,15 +128,19 @@ def _add_event(level: str, event: Mapping[str, Any], record: logging.LogRecord |
         elif not (
             record.name.startswith("chronosd.") or (run.log_lines and _is_from(run.log_lines[-1], record))
         ):
-            has_fields = len(event) > 2  # beside "event" and "logger"
+            has_fields = len(event) > 2  # besides "event" and "logger"
             text = _event_text(event, with_objects=False) if has_fields else event["event"]
             _add(run, level, record.name, text, record)
-    except Exception:  # no task should fail for a wrong log call
+    except Exception:  # a faulty log call must not fail a task
         pass
 
 
 def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
-    """The objects in a record's ``extra`` are left out, since a second ``repr`` could run a second query."""
+    """Formats a log event as its message, followed by its fields and its exception.
+
+    Without ``with_objects``, fields that are not scalars are omitted. That is meant for a record's ``extra``,
+    where a second ``repr`` could run a second query.
+    """
     message = event.get("event", "")
     text = str(message) if isinstance(message, str) else log.safe_repr(message)  # as the log shows it
     for name, value in event.items():
@@ -145,7 +160,7 @@ def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
 
 @cache
 def watch_logging() -> None:
-    """Collects what chronosd's log and the application's stream and file handlers write."""
+    """Installs the hooks that collect attempts' lines from chronosd's log, and stream and file handlers."""
     _before_emit(logging.StreamHandler, _tapped)
     _before_emit(BufferingHandler, _note_buffered)
     log.line_hooks.append(_add_event)
@@ -153,7 +168,7 @@ def watch_logging() -> None:
 
 
 def _before_emit(handler_class: Any, prepare: Callable[[Any, logging.LogRecord], Any]) -> None:
-    """Makes the class's ``emit`` run on the handler that ``prepare`` returns."""
+    """Patches a logging handler class, so that ``emit`` runs on the handler that ``prepare`` returns."""
     emit = handler_class.emit
 
     def prepared(self: Any, record: logging.LogRecord) -> None:
@@ -170,7 +185,7 @@ def _attempt() -> tuple[str, int] | None:
 
 
 def _note_buffered(handler: Any, record: logging.LogRecord) -> Any:
-    with suppress(TypeError):  # a record of the application's own class may have no hash
+    with suppress(TypeError):  # a record of the application's own class may be unhashable
         _buffered.setdefault(record, _attempt())
     return handler
 
@@ -183,7 +198,7 @@ def _tapped(handler: Any, record: logging.LogRecord) -> Any:
 
 
 class _TappedHandler:
-    """Stands in for a handler during ``StreamHandler.emit``, with another stream."""
+    """A proxy for a logging handler during ``StreamHandler.emit``, whose stream also collects the line."""
 
     def __init__(self, handler: Any, stream: _TappedStream) -> None:
         self._handler, self.stream = handler, stream
@@ -194,7 +209,7 @@ class _TappedHandler:
 
 
 class _TappedStream:
-    """Collects the text of one record, once the handler's stream has accepted it."""
+    """A proxy for a logging handler's stream, which adds a record's text to a run's log after writing it."""
 
     def __init__(self, handler: Any, run: Run, record: logging.LogRecord) -> None:
         self._stream, self._terminator = handler.stream, handler.terminator
@@ -211,7 +226,7 @@ class _TappedStream:
             if isinstance(text, str) and not is_foreign and not record.name.startswith("chronosd."):
                 text = text.removesuffix(self._terminator)
                 _add(self._run, str(record.levelname), record.name, text, record)
-        except Exception:  # no task should fail for a wrong log call
+        except Exception:  # a faulty log call must not fail a task
             pass
 
 
@@ -219,9 +234,13 @@ class _TappedStream:
 
 
 def watch_structlog() -> None:
-    """Collects what structlog prints, if it has been imported. May be called often."""
+    """Installs the hooks that collect attempts' lines from structlog, if structlog has been imported.
+
+    It may be called repeatedly.
+    """
     output = sys.modules.get("structlog._output")
-    if hasattr(output, "BytesLoggerFactory"):  # its last class: another thread may be importing it
+    # the module's last class; another thread may still be importing it
+    if hasattr(output, "BytesLoggerFactory"):
         _watch_printers(output)
 
 

@@ -1,7 +1,7 @@
-"""Cancels async handlers, and logs those that do not end, or that succeed all the same.
+"""Cancels async handlers, and logs the handlers that do not end, or that succeed anyway.
 
-Such a handler catches ``asyncio.CancelledError``, often with a bare ``except``. Without a line in the log an
-operator who has cancelled its task sees only that it runs on.
+Such a handler catches ``asyncio.CancelledError``, often with a bare ``except``. Without a line in the log, an
+operator who has cancelled its task would see only that it keeps running.
 """
 
 from __future__ import annotations
@@ -14,13 +14,16 @@ from chronosd.worker.execution.run import Cancelled, Run, facts_of
 from chronosd.worker.execution.stacks import stacks
 
 _CLEANUP_S = 3.0
-"""How long a handler may clean up before it is reported."""
+"""How long a cancelled handler may clean up before a warning is logged that it is still running."""
 
 _log = log.get_logger("chronosd.worker")
 
 
 def cancel(run: Run, why: Cancelled, loop: asyncio.AbstractEventLoop) -> None:
-    """Cancels the handler of a run, which has not ended. The first reason stays."""
+    """Cancels the async handler of a run that has not ended, and schedules a warning in case it continues.
+
+    If the run was already cancelled, the first reason is kept.
+    """
     assert run.aio is not None
     run.cancelled = run.cancelled or why
     run.aio.cancel(run.cancelled.value)
@@ -30,10 +33,10 @@ def cancel(run: Run, why: Cancelled, loop: asyncio.AbstractEventLoop) -> None:
 
 
 def disarm(run: Run, outcome: Outcome | None) -> None:
-    """The handler of a run that has a timer has ended."""
+    """Stops the timer of a run whose handler has ended, and warns if it succeeded despite a cancellation."""
     assert run.timer is not None
     run.timer.cancel()
-    # at a drain it is cancelled only so that it can save its work, and may as well complete it
+    # At a drain, a handler is cancelled only so that it can save its work, so it may also complete it.
     if run.cancelled_by not in (None, Cancelled.DRAIN) and isinstance(outcome, Succeeded):
         _log.warning("handler succeeded although it was cancelled", **_facts(run))
 

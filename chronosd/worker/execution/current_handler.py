@@ -1,4 +1,4 @@
-"""Notes on the board which async handler has the event loop."""
+"""Records on the board which async handler is executing on the event loop."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ _CURRENT = int(Cell.CURRENT)
 
 @types.coroutine
 def stepped(coroutine: Any, cells: memoryview[int], mark: int) -> Generator[Any, Any, Any]:
-    """Awaits a coroutine, and notes on the board which task has the event loop whenever the coroutine runs.
+    """Awaits a coroutine, and records its task on the board whenever the coroutine is executing.
 
-    That is how the supervisor knows which task blocks the loop or crashed the process. The last note stays
-    until the caller has made an outcome of what the coroutine returned or raised.
+    This tells the supervisor which task blocks the event loop or has crashed the process. ``mark`` is the
+    run's row on the board plus 1. The last record stays until the caller has turned the coroutine's result or
+    exception into an outcome.
     """
     resume, value = coroutine.send, None
     while True:
@@ -31,6 +32,6 @@ def stepped(coroutine: Any, cells: memoryview[int], mark: int) -> Generator[Any,
         try:
             resume, value = coroutine.send, (yield awaited)
         except BaseException as error:
-            # without this frame, which would stand behind the handler's in the task's stack
+            # Drop this frame from the traceback, where it would follow the handler's frames.
             inner = error.__traceback__.tb_next if error.__traceback__ else None
             resume, value = coroutine.throw, error.with_traceback(inner)

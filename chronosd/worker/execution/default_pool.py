@@ -1,8 +1,9 @@
 """The event loop's default thread pool, which runs ``asyncio.to_thread`` and ``run_in_executor(None, ...)``.
 
-A call in a thread goes on when the coroutine that awaits it is cancelled. So this pool knows the task of each
-call. If the worker has cancelled the task, the task lasts until its calls return, as a sync handler would.
-If the handler has left a call behind, or at a stop, the call no longer counts towards the pool's size.
+A call in a thread continues when the coroutine that awaits it is cancelled, so this pool tracks the task of
+each call. If the worker has cancelled the task, the task lasts until its calls return, as a sync handler
+would. If the handler has left a call behind, or if the worker is stopping, the call stops counting towards
+the pool's size.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ THREAD_PREFIX = "asyncio"
 
 
 class DefaultPool(ThreadPoolExecutor):
-    """Has a thread for each of ``concurrency`` tasks, in addition to those of asyncio's own pool.
+    """The event loop's default thread pool, which tracks the task to which each call belongs.
+
+    It has a thread for each of ``concurrency`` tasks, in addition to the threads that asyncio's own pool
+    would have.
 
     All methods are called on the event loop.
     """
@@ -35,10 +39,10 @@ class DefaultPool(ThreadPoolExecutor):
         super().__init__(concurrency + min(32, (os.cpu_count() or 1) + 4), thread_name_prefix=THREAD_PREFIX)
         self._loop = asyncio.get_running_loop()
         self.calls: dict[Task[Any], set[Future[Any]]] = {}
-        """The unfinished calls of each task that has any."""
+        """The unfinished calls in this thread pool, keyed by the task that has submitted them."""
         self._when_returned: dict[Task[Any], Callable[[], None]] = {}
         self._abandoned: dict[Future[Any], tuple[float, Task[Any]]] = {}
-        """Calls that outlive their task, each with the monotonic deadline of that task."""
+        """The calls that have outlived their task, each with that task's monotonic deadline and the task."""
 
     def submit(self, fn: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         """Calls a function in a thread, on behalf of the current task."""
@@ -50,22 +54,28 @@ class DefaultPool(ThreadPoolExecutor):
         return call
 
     def when_returned(self, task: Task[Any], callback: Callable[[], None]) -> None:
-        """Cancels the calls of a task in `calls` that have not begun; calls back after the others."""
+        """Cancels a task's calls that have not begun, and calls ``callback`` once the rest have returned.
+
+        The task must be in `calls`.
+        """
         self._when_returned[task] = callback
         for call in self.calls[task]:
             call.cancel()
 
     def abandon(self, task: Task[Any], deadline_at: float) -> None:
-        """A task in `calls` has ended: other threads take the place of those that its calls occupy."""
+        """Enlarges the pool by one thread for each call that an ended task has left running.
+
+        The task must be in `calls`. ``deadline_at`` is the monotonic time of its timeout.
+        """
         for call in self.calls[task]:
             if call.running():
                 self._abandoned[call] = deadline_at, task
                 self._max_workers += 1
                 with contextlib.suppress(RuntimeError):  # the system allows no further thread
-                    super().submit(lambda: None)  # only a submission starts a thread for calls that wait
+                    super().submit(lambda: None)  # only a submission starts a thread for the waiting calls
 
     def overdue(self, grace_s: float) -> Task[Any] | None:
-        """A task whose abandoned call still runs ``grace_s`` after the task's deadline."""
+        """Returns an ended task that still has a call running ``grace_s`` after its deadline, if any."""
         before = time.monotonic() - grace_s
         return next((task for deadline_at, task in self._abandoned.values() if deadline_at < before), None)
 

@@ -1,8 +1,9 @@
-"""Decides what an attempt inherits of the values that Django keeps in asgiref's ``Local``.
+"""Decides which of the values that Django keeps in asgiref's ``Local`` an attempt inherits.
 
 Django expects each thread and each request to create its own cache and task backends. Attempts would instead
-share those that the import has created, as Django's checks do, and read each other's replies from one socket.
-The other values, such as the language and the script prefix, are only ever reassigned, and are inherited.
+share the backends that were created during the import, for example by Django's checks, and would read each
+other's replies from one socket. The other values, such as the language and the script prefix, are only ever
+reassigned, and are inherited.
 
 A ``Local`` is a context variable. Its value is a dict, or from asgiref 3.12 an object with the dict ``data``.
 That object hides the dict from other threads, but only until ``sync_to_async`` or ``async_to_sync`` is used.
@@ -20,24 +21,34 @@ from typing import Any
 VARIABLE_NAME = "asgiref.local"
 
 owns_backends = ContextVar("chronosd_owns_backends", default=False)
-"""Whether the attempt may close the backends that it has inherited, because nothing else uses them now."""
+"""Whether an attempt may close the Django backends that it has inherited, since nothing else uses them."""
 
 imported_values: ContextVar[tuple[Any, ...]] = ContextVar("chronosd_imported_values", default=())
-"""What the imports have put into any ``Local``. Every other backend ends with the attempt that created it."""
+"""The values that the application's imports have stored in any asgiref ``Local``.
+
+A Django backend that is not among them ends with the attempt that has created it.
+"""
 
 _BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")
 _THREAD_SAFE_PACKAGES = ("chronosd", "diskcache", "django", "django_redis")
-"""Except for memcached, their backends have a pool of connections, one per thread, or none."""
+"""The packages whose Django cache and task backends can be shared by concurrent attempts.
+
+Except for memcached, their backends have a connection pool, one connection per thread, or no connection.
+"""
 
 
 def values_of(storage: Any) -> list[Any]:
-    """The attributes in the value of a ``Local``'s variable."""
+    """Returns the values that an asgiref ``Local`` holds, given the value of its context variable."""
     data = getattr(storage, "data", storage)
     return list(data.values()) if isinstance(data, dict) else []
 
 
 def without_unsafe_backends(storage: Any) -> Any:
-    """A copy of the value of a ``Local``'s variable. Django creates a missing backend when it is used."""
+    """Copies the storage of an asgiref ``Local``, without the Django backends that attempts cannot share.
+
+    ``storage`` is the value of the ``Local``'s context variable. Django creates a missing backend when it is
+    used.
+    """
     if isinstance(storage, dict):
         return {name: value for name, value in storage.items() if _can_be_shared(value)}
     if hasattr(storage, "data"):

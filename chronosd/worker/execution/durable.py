@@ -1,4 +1,4 @@
-"""What the executor does for a durable handler, which uses steps or waits.
+"""The executor's additional work for a durable handler, which is a handler that uses steps or waits.
 
 Most handlers use neither, so ``task.stored`` is at first the run itself. The first step replaces it with
 `Steps`, built from the hash fields in ``run.stored``.
@@ -16,9 +16,9 @@ from chronosd.worker.execution.run import Run
 
 
 def enforce_cancellation(run: Run, task: Task[Any]) -> None:
-    """Opens the steps of a task that was cancelled, and runs only to clean up.
+    """Opens the steps of a cancelled task that runs only to clean up, so that they enforce the cancellation.
 
-    The steps enforce that. If they were not open, a handler that returns before its first step would succeed.
+    If the steps were not open, a handler that returns before its first step would succeed.
     """
     if run.stored and CANCELLED_NOTE in run.stored:
         task.stored = run.open()
@@ -32,7 +32,10 @@ def check_finished(task: Task[Any]) -> None:
 
 
 async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
-    """`check_finished` for an async handler. ``cells`` are the board's."""
+    """Raises if an async handler has returned with an unfinished step or wait, and warns of unread signals.
+
+    ``cells`` are the cells of the board.
+    """
     if isinstance(task.stored, Steps):
         task.stored.check_finished()
         if task.stored.waits.last_checks:
@@ -40,13 +43,16 @@ async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]
 
 
 async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
-    """Lets the other asyncio tasks of a handler that has raised finish their clean-up."""
+    """Waits for the other asyncio tasks of a failed async handler with steps to finish their clean-up."""
     if isinstance(task.stored, Steps):
         await stepped(task.stored.ledger.suspension.wind_up(), cells, run.board_row + 1)
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
-    """Tells the steps of a sync handler of its timeout, since a stuck thread is killed without an outcome."""
+    """Once a sync handler with steps is past its timeout, prepares its stored steps for the retry.
+
+    This cannot wait for the end of the attempt, because a stuck thread is killed without an outcome.
+    """
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None
         if steps is not None:

@@ -1,4 +1,4 @@
-"""Completes gevent's patch for the libraries that the supervisor has imported before it.
+"""Completes gevent's monkey patch for the libraries that the supervisor imported before the patch.
 
 Such a library has copied names like ``Lock`` and ``sleep``, subclassed ``Thread``, and created locks. A
 greenlet that waits for a native lock blocks the greenlet that holds it, for ever.
@@ -21,7 +21,11 @@ from typing import Any
 import gevent.monkey
 
 _PACKAGES = ("click", "opentelemetry", "psutil", "pydantic", "redis", "structlog", "tempfile")
-"""redis-py imports OpenTelemetry. Other packages, such as profilers, may keep native objects on purpose."""
+"""The packages that the supervisor may have imported, in which unpatched locks and functions are replaced.
+
+OpenTelemetry is listed because redis-py imports it. Other packages, such as profilers, may keep unpatched
+objects on purpose.
+"""
 _PATCHED = ("_thread", "queue", "select", "socket", "ssl", "threading", "time")
 
 _NativeLock = type(gevent.monkey.get_original("_thread", "allocate_lock")())
@@ -29,7 +33,10 @@ _NativeLocal, _NativeThread = gevent.monkey.get_original("threading", ["local", 
 
 
 def renew_early_imports() -> None:
-    """Call it after the patch, and before the application is imported."""
+    """Replaces unpatched locks, functions and thread classes with gevent's in already imported libraries.
+
+    Call it after gevent's patch, and before the application is imported.
+    """
     renewal = _Renewal()
     for name, module in list(sys.modules.items()):
         if _is_early(name):
@@ -43,7 +50,7 @@ def renew_early_imports() -> None:
 
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         policy: Any = asyncio.get_event_loop_policy()
-    policy._local = Local()  # or a task would get the loop that another task has set and closed
+    policy._local = Local()  # otherwise a task would get the loop that another task has set and closed
     bases: Any = type(policy).__mro__
     for base in bases:
         if "_Local" in vars(base):
@@ -55,7 +62,7 @@ def _is_early(module_name: object) -> bool:
 
 
 class _Renewal:
-    """Replaces native objects in modules, and in the classes, functions and instances of `_PACKAGES`."""
+    """Replaces unpatched objects with gevent's, in the modules, classes and objects of `_PACKAGES`."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[Any, Any]] = {
@@ -64,9 +71,15 @@ class _Renewal:
             for name, original in gevent.monkey.saved.get(source, {}).items()
             if callable(original) and hasattr(sys.modules[source], name)
         }
-        """Objects and their replacements. Each object is kept, so that its id is not reused."""
+        """Each visited object and its replacement, keyed by the object's id.
+
+        The object is kept, so that its id is not reused.
+        """
         self._has_threads = threading.active_count() > 1
-        """Those of a launcher such as ``opentelemetry-instrument``. They may be using the existing locks."""
+        """Whether other threads are running, as under the launcher ``opentelemetry-instrument``.
+
+        Such threads may be using the existing locks, so the locks are then not replaced.
+        """
 
     def renew_attributes(self, owner: Any) -> None:
         if not type(owner).__dictoffset__:  # asking for its ``__dict__`` would call its ``__getattr__``
@@ -99,7 +112,7 @@ class _Renewal:
 
 
 def _green_instance(value: Any) -> Any:
-    """The replacement for a native lock or thread-local object; any other value is returned."""
+    """Returns gevent's replacement for a native lock or thread-local object, or any other value as it is."""
     if type(value) is _NativeLock:
         return threading.Lock()
     if type(value) is _thread.RLock:

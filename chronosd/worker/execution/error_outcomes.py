@@ -31,11 +31,12 @@ from chronosd.worker.execution.run import Cancelled, Run
 
 
 def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome | None:
-    """The outcome of an exception.
+    """Returns the outcome of an attempt whose handler has raised an exception.
 
-    If the worker has cancelled the run, the reason for that decides, even if the handler or a library has
-    turned the CancelledError into another exception. An explicit retry or rejection by the handler
-    stands. None means that there is nothing to write: the lease is lost, or the supervisor settles the task.
+    If the worker has cancelled the run, the reason for the cancellation decides, even if the handler or a
+    library has turned the CancelledError into another exception. An explicit retry or rejection by the
+    handler is kept. None means that there is nothing to write, because the lease is lost or the supervisor
+    settles the task.
     """
     if run.adapted and (run.adapted.stopped or run.adapted.outcome):
         return run.adapted.outcome
@@ -56,14 +57,15 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
 
 def outcome_before_steps(run: Run) -> Outcome:
-    """The outcome of a run whose task is cancelled before its handler has reached a step."""
+    """Returns the outcome of a run whose task is cancelled before its handler has reached a step."""
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 
 
 def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
-    """Whether a sync handler's outcome stands although its task was cancelled while it ran.
+    """Whether a sync handler's outcome is kept although its task was cancelled while the handler ran.
 
-    A success stands. For a sleep, or a task that needs another attempt to clean up, Redis cancels the task.
+    A success is kept. So are a sleep and a request for another attempt to clean up, because Redis then
+    cancels the task.
     """
     if run.adapted and run.adapted.stopped:
         return True  # it has no outcome: another worker reports it
@@ -71,7 +73,11 @@ def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
 
 
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
-    """For a handler that has raised after its task was cancelled. lua/retry.lua cancels a sleep."""
+    """Returns the outcome of a handler that has raised after a user cancelled its task.
+
+    ``frozen`` is the outcome that the task's steps have decided, if any. A sleep may be returned, which
+    lua/retry.lua then cancels.
+    """
     if not isinstance(task.stored, Steps):
         return outcome_before_steps(run)
     if isinstance(frozen, Sleeping) and ASLEEP_NOTE in frozen.notes:  # it can be resumed from this sleep

@@ -19,11 +19,18 @@ from chronosd.worker.execution import sentry
 from chronosd.worker.execution.run import Cancelled, Run, facts_of
 
 is_logged: ContextVar[bool] = ContextVar("chronosd_failure_is_logged", default=False)
-"""Set by a framework that logs the failure of the current task itself, as Django does."""
+"""Whether a framework has already logged the current task's failure, as Django does.
+
+If so, no further record is sent to ``logging``.
+"""
 
 
 def is_final(outcome: Outcome, retries_left: int, retries_errors: bool) -> bool:
-    """Whether an outcome is a failure that is not retried. See `Handler.retries_errors`."""
+    """Whether an outcome is a failure after which the task is not retried.
+
+    ``retries_errors`` is False if the handler's first exception archives the task: see
+    `Handler.retries_errors`.
+    """
     if isinstance(outcome, Failed):
         return retries_left <= 0 or not retries_errors
     if isinstance(outcome, Postponed):
@@ -32,14 +39,18 @@ def is_final(outcome: Outcome, retries_left: int, retries_errors: bool) -> bool:
 
 
 def report_failure(facts: Mapping[str, Any], reason: str, error: BaseException | None = None) -> None:
-    """Reports a task that is archived or discarded. ``facts`` become attributes of the record."""
+    """Reports an archived or discarded task to the application's ``logging`` and to Sentry.
+
+    ``facts`` become attributes of the log record.
+    """
     report(error, "Task %s of kind %s failed: %s", facts["task_id"], facts["kind"], reason, **facts)
 
 
 def report_if_final(run: Run, outcome: Outcome | None, error: BaseException | None = None) -> None:
-    """Tells the application of a failure after which the task is not retried.
+    """Reports a run's failure to ``logging`` and Sentry, if the task will not be retried.
 
-    `finish` would be too late: the report needs the context of the attempt, and may block its thread.
+    Reporting from `finish` would be too late, because the report needs the context of the attempt, and may
+    block its thread.
     """
     if not isinstance(outcome, Failed | Rejected | Postponed):
         return
@@ -50,9 +61,10 @@ def report_if_final(run: Run, outcome: Outcome | None, error: BaseException | No
 
 
 def report_overruns(runs: Iterable[Run], config: Config) -> None:
-    """Reports sync handlers whose last attempt is about to be killed for its timeout.
+    """Reports to ``logging`` and Sentry each last attempt that is about to be killed for its timeout.
 
-    Half-way through ``kill_grace``: the report needs time to leave the process.
+    This concerns only sync handlers. The report is sent half-way through ``kill_grace``, because it needs
+    time to leave the process.
     """
     limit_at = time.monotonic() - config.kill_grace / 2
     for run in runs:
@@ -70,10 +82,10 @@ def report_overruns(runs: Iterable[Run], config: Config) -> None:
 
 
 def report(error: BaseException | None, template: str, /, *args: object, **extra: Any) -> None:
-    """Emits one ERROR record with the exception. Never raises."""
+    """Sends an error to the application's ``logging``, as one ERROR record, and to Sentry. Never raises."""
     # Handlers and filters are the application's code: the task has to end whatever they raise.
     with contextlib.suppress(BaseException):
         if not is_logged.get():
-            # not looked up at import: dictConfig disables the loggers that exist by then
+            # Not looked up at import, because dictConfig disables the loggers that already exist.
             logging.getLogger(log.REPORTS).error(template, *args, exc_info=error, extra=extra)
         sentry.capture(error, template, args)

@@ -1,7 +1,8 @@
-"""Replaces a Flask application context that the application has left pushed with one for each attempt.
+"""Gives each attempt its own Flask application context, if the application has left one pushed.
 
-Attempts would inherit it with their copy of the worker's context, and share all that belongs to it: ``g``,
-and the session of Flask-SQLAlchemy, so that one task commits what another is about to roll back.
+Attempts would otherwise inherit that context with their copy of the worker's context variables. They would
+share ``g`` and the session of Flask-SQLAlchemy, so that one task could commit what another is about to roll
+back.
 
 Flask is never imported here. An application that has not imported it has pushed no context.
 """
@@ -32,7 +33,10 @@ _attempt: ContextVar[_Attempt | None] = ContextVar("chronosd_flask_attempt", def
 
 
 def push() -> None:
-    """Begins an attempt's own context, with what the inherited ``g`` holds. Raises what receivers raise."""
+    """Pushes a new Flask application context for an attempt, with a copy of the inherited ``g``.
+
+    Does nothing if no context is inherited. Exceptions of signal receivers propagate.
+    """
     inherited = _current()
     if inherited is None:
         return
@@ -47,13 +51,13 @@ def push() -> None:
 
 
 def note_error(error: BaseException) -> None:
-    """Keeps what the attempt has raised for the teardown functions."""
+    """Records the attempt's exception, which Flask's teardown functions will receive."""
     if (attempt := _attempt.get()) is not None:
         attempt.error = error
 
 
 def pop() -> None:
-    """Ends the context that `push` began, if any. An error of a teardown function is only logged."""
+    """Pops the attempt's Flask application context, if any. A teardown function's error is only logged."""
     if (attempt := _attempt.get()) is None:
         return
     own_values = vars(attempt.own.g)
@@ -62,7 +66,8 @@ def pop() -> None:
             del own_values[name]  # a teardown function would close it, and later attempts need it
     attempt.is_ending = True
     try:
-        while (context := _current()) is not attempt.inherited:  # also those that the handler has left pushed
+        # also contexts that the handler has left pushed
+        while (context := _current()) is not attempt.inherited:
             context.pop(attempt.error)
     except BaseException as failure:
         _log_failure(failure)
@@ -70,17 +75,17 @@ def pop() -> None:
 
 
 def _current() -> Any:
-    """The innermost application context; None if there is none."""
+    """Returns the innermost Flask application context; None if there is none."""
     proxy: Any = getattr(sys.modules.get("flask.globals"), "app_ctx", None)
     return proxy._get_current_object() if proxy else None
 
 
 @dataclass(frozen=True, slots=True)
 class _Teardown:
-    """A teardown function whose error, at the end of an attempt, does not skip the functions after it.
+    """Wraps a Flask teardown function, so that its error at an attempt's end does not skip the others.
 
-    Flask-SQLAlchemy keeps sessions by the ``id()`` of their context: a later attempt would find a session
-    that was not removed.
+    Flask-SQLAlchemy keys its sessions by the ``id()`` of their context, so a later attempt could find a
+    session that was not removed.
     """
 
     app: Any

@@ -1,7 +1,7 @@
 """Makes a process that the application forks from a worker an ordinary Python process.
 
-It inherits the worker's signal handlers, and the descriptor through which they wake the event loop. A SIGTERM
-to the child would not end the child, but drain the worker.
+Such a child inherits the worker's signal handlers, and the descriptor through which they wake the event loop.
+A SIGTERM to the child would not end the child, but drain the worker.
 """
 
 from __future__ import annotations
@@ -18,27 +18,31 @@ from typing import NoReturn
 is_child = False
 """Whether this process was forked from a worker."""
 is_template = False
-"""Whether the forks of this process are workers, which keep the signal handlers."""
+"""Whether this process is a template, whose forks are workers and so keep the signal handlers."""
 
 _worker_handlers: dict[int, object] = {}
 _forking = threading.local()
 
 
 def prepare() -> None:
-    """To be called before the application is imported: children keep the handlers that it installs."""
+    """Installs the fork hooks that reset the worker's signal handlers in the application's child processes.
+
+    Call it before the application is imported, so that children keep the handlers that the application
+    installs.
+    """
     for signum in signal.valid_signals():
         reset_in_children(signum)
     os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_enter_child)
 
 
 def reset_in_children(signum: int) -> None:
-    """Notes that the present handler of a signal, if there is one, is the worker's own."""
+    """Registers a signal's current handler as the worker's own, so that forked children reset it."""
     if callable(handler := signal.getsignal(signum)):
         _worker_handlers[signum] = handler
 
 
 def _block_signals() -> None:
-    # terminate() right after start() must find the handlers reset
+    # A terminate() right after start() must not reach the child before its handlers are reset.
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _worker_handlers)
 
 
@@ -63,9 +67,9 @@ def _enter_child() -> None:
 
 
 def exit_child(error: BaseException | None) -> NoReturn:
-    """Ends a child that has come out of the handler, with the exit status that Python would give it.
+    """Exits a forked child that has left the handler, with the exit status that Python would give it.
 
-    Otherwise it would go on as a second worker, on the same board and the same connections.
+    Otherwise the child would continue as a second worker, on the same board and the same connections.
     """
     code = error.code if isinstance(error, SystemExit) else error
     with contextlib.suppress(BaseException):

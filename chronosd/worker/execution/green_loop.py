@@ -1,4 +1,4 @@
-"""The event loop of a green worker. It is asyncio's own, because uvloop waits in C.
+"""The event loop of a green worker. It is based on asyncio's loop, because uvloop waits in C.
 
 The other greenlets normally run between any two iterations of the loop. But a fetch takes many iterations,
 and a task may block the thread each time, as with a database driver that does not yield. So after a pause the
@@ -26,32 +26,38 @@ import gevent.socket
 from chronosd.ipc.link import MAX_PAUSE_S
 
 _LATE_S = 0.2
-"""The loop has paused if it resumes this much later than it has asked for."""
+"""How much later than requested the event loop must resume for the delay to count as a pause."""
 _OWN_SHARE = 0.05
 _MAX_OWN_S = 0.5
 
 
 class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):  # type: ignore[misc]
-    """Lets the other greenlets run while the loop waits."""
+    """A selector that lets the other greenlets run while the event loop waits for events."""
 
     def __init__(self, on_pause: Callable[[float], None]) -> None:
         super().__init__()
         self._on_pause = on_pause
         self.pause_s = 0.0
-        """The length of the pause before the loop's own time slice; 0 outside such a slice."""
+        """The length of the event loop's last pause, while the loop keeps the thread to catch up; else 0."""
         self.successor: gevent.Greenlet | None = None
-        """A greenlet that has not entered its handler, and gets the thread from the loop before any other."""
+        """The greenlet to which the event loop passes the thread next, before any other greenlet.
+
+        It has not entered its handler yet.
+        """
         self._waiting: deque[gevent.Greenlet] = deque()
         self._own_until = 0.0
         self._polled_at = self._handled_until = time.monotonic()
 
     @property
     def is_behind(self) -> bool:
-        """Whether the loop has yet to handle the events of a pause, such as an order to cancel a task."""
+        """Whether the event loop has yet to handle events that arrived during a pause, such as orders."""
         return time.monotonic() - self._handled_until > MAX_PAUSE_S
 
     def wait_for_loop(self) -> None:
-        """Returns directly after an iteration of the loop, before another greenlet can cause a new pause."""
+        """Suspends the calling greenlet until the event loop has completed an iteration.
+
+        The greenlet resumes directly after that, before another greenlet can cause a new pause.
+        """
         self._waiting.append(gevent.getcurrent())
         gevent.get_hub().switch()
 
@@ -92,10 +98,11 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
 
 
 class GreenLoop(asyncio.SelectorEventLoop):
-    """An event loop that waits in gevent.
+    """An asyncio event loop that waits through gevent, so that other greenlets can run.
 
     Args:
-        on_pause: called with the seconds of each pause, before the loop runs any callback.
+        on_pause: called whenever other greenlets have blocked the loop, with the pause's length in seconds,
+            before the loop runs any callback.
     """
 
     def __init__(self, on_pause: Callable[[float], None]) -> None:
@@ -103,7 +110,11 @@ class GreenLoop(asyncio.SelectorEventLoop):
         super().__init__(self.selector)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """nest_asyncio replaces ``asyncio.Task`` with a class in which, from Python 3.14, timeouts raise."""
+        """Creates an asyncio task; from Python 3.14, with the C class unless a task factory is set.
+
+        nest_asyncio replaces ``asyncio.Task`` with a class in which, from Python 3.14, timeouts raise an
+        error.
+        """
         if sys.version_info >= (3, 14) and self.get_task_factory() is None:
             return _asyncio.Task(coro, loop=self, **options)
         return super().create_task(coro, **options)

@@ -12,11 +12,11 @@ from typing import Any
 from weakref import WeakSet
 
 hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
-"""Collects the tasks of an in-process worker, which has to end them itself."""
+"""In an in-process worker, the set of its hidden asyncio tasks, which it must cancel itself at its end."""
 
 
 def hide(task: asyncio.Task[Any]) -> None:
-    """Hides one of the worker's own tasks from the application."""
+    """Hides one of the worker's own asyncio tasks from ``asyncio.all_tasks()``."""
     asyncio.tasks._unregister_task(task)
     if (hidden := hidden_tasks.get()) is not None:
         hidden.add(task)

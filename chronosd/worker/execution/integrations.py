@@ -1,4 +1,4 @@
-"""The points of an attempt at which libraries and forks need attention, so that the executor knows of none.
+"""Hooks around each attempt for Flask, Sentry and forks, so that the executor need not know about them.
 
 A library counts as used once the application has imported it, which may happen during an attempt. The methods
 run for every task, so each first makes a cheap check.
@@ -16,7 +16,7 @@ from chronosd.worker.execution import flask_context, forks, sentry
 
 
 class Integrations:
-    """The executor calls these methods around each attempt.
+    """The hooks for Flask, Sentry and forked children that the executor calls around each attempt.
 
     Args:
         is_in_process: the worker runs in the application's process, where no fork hook detects a child.
@@ -26,29 +26,44 @@ class Integrations:
         self._host_pid = os.getpid() if is_in_process else 0
 
     def needs_scope(self) -> bool:
-        """Whether `scope` can have an effect. Entering it costs time even if it has none."""
+        """Whether Sentry has been imported, so that `scope` can have an effect.
+
+        Entering the scope costs time even if it has no effect.
+        """
         return "sentry_sdk" in sys.modules
 
     def scope(self, task: Task[Any]) -> AbstractContextManager[None]:
-        """Surrounds the part of an attempt that runs in one thread or asyncio task."""
+        """Returns a context manager that gives an attempt its own Sentry scope.
+
+        It must surround the part of the attempt that runs in one thread or asyncio task.
+        """
         return sentry.scope(task)
 
     def before_attempt(self) -> None:
-        """Precedes the validation of the arguments. What it raises fails the attempt."""
+        """Pushes the attempt's Flask context, before its arguments are validated.
+
+        An exception from this method fails the attempt.
+        """
         if "flask" in sys.modules:
             flask_context.push()
 
     def on_error(self, error: BaseException) -> None:
-        """The attempt has raised. Does not return in a process that the handler has forked."""
+        """Records the attempt's exception for Flask's teardown functions.
+
+        In a child process that the handler has forked, it exits the process instead.
+        """
         self.after_handler(error)
         flask_context.note_error(error)
 
     def after_handler(self, error: BaseException | None = None) -> None:
-        """The handler has ended. Does not return in a process that the handler has forked."""
+        """Exits the process if it is a child that the handler has forked. Call it when the handler ends."""
         if forks.is_child or (self._host_pid and self._host_pid != os.getpid()):
             forks.exit_child(error)
 
     def after_attempt(self) -> None:
-        """Undoes `before_attempt`, once no thread uses the attempt's context any more. Never raises."""
+        """Pops the attempt's Flask context. Never raises.
+
+        Call it only once no thread uses the attempt's context any more.
+        """
         if "flask" in sys.modules:
             flask_context.pop()

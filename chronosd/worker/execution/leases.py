@@ -13,13 +13,16 @@ from chronosd.ipc.board import Board, Cell
 from chronosd.worker.execution.run import Run
 
 GAP_S = 1.0
-"""After a slower reply, leases are verified before anything starts."""
+"""The longest time that a reply from Redis may take before the worker doubts its leases.
+
+After a slower reply, the worker verifies its leases before it starts any run.
+"""
 
 _LOOP_BEAT = int(Cell.LOOP_BEAT)  # when the event loop last responded; 0 before its first beat
 
 
 class Leases:
-    """Knows the last moment at which the worker may have lost leases.
+    """Tracks when the worker may last have lost leases, and so which unstarted runs must be verified.
 
     Args:
         max_pause_s: an event loop that has not responded for longer counts as blocked.
@@ -29,20 +32,29 @@ class Leases:
         self._cells = board.cells
         self._max_pause_ns = int(max_pause_s * 1e9)
         self.unverified_ns = 0
-        """A lease last verified before this time may be lost, and is verified again before its run starts."""
+        """The last monotonic time at which the worker may have lost leases.
+
+        A lease that was last verified before this time is verified again before its run starts.
+        """
 
     def unverify(self) -> None:
-        """Requires all unstarted runs to be verified again, since other workers may have taken them over."""
+        """Requires all unstarted runs' leases to be verified, since other workers may have their tasks."""
         self.unverified_ns = time.monotonic_ns()
 
     def note_responsive(self, now_ns: int) -> None:
-        """Tells the supervisor that the event loop responds, and notices if it has been blocked."""
+        """Records on the board that the event loop is responsive.
+
+        If the loop had been blocked, the leases of all unstarted runs must be verified again.
+        """
         if 0 < self._cells[_LOOP_BEAT] < now_ns - self._max_pause_ns:
             self.unverify()
         self._cells[_LOOP_BEAT] = now_ns
 
     def may_be_lost(self, run: Run, now_ns: int) -> bool:
-        """Whether another worker may have the run's task. A thread may ask while the loop is blocked."""
+        """Whether another worker may have taken over the task of an unstarted run.
+
+        A handler's thread may call this while the event loop is blocked.
+        """
         if self._cells[_LOOP_BEAT] < now_ns - self._max_pause_ns and self._cells[_LOOP_BEAT] > 0:
             self.unverified_ns = now_ns
         return run.verified_ns < self.unverified_ns

@@ -23,7 +23,7 @@ from chronosd.handlers.outcome import Outcome
 from chronosd.trace import trace_id
 
 HeldLine = tuple[float, str, str, str, ref[LogRecord] | None]
-"""Time, level, logger, text and record of a log line."""
+"""A collected log line: its Unix time, level, logger name, text and weak reference to its record, if any."""
 
 
 class Cancelled(Enum):
@@ -32,30 +32,39 @@ class Cancelled(Enum):
     TIMEOUT = "timeout"
     DRAIN = "drain"
     LOST = "lost"
-    """Another worker has the task."""
+    """The lease is lost, and another worker has the task."""
     REQUEST = "request"
     """The task was cancelled by a client or an operator."""
 
 
 @dataclass(slots=True)
 class AdaptedRun:
-    """What an adapter has decided for a run."""
+    """The state that an adapter keeps for a run of one of its tasks."""
 
     is_only: bool
-    """The task will not be repeated, so a lost lease does not interrupt it."""
+    """Whether this is the task's only run. It will not be repeated, so a lost lease does not interrupt it."""
     outcome: Outcome | None = None
-    """Replaces the outcome of the exception that the adapter raises."""
+    """If set, the run's outcome, which overrides the outcome of the exception that the adapter raises."""
     stopped: tuple[Stop, str, str] | None = None
-    """The last fields of `StoppedTask`, if another worker has to report it. It has no outcome then."""
+    """The reason, detail and stack of an interruption that another worker must report, or else None.
+
+    These are the last fields of `StoppedTask`. Such a run has no outcome.
+    """
     subject: tuple[str, str] | None = None
-    """For the history: the library's id and name for the task that this run has run or reported."""
+    """The adapted library's id and name of the task that this run has run or reported, for the history."""
     ending: tuple[str, str] | None = None
-    """For the history, if that task has run and leaves no dead letter: its outcome, and result or error."""
+    """The outcome of the adapted library's task, and its result or error, for the history.
+
+    It is None unless that task has run and leaves no dead letter.
+    """
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class Run:
-    """One attempt of a task. It uses ``__slots__``, because one is created per task."""
+    """One attempt of a task, as a worker holds it from admission to acknowledgement.
+
+    It uses ``__slots__``, because one instance is created per task.
+    """
 
     board_row: int
     entry: bytes
@@ -65,60 +74,72 @@ class Run:
     crashes: int
     claimed_ns: int
     verified_ns: int
-    """When its lease was last known to be this worker's."""
+    """The monotonic time at which this worker was last known to hold the run's lease."""
     free_starts: int = 0
     trace: str = ""
     open_steps: Callable[[Run], Steps] | None = None
     stored: Mapping[str, bytes] | None = None
-    """The steps that earlier attempts have stored, by field of the task's hash; None if there are none."""
+    """The steps that earlier attempts have stored, keyed by their hash field; None if there are none."""
     unknown_since: float = 0.0
     headers: Mapping[str, str] | None = None
     task_key: str | None = None
     expires_at: int = 0
     key_slot: bytes = b""
-    """For these three, see `chronosd.broker.tasks.consume.FlowFacts`."""
+    """The slot that the task occupies in its key's limit; empty for none.
+
+    For this field, ``task_key`` and ``expires_at``, see `chronosd.broker.tasks.consume.FlowFacts`.
+    """
     defaults: str = ""
-    """See :mod:`chronosd.handlers.defaults`."""
+    """Marks for the arguments that the caller did not pass: see :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
     has_overrun: bool = False
-    """Its last crash was a kill for its own timeout."""
+    """Whether the task's last crash was a kill for exceeding its own timeout."""
     started_ns: int = 0
-    """When its handler was entered; 0 before."""
+    """The monotonic time at which the run's handler was entered; 0 until then."""
     aio: asyncio.Task[None] | None = None
     timer: asyncio.TimerHandle | None = None
     cancelled: Cancelled | None = None
     is_interrupted: bool = False
-    """`Interrupted` was raised in its handler, which may have left its work half done in this process."""
+    """Whether `Interrupted` was raised in the handler, which may have left its work half done."""
     adapted: AdaptedRun | None = None
     is_cleaning_up: bool = False
-    """It was cancelled in a step, and cleans up in place. ``cancelled`` tells of later stops only."""
+    """Whether the task was cancelled during a step, and is cleaning up in this same attempt.
+
+    ``cancelled`` then shows only later stops.
+    """
     opened: ref[Steps] | None = None
-    """The steps of a sync handler that has used them, until its timeout."""
+    """A weak reference to a sync handler's `Steps`, from their first use until the handler's timeout."""
     is_reported: bool = False
-    """The application has been told that the task has failed."""
+    """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False
-    """Its lease is lost: its outcome is not written."""
+    """Whether the run's lease is lost, so that its outcome is not written."""
     thread: int = 0
-    """The number of the thread that runs its sync handler; 0 before and afterwards."""
+    """The number of the thread that is executing the run's sync handler; 0 before and afterwards."""
     is_measured: bool = False
-    """Whether ``concurrency: auto`` measures it. Brief runs are exempt: reading CPU time is a system call."""
+    """Whether ``concurrency: auto`` measures the run's CPU time.
+
+    Brief runs are exempt, because reading the CPU time is a system call.
+    """
     is_reserved: bool = False
-    """Whether ``concurrency: auto`` has reserved memory for it. Most runs of light kinds are only counted."""
+    """Whether ``concurrency: auto`` has reserved memory for the run.
+
+    Most runs of kinds that need little memory are only counted.
+    """
     thread_began_s: float | None = None
-    """Its thread's CPU time on entering the handler, if known."""
+    """The CPU time that the run's thread had used when it entered the handler, if known."""
     cpu_s: float = 0.0
-    """The CPU time that its thread has used in the handler; set when the handler returns."""
+    """The CPU time that the run's thread has used in the handler; set when the handler returns."""
     log_lines: deque[HeldLine] | None = None
-    """Its last log lines; see `chronosd.worker.execution.attempt_log`."""
+    """The last lines that the attempt has logged; see `chronosd.worker.execution.attempt_log`."""
     log_count: int = 0
     saved_log_count: int = 0
-    """``log_count`` when its lines were last stored while it was running."""
+    """The value of ``log_count`` when the run's log was last stored before the run's end."""
     result_text: str = ""
-    """Its handler's result, shortened, if the history needs it."""
+    """A short preview of the handler's result, if the history needs it."""
 
     @property
     def key(self) -> tuple[int, bytes]:
-        """See `chronosd.worker.state.entries.EntryKey`."""
+        """The run's `EntryKey`: the index of its queue, and the id of its stream entry."""
         return self.queue, self.entry
 
     @property
@@ -128,11 +149,11 @@ class Run:
 
     @property
     def cancelled_by(self) -> Cancelled | None:
-        """``cancelled``, or else the request that its clean-up answers."""
+        """Why the run was cancelled, including a request for which it is now cleaning up; else None."""
         return self.cancelled or (Cancelled.REQUEST if self.is_cleaning_up else None)
 
     def open(self) -> Steps:
-        """See `chronosd.task.StepsSource`."""
+        """Creates the run's `Steps`, when its handler first uses them: see `chronosd.task.StepsSource`."""
         assert self.open_steps is not None
         steps = self.open_steps(self)
         if not self.handler.is_async:
@@ -143,16 +164,19 @@ class Run:
 time_limit: ContextVar[Callable[[Run], AbstractContextManager[object]]] = ContextVar(
     "time_limit", default=nullcontext
 )
-"""What an adapter enters around a task's own code. Only in a greenlet does the time limit start there."""
+"""Holds a function that returns the context manager that an adapter enters around a task's own code.
+
+In a green worker, that context manager starts the task's time limit. Elsewhere it does nothing.
+"""
 
 
 def time_left_s(run: Run) -> float:
-    """The time until the timeout of a run that has started."""
+    """Returns the seconds until a started run reaches its timeout; 0 if it has passed."""
     return max(run.started_ns / 1e9 + run.handler.timeout - time.monotonic(), 0.0)
 
 
 def facts_of(run: Run, now_ns: int = 0) -> dict[str, Any]:
-    """The log fields of a run; with ``now_ns``, also its duration."""
+    """Returns the log fields that identify a run; with ``now_ns``, also its duration."""
     message = run.message
     facts: dict[str, Any] = {
         "task_id": message.id,
@@ -168,5 +192,8 @@ def facts_of(run: Run, now_ns: int = 0) -> dict[str, Any]:
 
 
 def masked_error(run: Run, error: str) -> str | None:
-    """Only the error's type, if the application masks its tasks' errors; the full text would undo that."""
+    """Returns only the type of an adapted task's error, if the application masks such errors; else None.
+
+    Showing the full text would defeat the masking.
+    """
     return error.partition(":")[0] if run.handler.is_adapted and log.masks_adapted_errors() else None

@@ -1,4 +1,4 @@
-"""The stacks that the event loop's own does not show: coroutines and greenlets that wait, and other threads.
+"""Formats the stacks of suspended coroutines and greenlets, and of the threads besides the event loop's.
 
 The event loop collects them, because no thread's stack shows a suspended coroutine, and because dumping other
 threads from a signal handler can crash a busy process.
@@ -24,11 +24,12 @@ def stacks(
     entries: Collection[tuple[str, str]],
     waiting_frame: Callable[[Run], FrameType | None] = lambda _: None,
 ) -> str:
-    """The stacks of the runs of these entries (queue name, entry id) that are suspended; if none are named,
-    of all of them, and of the other threads. In the form of faulthandler's, most recent call first.
+    """Returns the stacks of suspended handlers in faulthandler's format, most recent call first.
 
     Args:
-        waiting_frame: finds a sync handler that waits in a greenlet.
+        entries: the runs to include, as pairs of queue name and entry id. If it is empty, all runs are
+            included, and so are the other threads.
+        waiting_frame: returns the frame of a sync handler that waits in a greenlet.
     """
     parts: list[str] = [] if entries else list(_threads())
     for run in runs:
@@ -48,7 +49,8 @@ def stacks(
 def _threads() -> Iterator[str]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     for ident, innermost in sys._current_frames().items():
-        if innermost.f_code is not _threads.__code__:  # not by its id, which gevent replaces
+        # skip this thread, but not by its id, which gevent replaces
+        if innermost.f_code is not _threads.__code__:
             yield _part(f"Thread {names.get(ident, ident)}", _with_callers(innermost))
 
 

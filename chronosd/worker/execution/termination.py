@@ -21,26 +21,28 @@ from chronosd.handlers.outcome import Failed, from_exception
 from chronosd.linux import IS_UNIX
 
 _LOOP_S = 1.0
-"""The longest wait for an event loop that is blocked."""
+"""How long a failed handler's thread waits for a blocked event loop to handle a possible SIGTERM."""
 _SENDER_S = 0.5
-"""How much later than its child the worker may get the signal."""
+"""How much later than its child process the worker may receive a SIGTERM that is sent to all processes."""
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
-"""The return codes of a program and of a shell."""
+"""The return codes that show a death by SIGTERM: directly, and as a shell reports it."""
 
 _has_arrived = False
 _main_loop: asyncio.AbstractEventLoop | None = None
 
 
 def note_signal() -> None:
-    """To be called by the handler of the signal."""
+    """Records that this process has received SIGTERM. The signal's handler must call it."""
     global _has_arrived
     _has_arrived = True
 
 
 def watch(loop: asyncio.AbstractEventLoop) -> None:
-    """Extends the SIGTERM handler of a loop in the main thread, whose callback runs only at its next
-    iteration."""
+    """Wraps the SIGTERM handler of an event loop in the main thread, so that the signal is recorded at once.
+
+    The loop's own callback runs only at its next iteration.
+    """
     global _main_loop
     _main_loop, of_loop = loop, signal.getsignal(signal.SIGTERM)
 
@@ -54,12 +56,13 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def explains(error: BaseException, *, may_retry: bool) -> bool:
-    """Whether the signal may be the cause of a handler's exception. `SkipRetry` and `RetryIn` never count.
+    """Whether a SIGTERM to all processes may have caused a handler's exception.
 
-    It never waits on an event loop: call `expect_signal` first.
+    `SkipRetry` and `RetryIn` never count. On an event loop, this function does not wait for the signal, so
+    call `expect_signal` first.
 
     Args:
-        may_retry: False if ``max_retry`` is 0, or ``retry_on`` does not have this exception.
+        may_retry: False if ``max_retry`` is 0, or ``retry_on`` does not include this exception.
     """
     if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False
@@ -69,11 +72,14 @@ def explains(error: BaseException, *, may_retry: bool) -> bool:
 
 
 async def expect_signal(error: BaseException) -> None:
-    """Gives the signal time to arrive if the exception names it. A cancellation only ends the wait."""
+    """Waits briefly for this process's SIGTERM, if ``error`` shows that a child process died of that signal.
+
+    A cancellation only ends the wait.
+    """
     if _has_arrived or not _names_sigterm(error):
         return
     until = time.monotonic() + _SENDER_S
-    with contextlib.suppress(asyncio.CancelledError):  # the run has noted its reason
+    with contextlib.suppress(asyncio.CancelledError):  # the run has recorded why it was cancelled
         while not _has_arrived and time.monotonic() < until:  # noqa: ASYNC110 - a signal handler sets it
             await asyncio.sleep(_POLL_S)
 
@@ -94,7 +100,11 @@ def _has_started_processes() -> bool:
 
 
 def _wait_for_signal(error: BaseException) -> None:
-    """A handler may notice the end of its child before the main thread has handled the signal."""
+    """Blocks a handler's thread briefly, so that a SIGTERM that is on its way can be recorded.
+
+    A handler may notice the end of its child before the main thread has handled the signal. On an event loop,
+    this function returns at once.
+    """
     with contextlib.suppress(RuntimeError):  # no loop runs in this thread
         asyncio.get_running_loop()
         return
@@ -110,7 +120,7 @@ def _wait_for_signal(error: BaseException) -> None:
 
 
 def _names_sigterm(error: BaseException) -> bool:
-    """Whether it is, contains or was raised for a `subprocess.CalledProcessError` of that signal."""
+    """Whether an exception is, contains or was raised from a `subprocess.CalledProcessError` for SIGTERM."""
     try:
         if isinstance(error, BaseExceptionGroup):
             return any(map(_names_sigterm, error.exceptions))

@@ -16,7 +16,7 @@ from chronosd.handlers.outcome import Outcome
 from chronosd.worker.execution.run import Run
 
 Job = Callable[[int], tuple[Run, Outcome | None]]
-"""Takes the number of the thread that calls it."""
+"""A function that runs one sync handler, given its thread's number, and returns the run and its outcome."""
 
 
 def _refuse_greenlets() -> None:
@@ -33,10 +33,11 @@ def _log_once(problem: str) -> None:
 
 
 class Threads:
-    """A pool of at most ``limit`` threads, started as they are needed.
+    """The thread pool for sync handlers. It starts up to ``limit`` threads as they are needed.
 
-    They are not daemon threads: a thread that a handler starts would inherit the flag, and not be joined at
-    exit. Only an in-process worker uses daemon threads, so that a stuck handler cannot block the exit.
+    They are not daemon threads, because a thread that a handler starts would inherit the flag, and not be
+    joined at exit. Only an in-process worker uses daemon threads, so that a stuck handler cannot block the
+    exit.
     """
 
     def __init__(
@@ -56,9 +57,9 @@ class Threads:
             threading._register_atexit(self.end)  # type: ignore[attr-defined]
 
     def submit(self, job: Job) -> None:
-        """Runs ``job`` in a thread; its result goes to ``collect`` on the loop.
+        """Runs ``job`` in a thread of the pool, and passes its result to ``collect`` on the event loop.
 
-        Raises RuntimeError if there is no thread and none can be made.
+        Raises RuntimeError if there is no thread and none can be started.
         """
         count = len(self.started)
         if count <= self._active and count < self._limit:
@@ -91,7 +92,7 @@ class Threads:
                     return
 
     def end(self) -> None:
-        """Makes each thread end after its job."""
+        """Tells each thread to exit once the submitted jobs are done."""
         for _ in self.started:
             self._todo.put(None)
 

@@ -25,21 +25,26 @@ _log = log.get_logger("chronosd.worker")
 
 
 class ValueOutcomes:
-    """Encodes the values that are kept, or passed to a successor. One that is not JSON rejects its task.
+    """Turns the values that handlers return into outcomes.
 
-    Other values need not be JSON. Only the first such value of each kind is encoded, to warn if it is not.
+    A value that is kept, or passed to a successor, is encoded, and its task is rejected if the value is not
+    JSON. Other values need not be JSON. Only the first such value of each kind is encoded, to warn if it is
+    not JSON.
     """
 
     def __init__(self) -> None:
         self.max_payload = 0
         """The clients' ``max_payload``, which also raises the size limit of results."""
         self.makes_previews = False
-        """Whether `Run.result_text` is set."""
+        """Whether a short preview of each result is stored in `Run.result_text`, for the history."""
         self._checked_kinds: set[str] = set()
-        """Kinds of which an unused result has been checked."""
+        """The kinds for which an unused result has already been checked for being JSON."""
 
     def outcome_of(self, run: Run, value: Any) -> Outcome:
-        """The outcome of a value other than None. It may call the application's serializers."""
+        """Returns the outcome of a handler that has returned a value other than None.
+
+        It may call the application's serializers.
+        """
         if run.adapted and isinstance(value, Reported | Sent):
             return value
         message = run.message
