@@ -7,7 +7,7 @@
     companion     a process that runs an adapter's code, and no tasks
     adapted       guards a pool of native handlers against an adapter's tasks
     preload       prepares a template process, and resets the workers that it forks
-    lifecycle     the lifespan, the gate and the drain
+    lifecycle     the lifespan, the wait for the order ``go``, and the drain
     orders        the supervisor's orders to a worker
     shared_state  warns if a task changes the working directory, or draws with pyplot
     utilization   measures how busy the worker is, for ``min_workers``

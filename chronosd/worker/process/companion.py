@@ -1,4 +1,4 @@
-"""A companion process, from the fork to the exit: see :mod:`chronosd.supervisor.processes.companion`."""
+"""Runs a companion process, from the fork to the exit: see :mod:`chronosd.supervisor.processes.companion`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _MAX_ERROR = 1000
 
 
 def run(spec: WorkerSpec, role: Role, adapter: Adapter) -> int:
-    """Runs the adapter's code for a role until the supervisor ends it; returns the exit code."""
-    spec.board.unlink()  # after a kill, the next daemon must not take it for a worker's
+    """Runs the adapter's code for a companion's role until the supervisor ends it; returns the exit code."""
+    spec.board.unlink()  # after a kill, the next daemon must not mistake it for a worker's board
     signal.signal(signal.SIGTERM, lambda *_: None)  # some platforms send it to every process
     forks.reset_in_children(signal.SIGTERM)
     try:

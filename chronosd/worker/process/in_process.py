@@ -1,8 +1,8 @@
 """A worker in the application's process: on the application's event loop, or on its own loop in a thread.
 
-No exit cleans up after it, and nothing can be killed. So it ends its own tasks, threads and connections. A
-handler that outlasts its timeout or the drain keeps its row on the board until it returns: its lease is
-renewed, and no retry runs beside it.
+No process exit cleans up after such a worker, and nothing can be killed, so it ends its own asyncio tasks,
+threads and connections. A handler that outlasts its timeout or the drain keeps its row on the board until it
+returns: its lease is renewed, and no retry runs beside it.
 """
 
 from __future__ import annotations
@@ -40,13 +40,15 @@ _log = log.get_logger("chronosd.worker")
 
 
 class InProcessWorker(Lifecycle):
-    """Starts a worker. The supervisor's thread creates it, and calls `kill` and `poll`.
+    """A worker that runs in the application's process. Creating the object starts the worker.
+
+    The supervisor's thread creates it, and calls `kill` and `poll`.
 
     Args:
-        link: ``spec.link``.
+        link: the same object as ``spec.link``.
         host: the application's event loop, which is left as it is; None for a new loop in a new thread.
 
-    Raises OSError if it cannot be started now.
+    Raises OSError if the worker cannot be started now.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class InProcessWorker(Lifecycle):
         self._context = contextvars.copy_context()
         self._context.run(hidden_tasks.set, self._tasks)
         self._main_task: asyncio.Task[int] | None = None
-        """Runs `_main`."""
+        """The asyncio task that runs `_main`, from the worker's lifespan to its drain."""
         self._has_ended = asyncio.Event()
         self._code: int | None = None
         self._handler_threads: Threads | None = None
@@ -88,7 +90,7 @@ class InProcessWorker(Lifecycle):
         self._call(partial(self._exit, 1))
 
     def poll(self) -> int | None:
-        """The exit code, once the worker has ended and none of its handlers runs."""
+        """Returns the exit code, once the worker has ended and none of its handlers runs; until then None."""
         if self._code is None and self._loop.is_closed():  # the application has closed it
             self._end(1)
         threads = [self._loop_thread, *(self._handler_threads.started if self._handler_threads else ())]
@@ -145,7 +147,7 @@ class InProcessWorker(Lifecycle):
             await asyncio.wait(tasks, timeout=_POLL_S)
         for run in worker.marks.waiting:
             executor.unreserve(run)
-        for run in list(executor.running):  # only after a failure: no cycle writes their steps or outcomes
+        for run in list(executor.running):  # only after a failure; no cycle writes their steps or outcomes
             executor.cancel(run, Cancelled.LOST)
         while executor.running or (self._outbox and self._outbox.is_alive):
             worker.step_writer.abandon()
@@ -210,10 +212,13 @@ class InProcessWorker(Lifecycle):
         self._overdue = overdue
 
     def _end_late_handlers(self) -> None:
-        """Does nothing: late handlers continue, and so do the cycles, which must store their steps."""
+        """Does nothing, because handlers that outlast a drain cannot be stopped in this process.
+
+        They continue, and so do the cycles, which must store their steps.
+        """
 
     def _join_siblings(self) -> None:
-        """Does nothing: this is the only worker of its pool."""
+        """Does nothing, because an in-process worker is the only worker of its pool."""
 
     async def _flush_spans(self) -> None:
-        """Does nothing: the application's tracer outlives the worker."""
+        """Does nothing, because the application's tracer outlives an in-process worker."""

@@ -19,7 +19,7 @@ from chronosd.worker.state.worker import WorkerState
 
 
 def quiet(worker: WorkerState) -> None:
-    """Stops fetching. Unstarted tasks are requeued, and running tasks continue."""
+    """Makes the worker stop fetching. Unstarted tasks are requeued, and running tasks continue."""
     worker.mode.quiet()
     admit_fetched(worker)
     worker.wake.set()
@@ -39,7 +39,10 @@ def drain(worker: WorkerState) -> None:
 
 
 def pause(worker: WorkerState, names: Collection[str]) -> None:
-    """Pauses exactly these queues. Their unstarted tasks are requeued, and running tasks continue."""
+    """Pauses the named queues, and resumes all others.
+
+    The unstarted tasks of the paused queues are requeued, and their running tasks continue.
+    """
     paused = frozenset(i for i, queue in enumerate(worker.queues) if queue.name in names)
     for index in worker.mode.pause_only(paused):
         worker.picker.note_non_empty(index)
@@ -49,7 +52,10 @@ def pause(worker: WorkerState, names: Collection[str]) -> None:
 
 
 def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
-    """Records how many tasks may start in each of these queues, which have limits or an index."""
+    """Records the supervisor's offer: how many tasks may start in each of the named queues.
+
+    These queues have limits or an index.
+    """
     for index, queue in enumerate(worker.queues):
         if queue.name in counts:
             worker.picker.offer(index, counts[queue.name])
@@ -61,7 +67,7 @@ def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
 
 
 def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) -> None:
-    """Records that these queues are awake and the others sleep; None means that all are awake."""
+    """Records that the named queues are awake and all others are asleep; None means that all are awake."""
     awake = set(names or ())
     asleep = {i for i, queue in enumerate(worker.queues) if names is not None and queue.name not in awake}
     if worker.picker.note_sleep(asleep, number, time.monotonic()):
@@ -99,7 +105,10 @@ def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
 
 
 def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
-    """The given entries that the worker still holds, each with its run, or None while its body is read."""
+    """Yields the key and run of each given entry that the worker still holds.
+
+    The run is None while the entry's long message is being read.
+    """
     admit_fetched(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}
     for name, entry in entries:

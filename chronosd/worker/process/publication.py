@@ -17,14 +17,17 @@ _log = get_logger("chronosd.worker")
 
 
 async def keep_published(worker: WorkerState) -> None:
-    """Runs until it is cancelled. All workers of a daemon have the same handlers, so only one does this."""
+    """Publishes the worker's kinds in Redis, and renews the publication until it is cancelled.
+
+    All workers of a daemon have the same handlers, so only one worker does this.
+    """
     kinds = {kind: _published(handler) for kind, handler in worker.handlers.items()}
     namespace = worker.queues[0].namespace
     publication = Publication(namespace, [queue.name for queue in worker.queues], kinds)
     rank, is_stored, has_warned = "", False, False
     while True:
         try:
-            if is_stored and worker.mode.is_fetching:  # a quiet daemon yields to those that run tasks
+            if is_stored and worker.mode.is_fetching:  # a quiet daemon yields to daemons that run tasks
                 renewed = await worker.redis.run(publication.renew(rank))
                 rank, is_stored = renewed or rank, bool(renewed)
             if not is_stored:

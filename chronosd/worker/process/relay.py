@@ -1,4 +1,4 @@
-"""Sends the tasks in the outbox of an application: see :mod:`chronosd.client.outbox.relay`.
+"""Enqueues the tasks in an application's outbox: see :mod:`chronosd.client.outbox.relay`.
 
 The first worker of the daemon does this, in a thread beside its handlers, because the supervisor runs no code
 of the application. If that worker dies, its successor continues. Daemons on other hosts may do the same at
@@ -25,14 +25,19 @@ if TYPE_CHECKING:
 _log = log.get_logger("chronosd.worker")
 
 _FIRST_PASS_S = 1.5
-"""How long the first pass may continue although the worker is stopping. With a low ``max_tasks`` and a
-backlog, no worker would otherwise live long enough to connect."""
+"""How long the relay's first pass over the outboxes may continue although the worker is stopping.
+
+With a low ``max_tasks`` and a backlog, no worker would otherwise live long enough to connect.
+"""
 _CLOSE_S = 0.4
-"""How long a worker that ends waits for the thread to close an async connection."""
+"""How long an exiting worker waits for the outbox thread to close an async database connection."""
 
 
 def databases(config: Config, connect: Connect | None) -> dict[str, Connect]:
-    """The databases that may have an outbox: ``outbox.connect``, and every database of a Django project."""
+    """Returns a connect function, keyed by name, for each database that may have an outbox.
+
+    These are ``outbox.connect``, and every database of a Django project.
+    """
     found = {} if connect is None else {str(config.outbox.connect): connect}
     if config.django is not None and (project := framework.current()):
         found |= project.databases()
@@ -40,13 +45,13 @@ def databases(config: Config, connect: Connect | None) -> dict[str, Connect]:
 
 
 class OutboxThread:
-    """Passes over the outboxes at an interval.
+    """A thread that periodically enqueues the tasks in the application's outboxes.
 
     Args:
-        client: where the tasks go; closed when the thread ends.
-        databases: by a name for messages, how to connect to each.
-        every_s: the interval.
-        report: called after each pass with what the supervisor is told, see :mod:`~chronosd.ipc.link`.
+        client: enqueues the tasks; it is closed when the thread ends.
+        databases: the function that connects to each database, keyed by a name for messages.
+        every_s: the interval between passes.
+        report: called after each pass with the report for the supervisor; see :mod:`~chronosd.ipc.link`.
     """
 
     def __init__(
@@ -67,24 +72,29 @@ class OutboxThread:
         self._thread = Thread(target=self._run, name="outbox", daemon=True)
 
     def start(self) -> None:
-        """Starts the thread, if there is a database. It ends with the process; the next process continues."""
+        """Starts the outbox thread, if there is a database.
+
+        The thread ends with the process, and the next worker process continues its work.
+        """
         if self._relays:
             self._thread.start()
 
     def stop(self) -> None:
-        """Prevents further passes, without waiting for the current one."""
+        """Prevents further passes over the outboxes, without waiting for the current pass."""
         self._stopped.set()
 
     async def wait_closed(self) -> None:
-        """After `stop`, waits for the first pass and until async connections are closed: an open one may keep
-        the application's pool from closing, or the process from ending."""
+        """Waits briefly, after `stop`, for the first pass to end and for async connections to close.
+
+        An open connection may keep the application's pool from closing, or the process from ending.
+        """
         await self._join(self._first_pass_until)
         if any(relay.is_async for relay in self._relays.values()):
             await self._join(time.monotonic() + _CLOSE_S)
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread runs."""
+        """Whether the outbox thread is running."""
         return self._thread.is_alive()
 
     async def _join(self, until: float) -> None:
@@ -95,7 +105,7 @@ class OutboxThread:
         return self._stopped.is_set() and time.monotonic() >= self._first_pass_until
 
     def _run(self) -> None:
-        # else status and doctor would say nothing while a database hangs from the start
+        # Without this report, status and doctor would say nothing while a database hangs from the start.
         error = "the database has not responded yet"
         self._report(
             OutboxReport(t="outbox", at=time.time(), oldest_at=None, refused=0, refusal="", error=error)
@@ -134,7 +144,7 @@ class OutboxThread:
         }
 
     def _note(self, name: str, error: str) -> None:
-        """Logs an error when it appears, and not with every pass."""
+        """Records a database's current error, or "" for none, and logs only when it changes."""
         if error and self._errors.get(name) != error:
             _log.warning("outbox failed", database=name, error=error)
         if error:

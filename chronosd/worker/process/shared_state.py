@@ -15,20 +15,23 @@ _MAX_KINDS = 10
 
 
 class SharedStateCheck:
-    """Runs at an interval, so it costs a task nothing, and misses a change that is undone in between."""
+    """A periodic check that warns if tasks change the working directory or draw with pyplot.
+
+    Because it runs at an interval, it costs a task nothing, but misses a change that is undone in between.
+    """
 
     def __init__(self) -> None:
         self._check_directory = _DirectoryCheck()
         self._check_pyplot = _PyplotCheck()
 
     def __call__(self, running: Collection[Run]) -> None:
-        """Logs each warning at most once."""
+        """Checks the working directory and pyplot's figures, and logs each warning at most once."""
         self._check_directory()
         self._check_pyplot(running)
 
 
 class _DirectoryCheck:
-    """Compares the working directory with the one at its creation."""
+    """Checks whether the working directory has changed since this object was created."""
 
     def __init__(self) -> None:
         self._path = _path()
@@ -36,11 +39,15 @@ class _DirectoryCheck:
         self._has_warned = False
 
     def __call__(self) -> None:
-        """A deployment that renames or deletes the directory changes only its path."""
+        """Logs a warning, once, if the working directory has become a different directory.
+
+        A deployment that renames or deletes the directory changes only its path, which causes no warning.
+        """
         if self._has_warned or (path := _path()) == self._path:
             return
         self._path = path
-        if _identity() != self._identity:  # only now: on a network file system, stat may block the loop
+        # checked last, because stat may block the loop on a network file system
+        if _identity() != self._identity:
             self._has_warned = True
             _log.warning(
                 "working directory changed for all tasks of this worker",
@@ -65,9 +72,10 @@ def _identity() -> tuple[int, int] | None:
 
 
 class _PyplotCheck:
-    """Checks for a new open figure while sync handlers run.
+    """Warns once if a new pyplot figure is opened while sync handlers run.
 
-    An import proves nothing: pandas and seaborn import pyplot even if they draw on the caller's own figure.
+    An import of pyplot proves nothing, because pandas and seaborn import pyplot even if they draw on the
+    caller's own figure.
     """
 
     def __init__(self) -> None:

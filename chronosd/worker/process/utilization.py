@@ -1,4 +1,4 @@
-"""For ``min_workers``: measures what keeps a worker from taking tasks although it has free slots."""
+"""Measures, for ``min_workers``, whether a worker is too busy for more tasks although it has free slots."""
 
 from __future__ import annotations
 
@@ -8,25 +8,35 @@ from chronosd.worker.state.worker import WorkerState
 
 
 class UtilizationMeter:
-    """Computes `Cell.UTILIZATION` and `Cell.CROWDED`. The supervisor counts the occupied slots itself."""
+    """Measures a worker's CPU load for the autoscaler, as `Cell.UTILIZATION` and `Cell.CROWDED`.
+
+    The supervisor counts the occupied slots itself.
+    """
 
     def __init__(self, worker: WorkerState) -> None:
         self._worker = worker
         self._cpu_s, self._measured_at = time.process_time(), time.monotonic()
 
     def percent(self) -> int:
-        """The higher of the use of one core since the last call, and the use of the CPU budget."""
+        """Returns the worker's CPU utilization in percent.
+
+        It is the higher of the use of one core since the last call, and the use of the CPU budget.
+        """
         worker, cpu_s, now = self._worker, time.process_time(), time.monotonic()
         of_core = (cpu_s - self._cpu_s) / max(now - self._measured_at, 0.1)  # the first call follows at once
         self._cpu_s, self._measured_at = cpu_s, now
         if worker.isolation.run is not None:  # a task runs alone
             return 100
-        if worker.computing_tasks and self._limited_tasks():  # the budget may omit them
+        if worker.computing_tasks and self._limited_tasks():  # the CPU budget may omit limited tasks
             return 100
         return int(100 * max(of_core, worker.governor.cpu_utilization if worker.governor else 0.0))
 
     def crowded(self) -> int:
-        """How many limited tasks compute beside the one task for which the worker's core suffices."""
+        """Returns how many limited tasks lack a CPU core, because other tasks compute in this worker too.
+
+        A task is limited if it counts towards a ``max_in_flight``, or occupies an ordered key. The worker's
+        core suffices for one computing task.
+        """
         others = self._worker.computing_tasks - 1
         return min(others, self._limited_tasks()) if others > 0 else 0
 
