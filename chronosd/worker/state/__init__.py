@@ -11,7 +11,7 @@ A task passes through the first five in this order::
     writes      has ended, and its transition waits for the next cycle
 
     ended       the records for the history, until the next cycle
-    isolation   a task that has crashed workers runs alone
+    isolation   the run that must run alone, because its task has crashed workers
     marks       which runs Redis has yet to mark as running
     controls    the limits and indexes of the queues
     mode        the supervisor's orders: quiet, drain and paused queues

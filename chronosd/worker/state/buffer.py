@@ -9,7 +9,7 @@ from chronosd.worker.execution.run import Run
 
 
 class Buffer:
-    """Runs in the order in which they start.
+    """The runs that wait in a worker to be started, in the order in which they will start.
 
     The hot path reads ``runs`` directly, and the methods that it calls for every task are the deque's own.
     With a Python method for each change to each part, empty tasks ran 4 % slower.
@@ -20,14 +20,22 @@ class Buffer:
         self.append = self.runs.append
         """Adds a run that starts after all others."""
         self.remove_at = self.runs.__delitem__
-        """Removes the run at a position of ``runs``."""
+        """Removes the run at an index of ``runs``."""
         self.is_starting = False
-        """Guards `chronosd.worker.start.start` against re-entry. That function assigns it, for every task."""
+        """Whether `chronosd.worker.start.start_buffered` is running, which guards it against re-entry.
+
+        That function assigns the attribute directly, for speed, because it does so for every task.
+        """
         self.wakes_when_empty = False
-        """The end of a run wakes the loop only once the buffer is empty, so that the next cycle is full."""
+        """Whether the end of a run wakes the worker's loop only once the buffer is empty.
+
+        The next cycle then carries a full batch.
+        """
         self.review_at = 0.0
-        """When `chronosd.worker.held_tasks` may next ask Redis whether to keep the runs; monotonic
-        seconds."""
+        """The monotonic time at which the worker may next ask Redis whether to keep or requeue these runs.
+
+        See `chronosd.worker.held_tasks`.
+        """
 
     def __len__(self) -> int:
         return len(self.runs)
@@ -43,19 +51,19 @@ class Buffer:
         self.runs.appendleft(run)
 
     def discard(self, run: Run) -> bool:
-        """Removes a run; False if it is not here."""
+        """Removes a run from the buffer. Returns whether it was there."""
         if is_here := run in self.runs:
             self.runs.remove(run)
         return is_here
 
     def take(self, is_wanted: Callable[[Run], bool]) -> list[Run]:
-        """Removes and returns the wanted runs. Both they and the others keep their order."""
+        """Removes and returns the runs that ``is_wanted`` selects. All runs keep their relative order."""
         taken: list[Run] = []
         kept: list[Run] = []
         for run in self.runs:
             (taken if is_wanted(run) else kept).append(run)
         if taken:
-            self.runs.clear()  # in place: `start` may hold a reference
+            self.runs.clear()  # in place, because `start_buffered` may hold a reference
             self.runs.extend(kept)
         return taken
 
@@ -64,9 +72,9 @@ class Buffer:
         self.runs.clear()
 
     def wake_only_when_empty(self, is_on: bool) -> None:
-        """Sets ``wakes_when_empty``."""
+        """Sets whether the end of a run wakes the worker's loop only once the buffer is empty."""
         self.wakes_when_empty = is_on
 
     def defer_review(self, until: float) -> None:
-        """Sets ``review_at``."""
+        """Postpones the next check of whether to requeue the buffered runs until this monotonic time."""
         self.review_at = until

@@ -6,44 +6,47 @@ import sys
 
 
 class Capacity:
-    """Counts runs against ``concurrency`` and ``recycle.max_tasks``, for which 0 is no limit."""
+    """Counts a worker's runs against ``concurrency`` and ``recycle.max_tasks``.
+
+    A ``max_tasks`` of 0 means no limit.
+    """
 
     def __init__(self, concurrency: int, max_tasks: int) -> None:
         self.concurrency = concurrency
         self.active = 0
-        """Runs whose handlers have not ended."""
+        """The number of started runs whose handlers have not ended."""
         self.starts_left = max_tasks or sys.maxsize
-        """How many more runs may start in this process."""
+        """How many more runs may start in this process before it reaches ``recycle.max_tasks``."""
         self._max_starts = self.starts_left
 
     @property
     def ended(self) -> int:
-        """How many runs have started and ended."""
+        """The number of runs that have started and ended in this process."""
         return self._max_starts - self.starts_left - self.active
 
     @property
     def free(self) -> int:
-        """How many more runs may be active now."""
+        """How many more runs may start now, within ``concurrency`` and ``recycle.max_tasks``."""
         return min(self.concurrency - self.active, self.starts_left)
 
     def resize(self, concurrency: int) -> None:
-        """Changes the limit. Active runs beyond it go on."""
+        """Changes the maximum number of concurrent runs. Runs that are already active continue."""
         self.concurrency = concurrency
 
     def start(self) -> None:
-        """Counts a run as active."""
+        """Counts a run as active, and as one of the starts that ``recycle.max_tasks`` allows."""
         self.active += 1
         self.starts_left -= 1
 
     def undo_start(self) -> None:
-        """The handler of an active run was not entered after all."""
+        """Reverses `start` for a run whose handler was not entered after all."""
         self.active -= 1
         self.starts_left += 1
 
     def occupy(self) -> None:
-        """Counts a run as active that ends at once without a start, which does not count as a task."""
+        """Counts a run as active without using up a start, for a run that ends at once without starting."""
         self.active += 1
 
     def end(self) -> None:
-        """The handler of an active run has ended."""
+        """Frees the slot of an active run whose handler has ended."""
         self.active -= 1

@@ -17,40 +17,44 @@ from chronosd.worker.steps import Storing
 CYCLE_TIMEOUT_S = 5.0
 
 BODY_TIMEOUT_S = 60.0
-"""How long the read of one long message may take."""
+"""The timeout for reading one message that was too long for a fetch's reply."""
 
 
 @dataclass(slots=True)
 class Confirmations:
-    """Results of steps that Redis has stored, and that the asyncio task ``task`` has yet to confirm."""
+    """Step results that Redis has stored, and that await confirmation by replicas or the disk.
+
+    The asyncio task ``task`` confirms them on the connection ``redis``.
+    """
 
     redis: AsyncRunner
     waiting: deque[Storing] = field(default_factory=deque)
     task: asyncio.Task[None] | None = None
 
     def add(self, storing: Storing, start: Callable[[], asyncio.Task[None]]) -> None:
-        """Queues a result, and calls ``start`` unless an asyncio task is already confirming."""
+        """Queues step results for confirmation, and calls ``start`` unless an asyncio task is confirming."""
         self.waiting.append(storing)
         if self.task is None or self.task.done():
             self.task = start()
 
     def take(self) -> Storing:
-        """Removes and returns the oldest result."""
+        """Removes and returns the step results that have waited longest for confirmation."""
         return self.waiting.popleft()
 
     def retry(self, results: Iterable[Storing]) -> None:
-        """Queues results again whose confirmation has failed."""
+        """Queues step results again, after their confirmation has failed."""
         self.waiting += results
 
 
 class Connections:
-    """Commands that block or take long have their own connections, so that they do not delay the cycles.
+    """A worker's connections to Redis.
 
-    Raises ConfigError if the password of Redis cannot be read.
+    Commands that block or take long have dedicated connections, so that they do not delay the cycles. Raises
+    ConfigError if the password of Redis cannot be read.
     """
 
     def __init__(self, config: Config, redis_url: str, consumer: str, queues: int) -> None:
-        config.redis.password()  # a mistake ends the worker at the start
+        config.redis.password()  # an unreadable password ends the worker at its start
         self._connect = partial(
             async_runner, redis_url, password_of(config), client_name=f"chronosd:{consumer}"
         )
@@ -58,25 +62,29 @@ class Connections:
         self.cycles = self._connect(timeout_s=CYCLE_TIMEOUT_S, resend=False)
         self.bodies = self._connect(timeout_s=BODY_TIMEOUT_S)
         self.blocking = self.cycles.for_blocking(queues)
-        """For ``XREADGROUP BLOCK``: one for all queues, or on a cluster one for each."""
+        """The connections for ``XREADGROUP BLOCK``: one for all queues, or on a cluster one per queue."""
         self.blocking_reads: dict[int, Sequence[int]] = {}
         """The queues of each blocking read in progress, by the index of its connection."""
 
     @property
     def being_read(self) -> Collection[int]:
-        """The queues of all blocking reads."""
+        """The indexes of the queues that a blocking read currently covers."""
         return frozenset().union(*self.blocking_reads.values())
 
     def begin_blocking_read(self, connection: int, queues: Sequence[int]) -> None:
-        """Reserves one of ``blocking`` for a read of these queues."""
+        """Records that a blocking read of these queues occupies the connection with this index."""
         self.blocking_reads[connection] = queues
 
     def end_blocking_read(self, connection: int) -> None:
-        """The read has returned or failed."""
+        """Records that the blocking read on this connection has returned or failed."""
         del self.blocking_reads[connection]
 
     def confirmations(self, queue: int) -> Confirmations:
-        """One for all queues, or on a cluster one for each: a node without a replica must delay no other."""
+        """Returns the object that confirms the step results of a queue, and creates it at first use.
+
+        All queues share one, except on a cluster, where a node without a replica must not delay the other
+        nodes.
+        """
         key = queue if self.cycles.target.is_cluster else 0
         if key not in self._confirmations:
             self._confirmations[key] = Confirmations(self._connect(timeout_s=CYCLE_TIMEOUT_S))

@@ -1,4 +1,4 @@
-"""The records of ended tasks that the next cycle adds to the history; only with the key ``history``."""
+"""The records of ended tasks that the next cycle adds to the history, if ``history`` is configured."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ _log = log.get_logger("chronosd.worker")
 
 
 class EndedRecords:
-    """Collects records until a cycle takes them. No task depends on them, so Redis may refuse them."""
+    """Collects the history records of ended tasks until a cycle writes them.
+
+    No task depends on the records, so they are dropped if Redis rejects them.
+    """
 
     def __init__(self, config: HistoryConfig, queues: Sequence[QueueKeys], board: Board) -> None:
         self._config, self._queues, self._board = config, queues, board
         self._worker = board.consumer
         self._warn_at = 0.0
         self.lines: defaultdict[int, list[bytes]] = defaultdict(list)
-        """By queue."""
+        """The encoded history records that have yet to be written, keyed by the index of their queue."""
 
     def add_success(self, run: Run) -> None:
-        """Records that a run has just succeeded.
+        """Adds a history record for a run that has just succeeded.
 
-        An adapter's run also succeeds if it has found its work done. That leaves no record, which would claim
-        that the task has run.
+        An adapter's run also succeeds if it finds that its work is already done. Such a run gets no record,
+        which would claim that the task has run.
         """
         if not run.handler.is_adapted:
             self._add(run, None, "succeeded", run.result_text)
@@ -50,11 +53,11 @@ class EndedRecords:
             self._add(run, run.adapted.subject, outcome, text)
 
     def add(self, run: Run, counted: CountedOutcome, error: str) -> None:
-        """Records that a run has just ended its task in another way."""
+        """Adds a history record for a run that has just ended its task without success."""
         self._add(run, None, counted.label, error)
 
     def add_skipped(self, run: Run, counted: CountedOutcome) -> None:
-        """Records that an adapter has reported a task as expired or cancelled, instead of running it."""
+        """Adds a history record for a task that an adapter has skipped as expired or cancelled."""
         subject = run.adapted.subject if run.adapted else None
         self._add(replace(run, started_ns=0), subject, counted.label, "")
 
@@ -80,14 +83,17 @@ class EndedRecords:
         self.lines[run.queue].append(encode(record))
 
     def take(self) -> Iterator[tuple[int, Command[None]]]:
-        """Removes all records, and yields the commands that store them, each with its queue."""
+        """Removes all collected records, and yields (queue index, command) pairs that store them."""
         while self.lines:
             queue, lines = self.lines.popitem()
             for command in add_ended(self._queues[queue], self._config, lines):
                 yield queue, command
 
     def refused(self, queue: int, error: BrokerError) -> None:
-        """Warns that records were dropped, at most once a minute: a full server refuses every cycle's."""
+        """Warns, at most once a minute, that Redis has rejected history records, which are dropped.
+
+        A full server rejects the records of every cycle.
+        """
         if time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + _WARN_INTERVAL_S
             _log.warning("history not stored", queue=self._queues[queue].name, error=str(error))

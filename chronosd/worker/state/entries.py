@@ -16,7 +16,7 @@ from chronosd.ipc.tally import Tally
 from chronosd.worker.execution.run import Run
 
 EntryKey = tuple[int, bytes]
-"""The index of an entry's queue, and the entry's id."""
+"""Identifies a stream entry within a worker: the index of its queue, and the entry's id."""
 
 
 @dataclass(slots=True)
@@ -24,27 +24,30 @@ class UnrunnableEntry:
     """An entry that ends without a run, for example because its message cannot be decoded."""
 
     board_row: int
-    """-1 if it has none."""
+    """The entry's row on the board; -1 if it has none."""
     counter: int
-    """The cell of the tally that counts its outcome once Redis has acknowledged it."""
+    """The cell of the tally that counts the entry's outcome, once Redis has acknowledged the entry."""
 
 
 class Entries:
-    """Assigns and frees the rows of a board. Freeing a row counts the entry's outcome."""
+    """The stream entries that a worker holds. It assigns and frees their rows on the board.
+
+    Freeing a row counts the entry's outcome.
+    """
 
     def __init__(self, board: Board, tally: Tally) -> None:
         self._board = board
         self._tally = tally
         self._free_rows = list(range(board.capacity - 1, -1, -1))
         self.runs: dict[EntryKey, Run] = {}
-        """Every run, whether it is buffered, running or awaits its acknowledgement."""
+        """All runs of the worker, keyed by entry: buffered, running, or awaiting their acknowledgement."""
         self.add = self.runs.__setitem__
-        """Holds a run whose row has been claimed, under its entry's key."""
+        """Adds a run, whose row on the board has been claimed, to ``runs`` under its entry's key."""
         self.unrunnable: dict[EntryKey, UnrunnableEntry] = {}
 
     @property
     def free_count(self) -> int:
-        """How many rows are free."""
+        """The number of free rows on the board."""
         return len(self._free_rows)
 
     def claim(self, key: EntryKey, now_ns: int) -> int:
@@ -56,19 +59,19 @@ class Entries:
         return row
 
     def free(self, row: int) -> None:
-        """Takes an entry off the board."""
+        """Frees a row on the board, so that another entry can claim it."""
         self._board.free(row)
         self._free_rows.append(row)
 
     def forget(self, run: Run) -> None:
-        """Takes a run off the board whose outcome this worker will not write."""
+        """Removes a run whose outcome this worker will not write, and frees its row on the board."""
         self.runs.pop(run.key, None)
         if run.board_row >= 0:
             self.free(run.board_row)
             run.board_row = -1
 
     def add_unrunnable(self, key: EntryKey, kind: str, counted: CountedOutcome) -> None:
-        """Holds an entry that ends without a run.
+        """Registers an entry that ends without a run, until Redis has acknowledged it.
 
         It takes a row like a run, so that the supervisor can count it if the worker dies. If no row is
         free, such a death leaves it uncounted.
@@ -80,7 +83,7 @@ class Entries:
         self.unrunnable[key] = UnrunnableEntry(row, counter)
 
     def recount(self, keys: Iterable[EntryKey], counted: CountedOutcome) -> None:
-        """Changes the outcome as which these entries will be counted."""
+        """Changes the outcome that the metrics will count for these entries."""
         for key in keys:
             unrunnable = self.unrunnable.get(key)
             if unrunnable is not None:
@@ -88,11 +91,11 @@ class Entries:
             holder = unrunnable or self.runs.get(key)
             if holder is not None and holder.board_row >= 0:
                 counter = self._board.counter(holder.board_row)
-                if counter:  # else it is requeued, which is not counted
+                if counter:  # no counter means a requeued task, which is not counted
                     self._board.finish(holder.board_row, self._tally.instead(counter, counted))
 
     def acknowledged(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Redis has ended these entries: counts their outcomes and frees their rows."""
+        """Counts the outcomes and frees the rows of the entries that Redis has acknowledged."""
         pop, free, free_rows = self.runs.pop, self._board.free, self._free_rows
         for entry in entries:
             run = pop((queue, entry), None)
@@ -110,14 +113,14 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Redis has refused to acknowledge these entries. Entries without a run give up their rows.
+        """Frees the rows of entries without a run, after Redis has rejected their acknowledgement.
 
-        Otherwise a queue that is full of undecodable messages, and whose dead letters Redis refuses, would
+        Otherwise a queue that is full of undecodable messages, and whose dead letters Redis rejects, would
         fill the board and keep all other tasks from running.
         """
         for entry in entries if self.unrunnable else ():
             unrunnable = self.unrunnable.get((queue, entry))
             if unrunnable is not None and unrunnable.board_row >= 0:
-                self._board.finish(unrunnable.board_row)  # without a counter: freed, and not counted
+                self._board.finish(unrunnable.board_row)  # clear the counter, so that freeing counts nothing
                 self.free(unrunnable.board_row)
                 unrunnable.board_row = -1

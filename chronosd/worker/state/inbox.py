@@ -21,7 +21,7 @@ class Arrival(NamedTuple):
 
 
 class BodyRead(NamedTuple):
-    """The read of a message that was too long for the reply of a fetch."""
+    """An ongoing read of a message that was too long for the reply of a fetch."""
 
     board_row: int
     task_id: str
@@ -29,35 +29,42 @@ class BodyRead(NamedTuple):
 
 
 class Inbox:
-    """A task passes through ``delivered`` (only after a blocking read), ``arrived`` and ``body_reads``."""
+    """The tasks that Redis has delivered to a worker, and that are not yet decoded and buffered.
+
+    A task is in ``delivered`` while only its entry is known, as after a blocking read. It is in ``arrived``
+    once it has been fetched, and in ``body_reads`` while a long message is read separately.
+    """
 
     def __init__(self, queues: int) -> None:
         self.requested = 0
         """How many tasks the overlapping cycles that await their replies may bring."""
         self.delivered: list[EntryKey] = []
-        """Entries that are pending for this consumer, and whose messages the next cycle fetches."""
+        """The entries that Redis has delivered without their messages, which the next cycle fetches."""
         self.arrived: list[Arrival] = []
-        """Fetched messages, which have yet to be decoded."""
+        """The fetched tasks whose messages have yet to be decoded."""
         self.body_reads: dict[EntryKey, BodyRead] = {}
         self.body_lock = asyncio.Lock()
-        """One long message is read at a time: each may be as large as Redis allows."""
+        """The lock that allows one read of a long message at a time; each may be as large as Redis allows."""
         self.newest = [b""] * queues
-        """By queue, the newest entry that has arrived; empty for none."""
+        """For each queue, the id of the newest stream entry that has arrived; empty for none."""
         self.stopped: dict[EntryKey, StoppedTask] = {}
-        """The tasks that the worker was given to report; see `chronosd.worker.stopped_tasks`."""
+        """The tasks that were stopped with an earlier worker, which this worker reports to their adapter.
+
+        See `chronosd.worker.stopped_tasks`.
+        """
 
     @property
     def arrived_count(self) -> int:
-        """How many tasks are in ``arrived``."""
+        """The number of fetched tasks that have yet to be decoded."""
         return sum([len(arrival.tasks) for arrival in self.arrived]) if self.arrived else 0
 
     @property
     def count(self) -> int:
-        """How many tasks are here or may be on their way."""
+        """The number of tasks that are in the inbox, or that unanswered cycles may bring."""
         return self.requested + len(self.delivered) + self.arrived_count + len(self.body_reads)
 
     def entry_keys(self) -> Iterator[EntryKey]:
-        """Every entry that is here."""
+        """Yields the key of every entry in the inbox."""
         yield from self.delivered
         yield from ((queue, task.entry) for queue, tasks, _ in self.arrived for task in tasks)
         yield from self.body_reads
@@ -67,28 +74,30 @@ class Inbox:
         self.requested += count
 
     def end_request(self, count: int) -> None:
-        """The reply to that cycle is received next."""
+        """Stops counting the tasks that an overlapping cycle has requested, as its reply is handled next."""
         self.requested -= count
 
     def add_delivered(self, keys: Iterable[EntryKey]) -> None:
-        """Has the next cycle fetch the messages of these entries."""
+        """Makes the next cycle fetch the messages of these entries, which Redis has already delivered."""
         self.delivered += keys
 
     def add_stopped(self, queue: int, task: StoppedTask) -> None:
-        """Has the worker take a task over before its first cycle."""
+        """Adds a stopped task of an earlier worker, to be taken over before this worker's first cycle."""
         self.stopped[queue, task.entry.encode()] = task
 
     def keep_stopped(self, keys: Sequence[EntryKey]) -> None:
-        """Only these entries were taken over. The next cycle fetches their messages."""
+        """Keeps only these stopped tasks, which the worker has taken over, and queues their fetch."""
         self.stopped = {key: self.stopped[key] for key in keys}
         self.add_delivered(keys)
 
     def take_delivered(
         self, in_backoff: Collection[int], is_held: Callable[[EntryKey], bool]
     ) -> dict[int, list[bytes]]:
-        """The delivered entries by queue, except those that the worker holds. Queues in backoff keep theirs.
+        """Removes and returns the delivered entries whose messages are to be fetched, keyed by queue.
 
-        Each entry is returned once: a blocking read may report one that a search for lost replies found.
+        Entries that the worker already holds are dropped, and the entries of queues in backoff stay in the
+        inbox. Each entry is returned once, although a blocking read may report an entry that a search for
+        lost replies has found too.
         """
         found: dict[int, list[bytes]] = {}
         later: list[EntryKey] = []
@@ -103,10 +112,10 @@ class Inbox:
         return found
 
     def add_arrived(self, queue: int, delivery: Delivery) -> None:
-        """Keeps the tasks of a fetch until `take_arrived`."""
+        """Adds the tasks of a fetch to the inbox, where they stay until `take_arrived`."""
         if not delivery.tasks:
             return
-        last = delivery.tasks[-1].entry  # in the order of the stream, except what was delivered before
+        last = delivery.tasks[-1].entry  # in stream order, except for entries delivered earlier
         if delivery.indexed_to and is_newer(delivery.indexed_to, last):
             last = delivery.indexed_to
         if is_newer(last, self.newest[queue]):
@@ -114,7 +123,7 @@ class Inbox:
         self.arrived.append(Arrival(queue, delivery.tasks, time.monotonic_ns()))
 
     def take_arrived(self) -> list[Arrival]:
-        """Removes and returns the fetched tasks."""
+        """Removes and returns the fetched tasks that have yet to be decoded."""
         arrived, self.arrived = self.arrived, []
         return arrived
 
@@ -123,7 +132,7 @@ class Inbox:
         self.body_reads[key] = read
 
     def end_body_read(self, key: EntryKey) -> BodyRead:
-        """Removes a read, and cancels its asyncio task unless that is the caller."""
+        """Unregisters the read of a long message, and cancels its asyncio task unless that is the caller."""
         read = self.body_reads.pop(key)
         if read.task is not asyncio.current_task():
             read.task.cancel()

@@ -14,10 +14,16 @@ from chronosd.ipc.last_attempt_lock import LastAttemptLock
 from chronosd.worker.execution.run import Run
 
 FIRST_WAIT_S = 5.0
-"""The initial wait until a task can run alone; see `IsolationWaits`."""
+"""How long a worker first waits for its other tasks to end, so that a task can run alone.
+
+See `IsolationWaits`.
+"""
 
 MAX_REMEMBERED = 1000
-"""The number of tasks whose last wait is remembered. The least recently postponed is dropped first."""
+"""The number of tasks for which a worker remembers how long it last waited to run them alone.
+
+The least recently postponed task is forgotten first.
+"""
 
 WARN_EVERY_S = 60.0
 
@@ -33,23 +39,25 @@ class IsolationWaits:
     """
 
     def __init__(self) -> None:
-        self._waited: dict[str, float] = {}  # by task id, the latest last
+        self._waited: dict[str, float] = {}  # keyed by task id; the latest comes last
         self._cooldown_ends_at = 0.0
 
     def wait_s(self, task_id: str) -> float:
-        """How long to wait for a task before it is postponed."""
+        """Returns how long a task that must run alone waits for other runs to end, before it is postponed."""
         waited_s = self._waited.get(task_id)
         return FIRST_WAIT_S if waited_s is None else 2 * waited_s
 
     def cooldown_s(self, now: float) -> float:
-        """The delay of a task that is postponed at once because of the cooldown; 0 to wait for it.
+        """Returns the delay for a task that must run alone, during the cooldown that follows each wait.
 
-        The delay is at most the initial wait, even if the cooldown is longer: another worker may be free.
+        Such a task is postponed at once. The result is 0 if the cooldown is over, so that the worker may wait
+        for the task. The delay is at most the initial wait, even if the cooldown is longer, because another
+        worker may be free.
         """
         return max(0.0, min(self._cooldown_ends_at - now, FIRST_WAIT_S))
 
     def timed_out(self, task_id: str, now: float) -> float:
-        """Records that the wait of :meth:`wait_s` has run out. Returns the task's delay."""
+        """Records that a task has waited in vain to run alone. Returns the delay by which to postpone it."""
         wait_s = self.wait_s(task_id)
         self._waited.pop(task_id, None)
         self._waited[task_id] = wait_s
@@ -59,58 +67,71 @@ class IsolationWaits:
         return wait_s
 
     def started(self, task_id: str, waited_s: float, now: float) -> None:
-        """Records that the task now runs alone, and resets its wait."""
+        """Records that a task has started to run alone, resets its wait, and begins the cooldown."""
         self._waited.pop(task_id, None)
         self._cooldown_ends_at = max(self._cooldown_ends_at, now + waited_s)
 
 
 class Isolation:
-    """The run that is, or waits to be, the worker's only active run. Instants are monotonic seconds."""
+    """Tracks the run that must be the worker's only active run, because its task has crashed workers.
+
+    The run is either active, or waits for the other runs to end. Instants are monotonic seconds.
+    """
 
     def __init__(self, max_crashes: int) -> None:
-        # with max_crashes 1 there is no crash before the last: a task without one runs beside others
+        # With max_crashes 1, the first crash is the last, and a task that has not crashed runs beside others.
         self.min_crashes = max(max_crashes - 1, 1)
-        """A task with so many crashes runs alone."""
+        """The number of crashes from which a task runs alone."""
         self.run: Run | None = None
         self.waits = IsolationWaits()
         self.last_attempt_lock: LastAttemptLock | None = None
-        """None if the worker would not be replaced."""
+        """The pool's last-attempt lock; None if this worker would not be replaced during a last attempt."""
         self._leave: Callable[[], object] | None = None
         self._began_at = 0.0
         self._warn_at = -math.inf
 
     @property
     def is_set_aside(self) -> bool:
-        """Whether the worker has been replaced because of its isolated run."""
+        """Whether a successor has replaced the worker, because of its run that must run alone."""
         return self._leave is not None
 
     def share(self, lock: LastAttemptLock) -> None:
-        """From now on, last attempts after timeouts take turns with those in the pool's other workers."""
+        """Sets the lock with which last attempts after timeouts take turns among the pool's workers."""
         self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
-        """The worker has been replaced: its run waits without a limit, and ``leave`` is called after it."""
+        """Records that a successor has replaced the worker, because of its run that must run alone.
+
+        That run then waits without a time limit, and ``leave`` is called after it, or at once if there is no
+        such run.
+        """
         self._leave = leave
         if self.run is None:
             leave()
 
     def should_warn(self, now: float) -> bool:
-        """Whether a wait for the last-attempt lock is to be logged as a warning. A whole backlog may be
-        waiting."""
+        """Whether to log a wait for the last-attempt lock as a warning; at most once per `WARN_EVERY_S`.
+
+        A whole backlog may be waiting.
+        """
         if is_due := now >= self._warn_at:
             self._warn_at = now + WARN_EVERY_S
         return is_due
 
     def begin(self, run: Run, now: float) -> None:
-        """The run begins to wait for the others to end."""
+        """Records that a run must run alone, and begins its wait for the other runs to end."""
         self.run, self._began_at = run, now
 
     def note_start(self, run: Run, now: float) -> None:
-        """The others have ended, and the run starts."""
+        """Records that the run that must run alone is starting, because the other runs have ended."""
         self.waits.started(run.message.id, now - self._began_at, now)
 
     def give_up_if_overdue(self, now: float) -> tuple[float, float] | None:
-        """Ends a wait that has run out. Returns the task's delay and how long it has waited, or None."""
+        """Ends the isolation of a run that has waited too long for the other runs to end.
+
+        Returns the delay by which to postpone its task, and how long it has waited; None if no wait is
+        overdue.
+        """
         waited_s = now - self._began_at
         if self.run is None or self.is_set_aside or waited_s < self.waits.wait_s(self.run.message.id):
             return None
@@ -119,7 +140,7 @@ class Isolation:
         return self.waits.timed_out(task_id, now), waited_s
 
     def release(self, run: Run) -> None:
-        """Ends the isolation if it is that of this run."""
+        """Ends the isolation if ``run`` is the run that must run alone, and otherwise does nothing."""
         if run is not self.run:
             return
         self.run = None

@@ -8,42 +8,48 @@ from chronosd.worker.execution.run import Run
 
 
 class PendingMarks:
-    """A run is marked either before its handler is entered, or once it has outlasted a cycle."""
+    """The runs whose running marks have yet to be written to Redis.
+
+    A run is marked either before its handler is entered, or once it has outlasted a cycle.
+    """
 
     def __init__(self, *, always_first: bool) -> None:
         self.always_first = always_first
-        """Whether every run is marked before its handler is entered."""
+        """Whether every run gets its running mark in Redis before its handler is entered."""
         self.waiting: list[Run] = []
-        """Active runs whose handlers are entered once they are marked."""
+        """The active runs whose handlers are entered only once their running marks are written."""
         self._started: list[Run] = []
-        """Runs that have started since the last cycle was composed."""
+        """The runs that have started since the last cycle was composed."""
         self.add_started = self._started.append
-        """Has the cycle after the next mark a run, unless it has ended by then."""
+        """Schedules a started run's running mark for the cycle after the next, unless it ends before then."""
         self._due: list[Run] = []
-        """Runs that started before that."""
+        """The runs that started before the last cycle was composed, which the next cycle marks as running."""
 
     @property
     def has_unmarked(self) -> bool:
-        """Whether a coming cycle may have to mark a run that has started."""
+        """Whether a started run may still need its running mark from a coming cycle."""
         return bool(self._started or self._due)
 
     def add_waiting(self, run: Run) -> None:
-        """The run must be marked before its handler is entered."""
+        """Adds a run whose running mark must be written before its handler is entered."""
         self.waiting.append(run)
 
     def take_waiting(self, count: int | None = None) -> list[Run]:
-        """Removes and returns the first waiting runs; by default all."""
+        """Removes and returns the first ``count`` runs that wait for their running marks; by default all."""
         taken = self.waiting[:count]
         del self.waiting[:count]
         return taken
 
     def take_due(self, running: Collection[Run]) -> list[Run]:
-        """The runs that a new cycle marks. To be called once for each cycle."""
+        """Returns the runs that have outlasted a cycle, and that the new cycle must mark as running.
+
+        Call it once for each cycle.
+        """
         due = [run for run in self._due if run in running]
         self._due = self._started.copy()
         self._started.clear()
         return due
 
     def unanswered(self, runs: list[Run]) -> None:
-        """No reply came for the cycle that marked these runs, so the next one marks them again."""
+        """Makes the next cycle mark these runs again, because the cycle that marked them got no reply."""
         self._due = runs + self._due

@@ -1,23 +1,26 @@
-"""Whether a worker fetches, by the orders of its supervisor."""
+"""A worker's mode, as its supervisor has ordered it: fetching, quiet or draining, and its paused queues."""
 
 from __future__ import annotations
 
 
 class Mode:
-    """A quiet worker may resume fetching, and a draining one may not."""
+    """Whether a worker is fetching, quiet or draining, and which of its queues are paused.
+
+    A quiet worker may resume fetching, but a draining worker may not.
+    """
 
     def __init__(self) -> None:
         self.is_fetching = True
         self.is_draining = False
         self.paused: frozenset[int] = frozenset()
-        """Queues of which no task is fetched or started."""
+        """The indexes of the paused queues, from which no task is fetched or started."""
 
     def quiet(self) -> None:
-        """Stops fetching."""
+        """Stops fetching until `resume` is called."""
         self.is_fetching = False
 
     def resume(self) -> None:
-        """Fetches again, unless the worker drains."""
+        """Resumes fetching, unless the worker is draining."""
         self.is_fetching = not self.is_draining
 
     def drain(self) -> None:

@@ -1,4 +1,4 @@
-"""What a worker must do after an error of Redis, before it fetches again."""
+"""The repairs that a worker must make after a Redis error, before it fetches again."""
 
 from __future__ import annotations
 
@@ -6,31 +6,37 @@ from collections.abc import Iterable
 
 
 class Recovery:
-    """Whether a consumer group is gone, and the queues whose replies were lost."""
+    """The repairs that a worker owes after Redis errors: lost consumer groups, and lost fetch replies."""
 
     def __init__(self) -> None:
         self.lacks_groups = False
         self.lost_replies: set[int] = set()
-        """Queues for which a fetch got no reply. It may have delivered entries, which ``XPENDING`` finds."""
+        """The queues for which a fetch got no reply.
+
+        Such a fetch may have delivered entries, which ``XPENDING`` finds.
+        """
         self.answered_at = 0.0
-        """Monotonic instant of the last reply to a cycle."""
+        """The monotonic time at which Redis last answered a cycle, or another check of the worker's loop."""
 
     def note_answer(self, now: float) -> None:
-        """Redis has replied to a cycle."""
+        """Records that Redis has answered at this monotonic time."""
         self.answered_at = now
 
     def note_lost_group(self) -> None:
-        """Has the loop create the consumer groups before the next cycle."""
+        """Makes the worker's loop recreate the consumer groups before the next cycle."""
         self.lacks_groups = True
 
     def note_groups_created(self) -> None:
-        """The loop has done so."""
+        """Records that the worker's loop has recreated the consumer groups."""
         self.lacks_groups = False
 
     def note_lost_replies(self, queues: Iterable[int]) -> None:
-        """Stops fetching from these queues until their pending entries are known."""
+        """Records that fetches from these queues got no reply.
+
+        The worker does not fetch from them again until it knows their pending entries.
+        """
         self.lost_replies.update(queues)
 
     def note_found(self, queue: int) -> None:
-        """The worker knows all entries of the queue that are pending for it."""
+        """Records that the worker again knows all entries that a queue has delivered to it."""
         self.lost_replies.discard(queue)

@@ -1,4 +1,4 @@
-"""A worker's pending writes to Redis: the transitions and records of ended tasks, and the steps of others."""
+"""A worker's pending writes to Redis: transitions and records of ended tasks, and steps of running tasks."""
 
 from __future__ import annotations
 
@@ -20,20 +20,23 @@ from chronosd.worker.steps import StepWriter, Storing
 
 @dataclass(slots=True)
 class Batch:
-    """A command that acknowledges entries or stores steps. It is resent until Redis has executed it."""
+    """A write command for one queue, such as one that acknowledges entries or stores steps.
+
+    It is resent until Redis has executed it.
+    """
 
     queue: int
     command: Command[Any]
     entries: Sequence[bytes] = ()
-    """The entries that it acknowledges."""
+    """The stream entries that the command acknowledges."""
     steps: Sequence[Storing] = ()
     resent: bool = False
-    """Redis may have executed it before, so a missing entry does not mean a lost lease."""
+    """Whether Redis may have executed the command before, so that a missing entry is no lost lease."""
     has_records: bool = False
-    """It adds to the history, and is dropped if Redis refuses it."""
+    """Whether the command adds records to the history. Such a batch is dropped if Redis rejects it."""
 
     def failed(self, error: BrokerError) -> None:
-        """Redis has refused it, perhaps half-way, or did not answer."""
+        """Records whether Redis may have executed any of the batch, after it failed or got no reply."""
         self.resent |= not isinstance(error, BrokerUnavailable) or error.maybe_enqueued
 
 
@@ -50,28 +53,28 @@ class PendingWrites:
         self._ended = ended
         self._step_writer = step_writer
         self.completions = [Completions(queue, dead_letters) for queue in queues]
-        """By queue, the transitions of the tasks that have ended since the last cycle."""
+        """For each queue, the transitions of the tasks that have ended since the last cycle."""
         self.unsent: list[Batch] = []
-        """Batches for the next cycle, most of them to be resent."""
+        """The batches that are ready for the next cycle. Most of them have failed, and are to be resent."""
 
     def add(self, queue: int, transition: Transition) -> None:
-        """Has the next cycle write a transition."""
+        """Queues a task's transition for the next cycle."""
         self.completions[queue].add(transition)
 
     def complete(self, queue: int, entry: bytes, task_id: str, lock: str) -> None:
-        """`add` for the most common transition, `Completed`, without building that object."""
+        """Queues the most common transition, `Completed`, for the next cycle without building the object."""
         self.completions[queue].completed.append((entry, task_id, lock))
 
     def requeue(self, key: EntryKey, task_id: str, message: Message | None = None) -> None:
-        """Has the next cycle return a task to its queue, without using up a retry."""
+        """Makes the next cycle return a task to its queue, without using up a retry."""
         self.completions[key[0]].add(Requeued(key[1], task_id, message=message))
 
     def add_batch(self, batch: Batch) -> None:
-        """Has the next cycle send a command that is neither a transition nor a step."""
+        """Makes the next cycle send a command that is neither a transition nor a step."""
         self.unsent.append(batch)
 
     def is_due(self, in_backoff: Collection[int] = ()) -> bool:
-        """Whether `take` would return a batch."""
+        """Whether there is a write to send for any queue that is not in backoff."""
         return (
             any(batch.queue not in in_backoff for batch in self.unsent)
             or any(len(ended) and queue not in in_backoff for queue, ended in enumerate(self.completions))
@@ -80,20 +83,24 @@ class PendingWrites:
         )
 
     def entry_keys(self) -> Iterator[EntryKey]:
-        """Every entry whose transition is here."""
+        """Yields the key of every entry whose transition has yet to be sent."""
         yield from ((batch.queue, entry) for batch in self.unsent for entry in batch.entries)
         for queue, completions in enumerate(self.completions):
             yield from ((queue, entry) for entry in completions.entries())
 
     def take(self, in_backoff: Collection[int]) -> list[Batch]:
-        """The batches of the next cycle. The writes of queues in backoff stay here."""
+        """Removes and returns the batches for the next cycle.
+
+        The writes of queues in backoff stay pending.
+        """
         batches, self.unsent = self.unsent, []
         if self._ended is not None:  # first, so that a task is gone only once it has a record
             batches += [Batch(*made, has_records=True) for made in self._ended.take()]
         if in_backoff:
             self.unsent = [batch for batch in batches if batch.queue in in_backoff]
             batches = [batch for batch in batches if batch.queue not in in_backoff]
-        if self._step_writer.changed:  # first: a task's transition may be its retry, which reads the steps
+        # before the transitions, since one may be a retry, which reads the steps
+        if self._step_writer.changed:
             batches += [
                 Batch(queue, command, steps=steps)
                 for queue, command, steps in self._step_writer.take(in_backoff)
@@ -104,12 +111,12 @@ class PendingWrites:
         return batches
 
     def refused(self, batch: Batch, error: BrokerError) -> None:
-        """Redis has answered a batch with an error."""
+        """Keeps a batch for resending, after Redis has answered it with an error."""
         batch.failed(error)
         self.unsent.append(batch)
 
     def unanswered(self, batches: list[Batch], error: BrokerError) -> None:
-        """No reply came for these batches. They are resent before the others."""
+        """Keeps the batches of a cycle that got no reply, to be resent before all other batches."""
         for batch in batches:
             batch.failed(error)
         self.unsent = batches + self.unsent
