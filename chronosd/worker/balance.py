@@ -1,9 +1,10 @@
 """Spreads a burst of tasks over the workers of a pool.
 
 A process computes on one core, so the worker that wakes first must not fill all its free slots. Each worker
-publishes its load (:mod:`chronosd.ipc.loads`), and sends its siblings' loads with a fetch. The script
-delivers only as many tasks as keep the loads level, and withholds the rest (``fair_share.lua``). The least
-loaded worker always gets a task, and in a deep backlog every share is larger than a fetch.
+publishes its *load*, the number of its tasks (:mod:`chronosd.ipc.loads`). With each fetch it sends the loads
+of its *siblings*, the pool's other workers. The script delivers only as many tasks as keep the loads level,
+and withholds the rest (``fair_share.lua``). The least loaded worker always gets a task, and in a deep backlog
+every share is larger than a fetch.
 
 A blocking read ignores the loads. So a worker polls instead while tasks are withheld from it, and briefly
 after its load has risen above the average.
@@ -22,12 +23,15 @@ from chronosd.ipc.board import Board
 from chronosd.ipc.loads import Loads
 
 WAIT_S = 0.1
-"""How long tasks are left for a sibling."""
+"""How long a worker leaves tasks for another worker of its pool, before it stops counting on that worker."""
 
 COMPUTING_WAIT_S = 1.0
-"""`WAIT_S` while this worker's threads compute: the machine is busy, and the tasks would gain little here."""
+"""How long a worker leaves tasks for another worker while its own threads are computing.
 
-_COMPUTING = 0.05  # of a core; a thread that computes may get no more on a crowded machine
+This is longer than `WAIT_S`, because the machine is busy, and the tasks would gain little by starting here.
+"""
+
+_COMPUTING = 0.05  # share of a core; a computing thread may get no more on a crowded machine
 _FIRST_POLL_S = 0.002
 _MAX_POLL_S = 0.020
 
@@ -35,16 +39,19 @@ _log = log.get_logger("chronosd.worker")
 
 
 class _Wait(NamedTuple):
-    """The moment at which the worker began to leave tasks to others."""
+    """A snapshot of the moment at which the worker began to leave tasks to other workers."""
 
     began_at: float
     threads_cpu_s: float
     received: dict[int, int]
-    """The counters of the siblings that had fewer tasks, by row."""
+    """How many tasks each less loaded worker had fetched in total, keyed by its row in the table of loads."""
 
 
 class Balancer:
-    """Decides when a worker leaves tasks to its siblings. It has none before :meth:`join`."""
+    """Decides when a worker leaves tasks to the other workers of its pool, which are its *siblings*.
+
+    It knows no siblings until :meth:`join` is called.
+    """
 
     def __init__(self) -> None:
         self._loads: Loads | None = None
@@ -53,36 +60,39 @@ class Balancer:
         self._ahead_since: float | None = None
         self._received = 0
         self.withheld: set[int] = set()
-        """The queues whose last fetch left tasks to siblings."""
+        """The queues in which the last fetch left ready tasks to other workers."""
 
     def join(self, board: Board) -> None:
-        """Makes the worker known to its siblings. To be called before it reports that it is ready."""
+        """Registers the worker in its pool's shared table of loads.
+
+        Call it before the worker reports ``ready``.
+        """
         try:
             self._loads = Loads(board)
         except OSError as error:
             _log.warning("cannot share bursts with other workers", error=str(error))
 
     def begin(self) -> None:
-        """Call just before the worker's first fetch."""
+        """Marks all starting workers of the pool as idle. Call it just before this worker's first fetch."""
         if self._loads is not None:
             self._loads.begin()
 
     def publish(self, load: int, is_available: bool) -> None:
-        """Tells the siblings how many tasks the worker has, and whether it can take another."""
+        """Tells the pool's other workers how many tasks this worker has, and whether it can take more."""
         self._load = load
         if self._loads is not None:
             self._loads.publish(load if is_available else None, self._received)
 
     def sibling_loads(self) -> Sequence[int]:
-        """For each sibling that can take a task, its load minus this worker's load."""
+        """Returns, for each other worker that can accept a task, its number of tasks minus this worker's."""
         return () if self._loads is None else [n - self._load for n in self._loads.siblings().values()]
 
     def has_idle_sibling(self) -> bool:
-        """Whether a sibling has no task, and can take one."""
+        """Whether another worker of the pool has no task, and can accept one."""
         return self._loads is not None and 0 in self._loads.siblings().values()
 
     def report(self, queue: int, received: int, is_withheld: bool) -> None:
-        """Notes the result of a fetch."""
+        """Records how many tasks a fetch has delivered, and whether it left ready tasks to other workers."""
         if received:
             self._received += received
             self._load += received
@@ -96,7 +106,10 @@ class Balancer:
                 self._wait = None
 
     def poll_s(self, without: Collection[int]) -> float | None:
-        """Seconds until the next fetch; None if the worker may block. Ignores the queues in ``without``."""
+        """Returns the seconds until the next fetch, if the worker must poll to leave tasks to other workers.
+
+        Returns None if the worker may use a blocking read. The queues in ``without`` are ignored.
+        """
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
             return min(max((now - self._wait.began_at) / 4, _FIRST_POLL_S), _MAX_POLL_S)
@@ -106,14 +119,14 @@ class Balancer:
         return _MAX_POLL_S if now - self._ahead_since < COMPUTING_WAIT_S else None
 
     def _is_ahead(self) -> bool:
-        """Whether the worker has at least one task more than the average."""
+        """Whether this worker has at least one task more than the average of its pool."""
         if self._load < 2:
             return False
         siblings = self.sibling_loads()
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Excludes the siblings that have fetched nothing while tasks were left for them."""
+        """Marks as unavailable the workers that have fetched nothing while tasks were left for them."""
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

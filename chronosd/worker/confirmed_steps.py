@@ -1,4 +1,4 @@
-"""With ``redis.confirm``, a handler gets the result of a step only once replicas or the disk have it.
+"""Applies ``redis.confirm`` to steps: a handler continues once replicas or the disk have the result.
 
 WAIT blocks its connection, so it must stay out of the worker's cycle. It also covers only the writes of its
 own connection. So results that a cycle has stored are written once more here, and one wait serves them all.
@@ -22,7 +22,10 @@ _PART = "confirmation of steps"
 
 
 def confirm_step(worker: WorkerState, storing: Storing) -> None:
-    """Resumes a handler once its results are confirmed. Until then it waits, as it does in an outage."""
+    """Queues a handler's stored step results for confirmation by replicas or the disk.
+
+    The handler waits until they are confirmed, as it does in an outage, and is then resumed.
+    """
     queue, is_cluster = storing.steps.run.queue, worker.redis.target.is_cluster
     confirmations = worker.connections.confirmations(queue)
 
@@ -36,7 +39,7 @@ def confirm_step(worker: WorkerState, storing: Storing) -> None:
 
 
 def stop_lost(worker: WorkerState, storing: Storing) -> None:
-    """Stops a handler whose run no longer owns its task."""
+    """Stops a handler that waits for its steps to be stored, because its run no longer owns the task."""
     run = storing.steps.run
     storing.end(is_lost=True)
     if run in worker.executor.running and not run.dropped:
@@ -71,7 +74,10 @@ def _take(worker: WorkerState, confirmations: Confirmations) -> list[Storing]:
 async def _confirm(
     worker: WorkerState, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
 ) -> BrokerError | None:
-    """Rewrites and confirms a batch in one round trip. Returns an error if results have to be resent."""
+    """Writes a batch of step results again, and waits for replicas or the disk, in one round trip.
+
+    Returns an error if some results have to be resent, and otherwise None.
+    """
     commands = []
     for storing in batch:
         run = storing.steps.run

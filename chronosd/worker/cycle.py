@@ -10,8 +10,8 @@
    end, even in a queue that is at its limit.
 
 A fetch has up to three jobs: it releases the key slots of ended tasks, reads the messages of entries that a
-blocking read has delivered, and takes new tasks. A task that this worker takes and cannot start is kept from
-other workers, so `_new_tasks_by_queue` narrows their number down in stages:
+blocking read has delivered, and takes new tasks. A task that this worker takes and cannot start is
+unavailable to other workers, so `_new_tasks_by_queue` reduces the number of new tasks in stages:
 
 - `_skipped_queues` leaves out the queues that must not be fetched now.
 - `_max_new_tasks` bounds the total by what the worker can start soon.
@@ -24,7 +24,8 @@ other workers, so `_new_tasks_by_queue` narrows their number down in stages:
 Redis may still deliver fewer: its script enforces the limits, and leaves other workers their part of a burst.
 
 Composing a cycle changes the worker's state: the writes, marks and delivered entries are no longer pending.
-If no reply comes, `prepare_resend` makes up for that. Queues are known by their index in ``worker.queues``.
+If no reply comes, `prepare_resend` compensates for that. Queues are identified by their index in
+``worker.queues``.
 """
 
 from __future__ import annotations
@@ -43,20 +44,26 @@ from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 MIN_TO_OVERLAP = 8
-"""If a reply brings this many tasks, cycles may *overlap*: the next one is sent before these tasks run."""
+"""The number of tasks in one reply from which cycles may *overlap*.
+
+The next cycle is then sent before those tasks run.
+"""
 
 MAX_UNDER_WAY = 2
 """The maximum number of overlapping cycles that await their replies."""
 
 
 class FetchRequest(NamedTuple):
-    """A fetch from one queue."""
+    """A cycle's request to fetch tasks from one queue."""
 
     queue: int
     max_new: int
-    """The maximum number of new tasks; may be 0."""
+    """The maximum number of new tasks to fetch; may be 0."""
     delivered: list[bytes]
-    """Entries that are already this worker's, as after a blocking read. The fetch reads their messages."""
+    """The entries that Redis has already delivered to this worker, and whose messages the fetch reads.
+
+    A blocking read, for example, delivers such entries.
+    """
     freed_key_slots: Sequence[bytes] = ()
     """The key slots of the tasks that this cycle ends. The fetch releases them first."""
 
@@ -65,12 +72,12 @@ class Cycle(NamedTuple):
     """The commands of one round trip, and the data needed to interpret their replies."""
 
     batches: list[Batch]
-    """The writes."""
+    """The cycle's writes, such as transitions and steps, as batches for one queue each."""
     marked: list[Run]
-    """The runs that get a running mark."""
+    """The runs for which this cycle writes a running mark."""
     fetches: list[FetchRequest]
     commands: list[Command[Any]]
-    """The commands of ``batches`` come first, and the fetches last."""
+    """All commands of the cycle. The commands of ``batches`` come first, and the fetches last."""
     composed_at: float
 
     @property
@@ -97,7 +104,7 @@ def compose_cycle(worker: WorkerState) -> Cycle:
 
 
 def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> None:
-    """After a lost reply, has the next cycle repeat the writes and marks.
+    """Makes the next cycle repeat the writes and running marks of a cycle that got no reply.
 
     The fetches are not repeated. The worker first asks Redis for all entries that were delivered to it.
     """
@@ -112,11 +119,11 @@ def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> Non
 def _plan_fetches(
     worker: WorkerState, batches: Sequence[Batch], in_backoff: Collection[int]
 ) -> list[FetchRequest]:
-    """A request for each queue that has freed key slots, delivered entries, or a part of the new tasks."""
-    if worker.controls.has_limits:  # of whole queues; `key_limited` has the queues with limits per key
+    """Returns a request for each queue with freed key slots, delivered entries or new tasks to fetch."""
+    if worker.controls.has_limits:  # limits of whole queues; `key_limited` covers limits per key
         _offer_replacements(worker, batches)
     freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
-    worker.publish_load()  # its number of tasks, by which the pool's workers share a burst
+    worker.publish_load()  # the pool's workers share a burst according to their numbers of tasks
     is_spreading = worker.spreader.queue is not None or (
         (freed_key_slots or worker.controls.has_limits) and worker.computing_tasks
     )
@@ -134,8 +141,9 @@ def _plan_fetches(
 def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
     """Lets this cycle replace the tasks that it ends in queues with ``max_in_flight``.
 
-    The worker makes itself an offer for a single fetch, and so need not wait for the supervisor's next offer.
-    `refill` keeps it within the limit divided by the number of workers, so that the others get tasks too.
+    The worker gives itself an offer for a single fetch, and so need not wait for the supervisor's next offer.
+    `refill` keeps the worker within the limit divided by the number of workers, so that the others get tasks
+    too.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -151,7 +159,10 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether the batch ends limited tasks that have computed, and no other task computes in the worker."""
+    """Whether a batch ends only CPU-bound tasks with limited slots, and no other task computes in the worker.
+
+    A task has a limited slot if it counts towards a ``max_in_flight``, or occupies an ordered key.
+    """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
 
@@ -173,13 +184,17 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
             freed.setdefault(index, []).extend(slots)
             worker.picker.note_non_empty(index)
             has_only_rate_limit = limit is not None and not limit.max_in_flight
-            if has_only_rate_limit:  # it needs an offer too, and `_offer_replacements` has made none
+            if has_only_rate_limit:  # the queue needs an offer too, and `_offer_replacements` has made none
                 worker.picker.offer(index, len(slots), is_single=True)
     return freed
 
 
 def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
-    """Decides whether the worker leaves slots to others: see `chronosd.worker.spread.Spreader.review`."""
+    """Decides whether the worker leaves the slots of ended CPU-bound tasks to other workers.
+
+    Returns how many tasks the cycle may still fetch from the queue in which slots are being left. See
+    `chronosd.worker.spread.Spreader.review`.
+    """
     ended: dict[int, list[Run | None]] = {}
     for batch in batches:
         if batch.entries:
@@ -188,14 +203,15 @@ def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
 
 
 def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
-    """Fetches no more than ``allowed`` tasks from the queue in which slots are being left."""
+    """Caps ``counts`` at ``allowed`` for the queue in which the worker is leaving slots to other workers."""
     queue = worker.spreader.queue
     if queue is None:
         return
     if count := min(counts.pop(queue, 0), allowed):
         counts[queue] = count
     else:
-        worker.picker.report(queue, 1, 0)  # as an empty queue, it lets the worker wait for other tasks
+        # treat the queue as empty, so that the worker can wait for other tasks
+        worker.picker.report(queue, 1, 0)
 
 
 # -- how many new tasks -----------------------------------------------------------------------------
@@ -204,7 +220,7 @@ def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int)
 def _new_tasks_by_queue(
     worker: WorkerState, in_backoff: Collection[int], delivered: int, *, is_idle: bool
 ) -> dict[int, int]:
-    """How many new tasks to fetch from each queue.
+    """Returns how many new tasks to fetch from each queue, keyed by the queue's index.
 
     Args:
         delivered: the number of entries whose messages this cycle reads. They need capacity too, but have
@@ -239,7 +255,7 @@ def _skipped_queues(
 
 
 def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int:
-    """How many new tasks the cycle may fetch from all queues together; 0 or less for none."""
+    """Returns how many new tasks the cycle may fetch from all queues together; 0 or less for none."""
     inbox, concurrency = worker.inbox, worker.capacity.concurrency
 
     # The tasks that could start at once, and with quick handlers a reserve that keeps them busy.
@@ -261,7 +277,10 @@ def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int
 
 
 def _probe_all_queues(worker: WorkerState) -> None:
-    """After an error, only fetches show which queue is at fault, and when it has recovered."""
+    """Makes the picker fetch again from the queues that it believes to be empty.
+
+    After an error, only fetches show which queue is at fault, and when that queue has recovered.
+    """
     worker.picker.distrust_sleep()  # even the queues that the supervisor has reported as empty
     worker.picker.distrust_reads()  # and those that a blocking read has just found empty
 
@@ -275,10 +294,10 @@ def _divide_within_resources(
     *,
     is_idle: bool,
 ) -> dict[int, int]:
-    """Divides the total, and cuts each queue's part to the tasks for which there is CPU time and memory.
+    """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
-    That bound differs by queue, because their tasks have different costs. A queue that counts as empty has
-    none.
+    The cap differs by queue, because their tasks have different costs. A queue that counts as empty has no
+    cap.
     """
     now = time.monotonic()
     bounds = {
@@ -286,7 +305,7 @@ def _divide_within_resources(
         for queue, count in worker.fetchable(governor).items()
         if queue not in skipped
     }
-    # divide no more than can start, so that the weights also decide when only one task can
+    # Divide no more tasks than can start, so that the weights also apply when only one task can start.
     total = min(total, max(bounds.values(), default=total))
     counts = {}
     for queue, part in worker.picker.divide(total, now, skipped, is_idle=is_idle):
@@ -301,13 +320,16 @@ def _divide_within_resources(
 
 
 def _arm_timeouts(worker: WorkerState, marked: Sequence[Run]) -> None:
-    """Like its mark, a run's timer is only worth its cost once the run has outlasted a cycle."""
+    """Starts the timeout timers of the runs that get a running mark.
+
+    Like the mark, a timer is worth its cost only once the run has outlasted a cycle.
+    """
     for run in marked:
         worker.executor.arm_timeout(run)
 
 
 def _mark_commands(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Command[Any]]:
-    """The commands that mark these runs, and renew the locks of those that were enqueued as ``unique``."""
+    """Yields the commands that write these runs' running marks, and renew the locks of ``unique`` tasks."""
     by_queue: dict[int, list[Run]] = {}
     for run in marked:
         by_queue.setdefault(run.queue, []).append(run)
@@ -326,10 +348,14 @@ def _mark_commands(worker: WorkerState, marked: Sequence[Run]) -> Iterator[Comma
 def _fetch_command(
     worker: WorkerState, request: FetchRequest, sibling_loads: Sequence[int]
 ) -> Command[Delivery]:
-    """Given the loads of the pool's other workers, Redis delivers only as many tasks as keep them level."""
+    """Builds the command that fetches from one queue.
+
+    Redis delivers only as many tasks as keep this worker level with ``sibling_loads``, the relative loads of
+    the pool's other workers.
+    """
     queue, limit = worker.queues[request.queue], worker.controls.limits[request.queue]
     if limit is not None and worker.picker.is_single(request.queue):
-        sibling_loads = ()  # this offer is the worker's own, so the others would not fetch what it leaves
+        sibling_loads = ()  # the offer is this worker's own, so no other worker would fetch the rest
     return consume.fetch(
         queue,
         worker.board.consumer,

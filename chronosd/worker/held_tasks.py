@@ -1,8 +1,8 @@
-"""Tasks that were fetched and cannot start: long tasks have filled the slots, or a budget is exhausted.
+"""Manages fetched tasks that cannot start, because all slots are taken, or CPU time or memory is short.
 
 A requeued task joins the end of its queue. The worker therefore keeps such a task as long as the backlog from
 which it was fetched lasts, since no other worker is idle then. Afterwards it requeues the task for any worker
-to take. It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks
+to fetch. It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks
 start.
 
 With ``concurrency: auto``, a queue is *closed* while there is no CPU time or memory for its tasks. The
@@ -23,7 +23,7 @@ from chronosd.worker.start import can_start, has_unverified, postpone_isolated, 
 from chronosd.worker.state.worker import WorkerState
 
 HELD_AFTER_S = 0.020
-"""A buffered task that has waited for longer is held."""
+"""How long a task may wait in the buffer before the worker considers requeueing it."""
 
 _MAX_CHECK_S = 0.25
 _INDEXED_S = 1.0  # the task may rank above the whole backlog, so requeueing it may cost nothing
@@ -38,7 +38,7 @@ async def review_buffer(worker: WorkerState) -> None:
     if waited_s <= HELD_AFTER_S:
         return
     postpone_isolated(worker)
-    if has_unverified(worker):  # it may start as soon as the next cycle has verified its lease
+    if has_unverified(worker):  # the next run may start as soon as its lease is verified
         return
     worker.prefetch.suspend(now, waited_s)
     if worker.isolation.run is not None:
@@ -54,7 +54,10 @@ async def review_buffer(worker: WorkerState) -> None:
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
-    """Whether to keep the tasks of a queue, the first of which was fetched ``age_s`` ago."""
+    """Whether the worker should keep a queue's buffered tasks, instead of requeueing them.
+
+    ``age_s`` is the time since the first of them was fetched.
+    """
     if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):
         return False
     try:
@@ -65,7 +68,10 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
-    """Lets the next cycle fetch from each closed queue, up to the last task that could start."""
+    """Inspects the queues whose tasks are held back for CPU time or memory, to find tasks that could start.
+
+    The next cycle may then fetch from each such queue, up to the last task that could start.
+    """
     now, since = time.monotonic(), governor.limited_since
     if since is None or now < max(since + _FIRST_POLL_S, governor.poll_at) or not worker.mode.is_fetching:
         return
@@ -88,7 +94,10 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
 
 
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:
-    """How many of a queue's next tasks to fetch. Of a kind that needs much memory, only the first counts."""
+    """Returns how many of a queue's next tasks to fetch, in order to reach the last one that could start.
+
+    ``kinds`` are the kinds of those tasks, in order. If a kind needs much memory, only its first task counts.
+    """
     count, seen = 0, set[str]()
     for position, kind in enumerate(kinds, 1):
         if (handler := worker.handlers.get(kind)) is None:

@@ -18,9 +18,9 @@ _QUEUES_PER_SCRIPT = 100
 
 
 async def check_key_limits(worker: WorkerState) -> bool:
-    """Schedules a fetch from each queue that has gained or lost key limits. Returns whether a check was due.
+    """Checks whether queues have gained or lost key limits, and schedules a fetch from each that has.
 
-    Raises BrokerError.
+    Returns whether a check was due. Raises BrokerError.
     """
     without = {*worker.failures.queues_in_backoff(), *worker.mode.paused}
     if not (due := worker.picker.due_checks(time.monotonic(), without)):

@@ -23,7 +23,7 @@ from chronosd.worker.state.worker import WorkerState
 
 
 def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
-    """Adds the marks of the next waiting runs to a cycle, and returns those runs."""
+    """Adds to a cycle the running marks of the next runs that need one to start. Returns those runs."""
 
     def survives_crash(run: Run) -> bool:
         return run.message.retried < run.message.max_retry and run.crashes + 1 < worker.config.max_crashes
@@ -36,7 +36,12 @@ def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
 
 
 def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Enters the handlers, even if Redis has rejected a mark: a server that is out of memory must drain."""
+    """Starts the handlers of the runs whose running marks a cycle has just sent.
+
+    They start even if Redis has rejected a mark, because a server that is out of memory needs its queues to
+    drain. If the worker has stopped fetching, or one of their queues is paused, the runs are taken back
+    instead.
+    """
     if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)
         return
@@ -47,9 +52,10 @@ def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
 
 
 def take_back_starting(worker: WorkerState) -> None:
-    """Returns the runs that wait for their marks to the buffer."""
+    """Returns to the buffer the runs that are waiting for their running marks."""
     runs = worker.marks.take_waiting()
-    for run in reversed(runs) if worker.mode.is_fetching else runs:  # else each is requeued at once
+    # if not fetching, each is requeued at once
+    for run in reversed(runs) if worker.mode.is_fetching else runs:
         worker.executor.unreserve(run)
         take_back(worker, run)
 

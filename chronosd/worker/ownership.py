@@ -28,9 +28,9 @@ class Unwritten(NamedTuple):
 
     queue: int
     run: Run | None
-    """None for an entry that was never a run."""
+    """The entry's run; None if the entry never became a run."""
     counted: CountedOutcome | None
-    """None for a requeued task."""
+    """The outcome as which the transition would have been counted; None for a requeued task."""
 
 
 async def verify_leases(worker: WorkerState) -> None:
@@ -77,7 +77,7 @@ async def verify_leases(worker: WorkerState) -> None:
 
 
 async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Cancels the runs whose tasks still exist in Redis, because another worker will get those tasks.
+    """Cancels those of the given runs whose tasks still exist in Redis, since another worker will get them.
 
     The runs' entries are no longer pending although their leases were fresh. A server that has lost its
     latest writes may have lost the task's hash too. No other worker can run such a task, so its run
@@ -109,7 +109,7 @@ async def log_unwritten(worker: WorkerState, unwritten: Sequence[Unwritten]) -> 
 
 
 async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | None]:
-    """For each run, whether its task's hash exists; None if the check failed."""
+    """Returns, for each run, whether its task's hash exists in Redis; None where the check failed."""
     asked = [consume.is_known(worker.queues[run.queue], run.message.id) for run in runs]
     try:
         replies = await worker.redis.run_many(asked)
@@ -121,7 +121,7 @@ async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | No
 async def find_delivered(worker: WorkerState) -> None:
     """Finds the entries that were delivered in lost replies, so that the next cycle fetches their tasks.
 
-    Takes no more entries than can start at once. Raises BrokerUnavailable.
+    It takes no more entries than can start at once. Raises BrokerUnavailable.
     """
     queues = sorted(worker.recovery.lost_replies.difference(worker.failures.queues_in_backoff()))
     # tasks that will only be requeued need no capacity
@@ -149,7 +149,7 @@ async def find_delivered(worker: WorkerState) -> None:
 
 
 def _log_gone(worker: WorkerState, run: Run, counted: CountedOutcome | None) -> None:
-    """Logs a run whose task's hash is gone. The worker cannot know why, so it counts as a lost lease."""
+    """Logs a run whose task's hash is gone, and counts it as a lost lease, since the cause is unknown."""
     worker.board.cells[Cell.LEASES_LOST] += 1
     _log.warning(
         "task is not in redis: another worker has ended it, or redis has lost it",
@@ -170,7 +170,7 @@ def _outcome(run: Run, counted: CountedOutcome | None) -> str:
 
 
 def _not_written(message: Message, counted: CountedOutcome | None) -> list[str]:
-    """For the log: the data that Redis would have stored if it had applied the transition."""
+    """Names the data that Redis would have stored if it had applied a task's transition, for the log."""
     match counted:
         case CountedOutcome.SUCCEEDED:
             kept = ["result"] if message.retention > 0 else []

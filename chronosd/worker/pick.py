@@ -38,27 +38,39 @@ from chronosd.config.priority_queues import LEVELS, levels_of, named_queues
 from chronosd.config.schema import Config
 
 MAX_ASKED = 8
-"""The maximum number of non-empty queues in one cycle: a fetch costs the server as much as two tasks do."""
+"""The maximum number of non-empty queues that one cycle fetches from.
+
+A fetch costs the server as much as two tasks do.
+"""
 
 PROBE_S = 0.002
-"""The probe interval per queue while other queues have work; scaling it by their number bounds the cost."""
+"""The interval between probing fetches from an empty queue, divided by the number of queues.
+
+It applies while other queues have work. Scaling the interval by the number of queues bounds the total cost.
+"""
 
 _JUST_READ_S = 0.05
 
 CHECK_S = 1.0
-"""How long a worker relies on its last check of an empty queue's limits."""
+"""How long a worker relies on its last check of an empty queue's key limits."""
 
 SHORT_LIFE = 1000
-"""A worker whose ``max_tasks`` is at most this chooses queues at random."""
+"""The highest ``max_tasks`` at which a worker chooses queues by weighted random selection."""
 
 ORDER_S = 2.5
 """How long the supervisor's list of sleeping queues is valid; it is renewed every second."""
 
 _KEEP_ALIVE = 5
-"""With every fifth list one sleeping queue is probed, so that the connection is not closed as idle."""
+"""One sleeping queue is probed each time the supervisor has sent this many lists of sleeping queues.
+
+The probe keeps the connection from being closed as idle.
+"""
 
 _WHOLE = 2340
-"""Divisible by the sum of any subset of the levels' parts 9, 3 and 1."""
+"""The factor by which weights are scaled, so that priority levels can share them without remainders.
+
+It is divisible by the sum of any subset of the levels' parts 9, 3 and 1.
+"""
 
 
 class Picker:
@@ -68,7 +80,8 @@ class Picker:
         weights: one per queue, at least 1.
         strict: heavier queues are drained first (``strict_priority``).
         limited: the queues that are fetched from only after an offer.
-        levels: for each priority level, the first queue of its set and its part of the shared weight.
+        levels: for each queue that is a priority level, the first queue among its levels, and its part of
+            their shared weight.
         is_short_lived: the worker is recycled after a few tasks.
     """
 
@@ -90,25 +103,26 @@ class Picker:
         self._empty = [queue in self._offered for queue in range(len(weights))]
         self._asked_at = [float("-inf")] * len(weights)
         self._read_at = list(self._asked_at)
-        """When a blocking read of each queue last ended; infinite during a watch."""
+        """For each queue, when its last blocking read ended; infinite while a watch (``XREAD``) covers it."""
         self._check_at = float("-inf")
         self._order = sorted(range(len(weights)), key=lambda q: -weights[q])
         self._probe_s = 0.0 if strict else PROBE_S * len(weights)
         self._only_probed = False
         self.is_polling = False
-        """No blocking read covers all queues, so empty queues must be probed in turn."""
+        """Whether the worker must probe empty queues in turn, because no blocking read covers them all."""
         self._asleep: set[int] = set()
         self._skipped: set[int] = set()
         """The sleeping queues that have been probed since they fell asleep."""
         self._order_number = 0
         self._asleep_until = 0.0
-        self._lots = random.Random() if is_short_lived else None  # the application may seed the shared one
+        # the application may seed the shared generator
+        self._lots = random.Random() if is_short_lived else None
         for queue in limited if is_short_lived else ():
             self.offer(queue, 1)
 
     @classmethod
     def of(cls, config: Config, queues: Sequence[str], limited: Collection[int]) -> Self:
-        """Creates a picker for these queues of a configuration."""
+        """Creates a picker for these queues, with the weights and priorities in the configuration."""
         weights = [config.queues[name].weight for name in queues]
         levels: dict[int, tuple[int, int]] = {}
         for name in named_queues(config) if config.django is not None else ():
@@ -124,9 +138,10 @@ class Picker:
     def divide(
         self, free: int, now: float, without: Collection[int] = (), *, is_idle: bool = False
     ) -> list[tuple[int, int]]:
-        """Divides up to ``free`` slots into (queue, count) pairs; ``now`` is monotonic seconds.
+        """Divides up to ``free`` slots among the queues, and returns (queue, number of tasks) pairs.
 
-        Queues in ``without`` are skipped. ``is_idle`` means that no task has just ended.
+        Queues in ``without`` are skipped. ``now`` is in monotonic seconds. ``is_idle`` means that no task has
+        just ended.
         """
         if free <= 0:
             return []
@@ -147,7 +162,7 @@ class Picker:
         return probes + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
-        """The queues whose key limits are due for a check; they then count as checked."""
+        """Returns the queues whose key limits are due for a check, and records them as checked."""
         if now < self._check_at:
             return []
         skipped = self._skipped if now < self._asleep_until else ()
@@ -236,7 +251,10 @@ class Picker:
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _by_credit(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
-        """Serves the `MAX_ASKED` queues with the most credit, in proportion to it. The others gain credit."""
+        """Divides slots among the `MAX_ASKED` queues with the most round-robin credit, in proportion to it.
+
+        The other queues gain credit for later cycles.
+        """
         credit, weights = self._credit, self._weights_of(non_empty)
         total = sum([weights[q] for q in non_empty])
         for queue in non_empty:
@@ -255,7 +273,7 @@ class Picker:
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _weights_of(self, non_empty: Sequence[int]) -> Sequence[int]:
-        """The queues' weights, with each shared weight divided among its non-empty levels."""
+        """Returns the queues' weights, dividing each shared weight among its non-empty priority levels."""
         if not self._levels:
             return self._weights
         parts: Counter[int] = Counter()
@@ -269,13 +287,19 @@ class Picker:
         return weights
 
     def report(self, queue: int, asked: int, got: int) -> None:
-        """Records that a fetch of ``asked`` tasks delivered ``got``."""
+        """Records that a fetch asked a queue for ``asked`` tasks and got ``got``.
+
+        If it got fewer than it asked for, the queue counts as empty.
+        """
         self._empty[queue] = got < asked or self._is_single.get(queue, False)
         if got < asked:
             self._credit[queue] = 0
 
     def note_sleep(self, asleep: set[int], number: int, now: float) -> bool:
-        """Notes the supervisor's numbered list of sleeping queues. Returns whether any may have woken."""
+        """Records the supervisor's list of sleeping queues. Returns whether any queue may have woken.
+
+        ``number`` is the list's sequence number, which reveals a lost list.
+        """
         if has_missed := number != self._order_number + 1:  # any queue may have been awake in a lost list
             self.distrust_sleep()
         woken = self._asleep - asleep
@@ -293,40 +317,40 @@ class Picker:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Makes queues be probed even if a blocking read covers them."""
+        """Makes the picker probe empty queues even if a blocking read covers them."""
         self.note_read(self._order, float("-inf"))
 
     def distrust_sleep(self) -> None:
-        """Makes every sleeping queue be probed once more."""
+        """Makes the picker probe every sleeping queue once more."""
         self._skipped.clear()
 
     def awake(self, queues: Sequence[int], now: float) -> list[int]:
-        """The given queues that are not known to sleep."""
+        """Returns those of the given queues that are not known to be asleep."""
         return [queue for queue in queues if now >= self._asleep_until or queue not in self._asleep]
 
     def note_polling(self, is_polling: bool) -> None:
-        """Sets ``is_polling``."""
+        """Records whether the worker must poll, because blocking reads do not cover all its queues."""
         self.is_polling = is_polling
 
     def note_non_empty(self, queue: int) -> None:
         """Records that a queue has work. Ignored for a queue with limits, which needs an offer."""
         if queue not in self._offered:
             self._empty[queue] = False
-            # The supervisor wakes it only at its next check, and the worker may have to poll before that.
+            # The supervisor wakes the queue only at its next check, and the worker may have to poll sooner.
             self._asleep.discard(queue)
             self._skipped.discard(queue)
 
     def non_empty_queues(self) -> list[int]:
-        """The queues that are assumed to have work."""
+        """Returns the queues that are assumed to have work."""
         return [queue for queue, is_empty in enumerate(self._empty) if not is_empty]
 
     def ranked_below(self, queues: Collection[int]) -> list[int]:
-        """The queues that have to wait until one of these is drained."""
+        """Returns the queues that ``strict_priority`` ranks below one of these; empty if it is off."""
         heaviest = max(self._weights[queue] for queue in queues) if self._strict else 0
         return [queue for queue, weight in enumerate(self._weights) if weight < heaviest]
 
     def arrived(self, queue: int) -> None:
-        """A task has arrived in a queue with limits of any type, and may be able to start."""
+        """Allows a fetch from a queue with limits of any type, because a task there may be able to start."""
         self.note_non_empty(queue)
         self.offer(queue, 1)
 
@@ -335,7 +359,7 @@ class Picker:
         return self._is_single[queue]
 
     def has_offer(self, without: Collection[int]) -> bool:
-        """Whether a queue with limits has an open offer."""
+        """Whether any queue with limits, other than those in ``without``, has an open offer."""
         return any(not self._empty[queue] and queue not in without for queue in self._offered)
 
     def offer(self, queue: int, count: int, *, is_single: bool = False) -> None:

@@ -29,7 +29,7 @@ class _Sent(NamedTuple):
 
 
 def has_backlog(worker: WorkerState) -> bool:
-    """Whether the last reply has brought many tasks, and nothing requires one cycle at a time."""
+    """Whether cycles may overlap: the last reply brought many tasks, and nothing requires single cycles."""
     return (
         worker.inbox.arrived_count >= MIN_TO_OVERLAP
         and worker.mode.is_fetching
@@ -78,7 +78,10 @@ async def _wait_for_empty_buffer(worker: WorkerState) -> bool:
 
 
 async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
-    """Sends as many cycles as may be under way, without waiting for their replies."""
+    """Sends new cycles until `MAX_UNDER_WAY` await their replies, or no further cycle may overlap.
+
+    It does not wait for the replies.
+    """
     while not under_way or (len(under_way) < MAX_UNDER_WAY and _may_follow(worker, under_way[-1].cycle)):
         cycle = compose_cycle(worker)
         if not cycle.commands:
@@ -92,10 +95,10 @@ async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
 
 
 def _may_follow(worker: WorkerState, cycle: Cycle) -> bool:
-    """Whether another cycle may be sent before this one is answered.
+    """Whether another cycle may be sent before ``cycle`` has been answered.
 
-    The next cycle would overtake this one if this one had to be resent. That is harmless for the transitions
-    of different tasks, but a task's steps must stay in order. Also, an offer for a limited queue is consumed
+    The next cycle would overtake ``cycle`` if that had to be resent. That is harmless for the transitions of
+    different tasks, but a task's steps must stay in order. Also, an offer for a limited queue is consumed
     only when the reply arrives.
     """
     return (

@@ -1,7 +1,7 @@
 """Decides how many tasks a worker fetches beyond its free slots.
 
 With quick handlers, a worker would otherwise wait for Redis most of the time. A prefetched task cannot go to
-another worker, so the worker prefetches only what it can start within `PREFETCH_S`.
+another worker, so the worker prefetches only as many tasks as it can start within `PREFETCH_S`.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ from chronosd.ipc.link import MAX_PREFETCH
 
 PREFETCH_S = 0.010
 
-_WEIGHT = 0.3  # of the latest cycle in the moving averages
+_WEIGHT = 0.3  # the weight of the latest cycle in the moving averages
 _STALL_S = 0.1
 _BACKOFF_S = 10.0
 
 
 class Prefetch:
-    """Measures the rate and duration of tasks, from which `count` follows. It is 0 at first.
+    """Computes how many tasks a worker should prefetch, from the measured rate and duration of its tasks.
+
+    The result, `count`, is 0 at first.
 
     Args:
         now: monotonic seconds.
@@ -27,13 +29,13 @@ class Prefetch:
         self._held_s = 0.0  # how long a task held its slot; a moving average
         self._measured_at = self._backoff_until = now
         self.ended = 0
-        """Runs that have ended since the last call of :meth:`measure`."""
+        """The number of runs that have ended since the last call of :meth:`measure`."""
         self.held_ns = 0
-        """The total time for which those runs held their slots."""
+        """The total time for which the runs that have ended since the last measurement held their slots."""
         self.is_filling = False
-        """Long tasks hold many of the slots, and may soon hold all."""
+        """Whether long tasks hold many of the worker's slots, and may soon hold all of them."""
         self.is_full = False
-        """The last fetch from some queue was full, so more tasks are waiting there."""
+        """Whether the last fetch from some queue got all that it asked for, so more tasks are waiting."""
 
     def note_end(self, held_ns: int) -> None:
         """Records the end of a run that held its slot for ``held_ns``."""
@@ -41,11 +43,11 @@ class Prefetch:
         self.held_ns += held_ns
 
     def note_fetch(self, *, is_full: bool) -> None:
-        """Sets ``is_full``."""
+        """Records whether the last fetch from any queue got as many tasks as it asked for."""
         self.is_full = is_full
 
     def measure(self, now: float, *, is_filling: bool = False) -> None:
-        """Updates the moving averages at the end of a cycle."""
+        """Updates the moving averages of the tasks' rate and duration, at the end of a cycle."""
         self.is_filling = is_filling
         seconds, self._measured_at = now - self._measured_at, now
         if self.ended:
@@ -56,7 +58,7 @@ class Prefetch:
     def suspend(self, now: float, waited_s: float) -> None:
         """Stops prefetching until the rate is measured again, because buffered tasks have waited too long.
 
-        After a long wait, in which other workers overtake those tasks, it stops for `_BACKOFF_S`.
+        After a long wait, in which other workers overtake those tasks, prefetching stops for `_BACKOFF_S`.
         """
         self._rate = 0.0
         if waited_s > _STALL_S:

@@ -1,14 +1,14 @@
-"""Spreads computing tasks under a limit over the workers of all hosts.
+"""Spreads CPU-bound tasks with ``max_in_flight`` or ordered keys over the workers of all hosts.
 
 The cycle that ends a limited task also fetches its replacement, so each slot of a ``max_in_flight``, and each
-ordered key, stays in its worker. Several slots can come to one worker, as while its sibling is restarted.
-Their tasks would then share one core until the backlog ends.
+ordered key, stays in its worker. Several slots can end up in one worker, for example while another worker
+restarts. Their tasks would then share one core until the backlog ends.
 
-A worker whose other tasks fill its core therefore *leaves* the slot of a task that has computed. It releases
-the slot without fetching, and for a short time only replaces the queue's other tasks as they end. The
-supervisors offer the slot to their workers, and a worker with a free core keeps it. If no worker takes the
-slot, this worker's core stays busy, but the limited tasks are delayed. The worker therefore leaves slots only
-for a small share of the time, unless it knows of a sibling with fewer tasks.
+A worker whose other tasks fill its core therefore *leaves* the slot of a CPU-bound task to others. It
+releases the slot without fetching, and for a short time only replaces the queue's other tasks as they end.
+The supervisors offer the slot to their workers, and a worker with a free core keeps it. If no worker takes
+the slot, this worker's core stays busy, but the limited tasks are delayed. The worker therefore leaves slots
+only for a small share of the time, unless it knows of a sibling with fewer tasks.
 
 Redis enforces the limits and the order as in any fetch, so a wrong decision costs only time.
 """
@@ -25,31 +25,45 @@ from chronosd.worker.execution.run import Run
 from chronosd.worker.pick import Picker
 
 MIN_CPU_S = 0.015
-"""A task with less CPU time counts as waiting, and its slot is never left."""
+"""The CPU time from which a task counts as CPU-bound.
+
+The slot of a task that has used less is never left to other workers.
+"""
 
 MAX_LEAVE_S = 1.25
-"""Long enough for a daemon on standby, which polls for free slots once a second."""
+"""The longest time for which a worker leaves a freed slot of a limit to other workers.
+
+It is long enough for a daemon on standby, which polls for free slots once a second.
+"""
 
 _LEAVE_FACTOR = 10
-"""A slot is left for this multiple of its task's CPU time, so that short tasks have short delays."""
+"""A freed slot is left to other workers for this multiple of its task's CPU time.
+
+Short tasks therefore have short delays.
+"""
 
 PAUSE_S = 1.0
-"""The least time between two periods in which slots are left."""
+"""The minimum time between two periods in which a worker leaves slots to other workers."""
 
 _PAUSE_FACTOR = 15
-"""Without a sibling that has fewer tasks, the pause is this multiple of the last period. A slot that no
-worker takes is then unused for at most a sixteenth of the time."""
+"""The pause between periods of leaving slots to other workers, as a multiple of the last period.
+
+It applies unless another worker of the pool has fewer tasks. A slot that no worker takes is then unused for
+at most a sixteenth of the time.
+"""
 
 Ended = Mapping[int, Sequence[Run | None]]
 """The runs that a cycle acknowledges, by queue. None stands for an entry that has no run."""
 
 
 class Spreader:
-    """Decides when a worker leaves slots to other workers. Queues are known by their index.
+    """Decides when a worker with a busy core leaves the freed slots of a limit to other workers.
+
+    The limit is a ``max_in_flight`` or an ordered key. Queues are identified by their index.
 
     Args:
-        limits: those of each whole queue.
-        wake: called when the worker may fetch the slots again.
+        limits: the limits of each queue as a whole; None for a queue without any.
+        wake: called when the worker may fetch tasks for those slots again.
     """
 
     def __init__(
@@ -62,9 +76,9 @@ class Spreader:
         self._slots = 0
         self._timer: asyncio.TimerHandle | None = None
         self._began_at = self._stopped_at = 0.0
-        """Of the last period in which slots were left; monotonic."""
+        """The monotonic start and end of the last period in which slots were left to other workers."""
         self.queue: int | None = None
-        """The queue in which slots are being left."""
+        """The queue whose freed slots the worker is currently leaving to other workers, if any."""
 
     def holds_slot(self, run: Run) -> bool:
         """Whether a run counts towards a ``max_in_flight``, or occupies an ordered key."""
@@ -72,11 +86,13 @@ class Spreader:
         return bool(run.key_slot or (limit is not None and limit.max_in_flight))
 
     def have_computed(self, runs: Sequence[Run | None]) -> bool:
-        """Whether each of these ended runs has held a slot, and has computed."""
+        """Whether all these ended runs were CPU-bound, and held a ``max_in_flight`` slot or ordered key."""
         return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
 
     def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
-        """Begins, continues or stops leaving slots. Returns how many tasks of `queue` the cycle may fetch.
+        """Decides whether to begin, continue or stop leaving freed slots to other workers.
+
+        Returns how many tasks the cycle may fetch from `queue`, the queue in which slots are being left.
 
         Args:
             is_core_busy: the worker's running tasks fill its core.
@@ -94,17 +110,26 @@ class Spreader:
         return 0
 
     def note_offer(self, queue: int, count: int) -> None:
-        """Stops if a supervisor offers more tasks than slots were left, because other tasks may start too."""
+        """Stops leaving a queue's slots to other workers, if a supervisor offers more than were left.
+
+        Such an offer means that other tasks may start too.
+        """
         if queue == self.queue and count > self._slots:
             self.stop()
 
     def note_arrival(self, queue: int) -> None:
-        """Stops if the queue has a new task, which may have another kind or key, and must not wait."""
+        """Stops leaving a queue's slots to other workers, because the queue has a new task.
+
+        That task may have another kind or key, and must not wait.
+        """
         if queue == self.queue:
             self.stop()
 
     def stop(self) -> None:
-        """Lets the worker fetch the slots again. That fetch still prefers a sibling with fewer tasks."""
+        """Stops leaving slots to other workers, so that this worker may fetch tasks for them again.
+
+        That fetch still gives way to a worker of the pool that has fewer tasks.
+        """
         assert self.queue is not None
         assert self._timer is not None
         self._timer.cancel()
@@ -118,7 +143,7 @@ class Spreader:
         self._timer = asyncio.get_running_loop().call_later(leave_s, self.stop)
 
     def _has_paused(self) -> bool:
-        """Whether the pause since the last period is over."""
+        """Whether enough time has passed since the worker last left slots to others, to do so again."""
         paused_s = time.monotonic() - self._stopped_at
         if paused_s < PAUSE_S:
             return False
@@ -126,5 +151,9 @@ class Spreader:
         return is_long or min(self._balancer.sibling_loads(), default=0) < 0
 
     def _is_only_backlog(self, queue: int, paused: Collection[int]) -> bool:
-        """Whether all other queues are empty. Otherwise they would get more than their weights allow."""
+        """Whether all unpaused queues except ``queue`` are empty.
+
+        Otherwise, leaving this queue's slots to other workers would give those queues more than their weights
+        allow.
+        """
         return self._picker.all_empty_but({queue, *paused})

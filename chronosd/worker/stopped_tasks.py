@@ -1,7 +1,7 @@
 """Takes over the stopped tasks of a worker that has exited, so that their adapter can report them.
 
-See `chronosd.supervisor.processes.stopped_tasks`. They run before any other task, even if the worker is quiet
-or drains, or their queue is paused.
+See `chronosd.supervisor.processes.stopped_tasks`. These tasks run before any other task, even if the worker
+is quiet or draining, or their queue is paused.
 
 The reporter takes over the same stream entry, so that it need not wait behind the backlog. Invariant 3 of
 architecture.md is not needed here, because the former owner has exited.
@@ -15,7 +15,10 @@ from chronosd.worker.state.worker import WorkerState
 
 
 async def take_over(worker: WorkerState) -> None:
-    """Makes their entries this worker's, unless the supervisor has done so already. Raises BrokerError."""
+    """Transfers the entries of an exited worker's stopped tasks to this worker, so that it can report them.
+
+    The supervisor may have transferred them already. Raises BrokerError.
+    """
     tasks = worker.inbox.stopped
     replies = await worker.redis.run_many(
         [
@@ -23,7 +26,7 @@ async def take_over(worker: WorkerState) -> None:
             for (queue, _), task in tasks.items()
         ]
     )
-    # after an error, the fetch finds out whether the entry is this worker's
+    # After an error, the fetch finds out whether this worker owns the entry.
     worker.inbox.keep_stopped(
         [key for key, reply in zip(tasks, replies, strict=True) if isinstance(reply, BrokerError) or reply]
     )

@@ -16,7 +16,9 @@ _log = get_logger("chronosd.worker")
 
 
 def declared_options(config: Config, report: Declared | None = None) -> Declared:
-    """The options of the kinds of all schedules and of ``on_dead_letter``. The handlers must be loaded.
+    """Returns the declared options of the kinds that schedules and ``on_dead_letter`` enqueue, by kind.
+
+    The handlers must be loaded.
 
     Args:
         report: `Registry.report`, to which the options are added.
@@ -51,7 +53,7 @@ def log_schedule_warnings(config: Config, registry: Registry) -> None:
 
 
 def _options_of(kind: Kind[Any]) -> TaskOptions:
-    # a key function needs the task's arguments; the report has its result for each schedule
+    # A key function needs the task's arguments. The report already has its result for each schedule.
     given = kind.options | {name: None for name in KEY_OPTIONS if callable(kind.options.get(name))}
     values = {option.stored: option.validate(given.get(option.name)) for option in STORED_OPTIONS}
     return TaskOptions(**values)

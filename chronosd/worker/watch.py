@@ -29,19 +29,27 @@ from chronosd.worker.pick import Picker
 WATCH_S = 1.0
 
 EMPTY_FETCH_S = 0.010
-"""The pause after a wake-up that brought no task, so that a queue at its limit keeps no worker busy."""
+"""The pause before the next ``XREAD``, after a wake-up that brought no task.
+
+It keeps a queue that is at its limit from keeping a worker busy.
+"""
 
 _MAX_PAUSE_S = 0.5
 
 MANY = 32
-"""On a cluster each queue needs a connection; further queues are left to the supervisor's offers."""
+"""The maximum number of queues that a worker watches on a cluster, where each needs a connection.
+
+Further queues are left to the supervisor's offers.
+"""
 
 
 class Watcher:
-    """Waits for new entries. Queues are known by their index.
+    """Waits for new entries in queues with limits, using ``XREAD BLOCK``, which claims no task.
+
+    Queues are identified by their index.
 
     Args:
-        redis: its connections are opened at first use.
+        redis: provides the connections for the reads, which are opened at first use.
         picker: is told which queues are watched, and which have a new entry.
         on_arrival: called with a queue that has a new entry.
         on_end: called when a read has ended, so that the next one may begin.
@@ -65,19 +73,19 @@ class Watcher:
         self._on_end = on_end
         self._newest: dict[int, bytes] = {}
         self._reads: dict[int, asyncio.Task[None]] = {}
-        """By the index of their connection."""
+        """The asyncio tasks of the reads in progress, keyed by the index of their connection."""
         self._woke_in_vain: set[int] = set()
-        """Queues that have woken the worker and have delivered nothing since."""
+        """The queues that have woken the worker, and have delivered no task since."""
 
     def report(self, queue: int, delivery: Delivery) -> None:
-        """Notes the result of a fetch."""
+        """Records a fetch's newest entry, after which the next read begins, and whether it brought tasks."""
         self._newest[queue] = delivery.newest
         if delivery.tasks:
             self._woke_in_vain.discard(queue)
             self._pause_s = EMPTY_FETCH_S
 
     def watch(self, queues: Sequence[int]) -> None:
-        """Begins a read on each connection that has none."""
+        """Begins to watch these queues for new entries, on each connection that has no read in progress."""
         groups = [queues] if len(self._runners) == 1 else [[queue] for queue in queues[:MANY]]
         for number, group in enumerate(groups):
             if number not in self._reads:
@@ -115,7 +123,7 @@ class Watcher:
             self._newest.pop(queue, None)
 
     async def aclose(self) -> None:
-        """Ends the reads, which have claimed nothing, and closes the connections."""
+        """Cancels the ``XREAD`` calls, which have claimed no task, and closes their connections."""
         reads = list(self._reads.values())
         for read in reads:
             read.cancel()

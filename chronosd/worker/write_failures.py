@@ -1,9 +1,10 @@
-"""Notices that a worker starts no task although its cycles work, because its runs wait for their own writes.
+"""Detects that a worker starts no task although its cycles work, because its runs wait for failing writes.
 
 An adapter's run waits for its start mark and, with ``redis.confirm``, a step waits for its confirmation. Both
 keep their slots meanwhile. The supervisor then treats the worker as one that cannot fetch.
 
-Like `Failures`, it counts errors and never silence: a reply may be late because the worker is busy.
+Like `Failures`, this module counts only errors and never silence, because a reply may be late when the worker
+is busy.
 """
 
 from __future__ import annotations
@@ -18,9 +19,10 @@ from chronosd.worker.failures import with_failure
 
 
 class WriteFailures:
-    """The failed writes of runs since the last successful one. Any thread may call it.
+    """Tracks the failures of the writes that runs wait for: start marks, and confirmations of steps.
 
-    The series outlasts its runs, which a short time limit may end before the supervisor would react.
+    A series of failures ends with the next successful write. It outlasts its runs, because a short time limit
+    may end them before the supervisor would react. Any thread may call the methods.
 
     Args:
         has_one_server: all queues are on the same server, so a start that fails in one fails in all.
@@ -39,7 +41,10 @@ class WriteFailures:
         self._note(run, f"tasks cannot start: {error}", stops_all_starts=self._has_one_server)
 
     def step_failed(self, run: Run, error: BrokerError) -> None:
-        """Records that a run waits because its step was not confirmed. Other tasks use the free slots."""
+        """Records that a run waits because its step was not confirmed.
+
+        Other tasks can still use the free slots.
+        """
         self._note(run, f"waiting steps hold all task slots: {error}", stops_all_starts=False)
 
     def _note(self, run: Run, error: str, *, stops_all_starts: bool) -> None:
@@ -49,16 +54,19 @@ class WriteFailures:
             self._series = with_failure(self._series, error)
 
     def worked(self, run: Run) -> None:
-        """Records that the write of a run has succeeded."""
+        """Records that a write for which a run was waiting has succeeded, and ends the series of failures."""
         with self._lock:
             self._waiting.discard(run)
             self._series = FETCH_WORKS
 
     def report(self, running: Set[Run], *, has_room: bool) -> FetchReport:
-        """For the supervisor. ``has_room``: whether the worker could start a task beside the running ones."""
+        """Returns the report that tells the supervisor whether failing writes keep all tasks from starting.
+
+        ``has_room`` says whether the worker could start a task beside the running tasks.
+        """
         with self._lock:
             self._waiting = {run for run in self._waiting if run in running}
-            if self._waiting:  # one wait for a replica may last longer than a report holds
+            if self._waiting:  # one wait for a replica may last longer than a report stays valid
                 self._series = with_failure(self._series, self._error)
             hold_all_slots = not has_room and 0 < len(self._waiting) == len(running)
             return self._series if self._stops_all_starts or hold_all_slots else FETCH_WORKS
