@@ -1,4 +1,4 @@
-"""Writes the commands that operators have given this daemon to the log of actions in Redis."""
+"""Writes the commands that operators have given this daemon to the action log in Redis."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from chronosd.supervisor.maintenance.loop import PassResult
 
 
 class ActionLog:
-    """One pass writes the actions since the last one. While Redis is away they wait."""
+    """The maintenance work that writes operators' commands to the action log in Redis.
+
+    Each pass writes the actions that were added since the last pass. While Redis is unreachable, they wait.
+    """
 
     name = "action_log"
     action = "write the log of actions"
@@ -24,10 +27,10 @@ class ActionLog:
         self._daemon = daemon
         self._unwritten: deque[Action] = deque(maxlen=KEPT)
         self.wake: Callable[[], None] = lambda: None
-        """Makes the next pass due."""
+        """A callback that makes the next pass of this maintenance loop due at once."""
 
     def add(self, action: Action) -> None:
-        """Has an action written soon."""
+        """Adds an operator's action, which the next pass writes to the action log."""
         self._unwritten.append(replace(action, daemon=self._daemon))
         self.wake()
 

@@ -1,13 +1,14 @@
 """Announces this daemon to other daemons, to clients, to ``doctor`` and to consoles.
 
-The announcement contains its queues and its `recover_min_idle`, on which daemons that share queues must
-agree. A daemon with a shorter time would take tasks from live workers whose leases are renewed less often,
-and those tasks would run twice. Its ``on_dead_letter`` and renamed kinds are published for clients.
+The announcement contains the daemon's queues and its `recover_min_idle`, on which daemons that share queues
+must agree. A daemon with a shorter time would take tasks from live workers whose leases are renewed less
+often, and those tasks would run twice. The daemon's ``on_dead_letter`` and renamed kinds are published for
+clients.
 
-Its state follows each announcement. The reply says whether any daemon has a console. While one has, and for
-an hour afterwards, the state includes the running tasks, and this daemon also adds the attempts that have
-ended on it to the history, with its start and its reloads. It reports only at the end of a minute without
-attempts, or with too many kinds.
+After each announcement, the daemon writes its state. The reply to the announcement says whether any daemon
+has a console. While a console exists, and for an hour afterwards, the state includes the running tasks, and
+the daemon also reports its ended attempts, its start and its reloads to the console's history. In a minute
+without attempts, or with too many kinds, it reports only at the end of the minute.
 """
 
 from __future__ import annotations
@@ -40,13 +41,16 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.wording import printable
 
 _MAX_QUEUES = 50
-"""How many queues are counted by name, over all reloads."""
+"""The maximum number of queues that the console's history counts by name, over all reloads."""
 _MAX_UNSENT = 60
 _RATE_S = 60.0
 
 
 class Announcer:
-    """One pass is one announcement. A daemon that is silent for three intervals counts as gone."""
+    """The maintenance work that announces this daemon in Redis, and writes its state, once per pass.
+
+    A daemon that is silent for three intervals counts as gone.
+    """
 
     name = "announcer"
     action = "announce this daemon in Redis"
@@ -68,10 +72,11 @@ class Announcer:
         declared: Declared,
         chosen: Collection[str] | None = None,
     ) -> None:
-        """From now on publishes this ``on_dead_letter`` and the renamed kinds.
+        """Sets the ``on_dead_letter`` and the renamed kinds that later passes publish for clients.
 
-        If there are neither, the previous publication is withdrawn once. An in-process worker passes the keys
-        that its user has ``chosen``, and withdraws nothing else: a daemon may have published it.
+        If there are neither, the previous publication is withdrawn once. An in-process worker passes the
+        configuration keys that its user has set as ``chosen``. It withdraws nothing else, because a daemon
+        may have published it.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
@@ -82,11 +87,14 @@ class Announcer:
         self._is_repeated = letters is not None or bool(kinds)
 
     def drain(self) -> None:
-        """Unless a console shows this daemon, later passes only write its state."""
+        """Stops announcing this daemon during its drain, unless a console shows the daemon.
+
+        Later passes still write the daemon's state.
+        """
         self._is_draining = True
 
     def leave(self) -> None:
-        """Stops announcing before the daemon exits; later passes only write its last state."""
+        """Stops announcing the daemon before its exit; later passes only write its final state."""
         self._is_leaving = True
 
     def run_once(self) -> Operation[PassResult]:
@@ -96,7 +104,7 @@ class Announcer:
         if self._is_draining and not self._console.is_wanted:
             checked((yield self._console.state_commands(self._console.now())))
             return PassResult()
-        publication = self._publication  # it may be replaced before the reply
+        publication = self._publication  # `publish` may replace the list before the reply arrives
         announced, *published = yield [self.announcement, *publication]
         (found,) = checked([announced])
         self._console.incidents.note_announcement(found)
@@ -109,20 +117,21 @@ class Announcer:
         else:
             self._console.stop()
             (written,) = yield self._console.state_commands(found.at)
-            if isinstance(written, BrokerError):  # on a cluster, only that key's node may be down
+            # On a cluster, only this key's node may be down, so the error is not raised.
+            if isinstance(written, BrokerError):
                 errors[""] = written
         return PassResult(has_progress=True, errors=errors)
 
 
 class ConsoleData:
-    """Builds the commands that write the daemon's state, and the growth of its counters.
+    """Builds the commands that write the daemon's state, and add its new counts to the console's history.
 
-    Instants are unix seconds by the server's clock.
+    Instants are Unix seconds by the server's clock.
 
     Args:
         daemon: the name of this run of the daemon.
-        values: returns all counters.
-        workers: those of the daemon, at any time.
+        values: returns all of the daemon's counters and histograms.
+        workers: a live view of the daemon's workers.
     """
 
     def __init__(
@@ -143,37 +152,40 @@ class ConsoleData:
         self.daemon = daemon
         self._values = values
         self.describe: Callable[[float], Daemon] = lambda at: Daemon(at=at)
-        """Returns the state of the daemon at an instant."""
+        """A callback that returns the daemon's state, given the server's time in Unix seconds."""
         self.is_wanted = False
-        """Whether there was a console when this daemon last announced itself."""
+        """Whether any daemon had a console when this daemon last announced itself."""
         self._ahead_s = time.time() - time.monotonic()
         """The server's clock minus the monotonic clock."""
         self._names: set[str] = set()
         self._restarts = 0
         self._written: Counts | None = Counts()
-        """The counters at the last report; None if they have to be read again."""
+        """The counters at the last report to the history; None if they have to be read again."""
         self._began_at: float | None = None
-        """When it began to count; None once that is reported."""
+        """When the daemon began to count for the history; None once a report has included that time."""
         self._since = 0.0
-        """When the counts began that are not reported yet."""
+        """The start of the period whose counts have not been reported to the history yet."""
         self._reported_until = 0.0
         self._kinds: set[str] = set()
-        """The kinds with attempts in the current minute."""
+        """The task kinds that have had attempts in the current minute."""
         self._unsent: list[list[Command[None]]] = []
-        """Reports that Redis has not confirmed yet. Sending a report again is idempotent."""
+        """The reports to the history that Redis has not confirmed yet. Resending them is idempotent."""
         self._ended: deque[tuple[float, int]] = deque()
-        """How many tasks had ended, at each announcement of the last minute."""
+        """The time and the total number of ended attempts, for each announcement of the last minute."""
 
     def count_restart(self) -> None:
-        """Counts a rolling restart among the history's reloads, because it also deploys new code."""
+        """Counts a rolling restart as a reload in the history, because it also deploys new code."""
         self._restarts += 1
 
     def now(self) -> float:
-        """The server's clock, estimated from the last announcement."""
+        """Returns the server's time in Unix seconds, estimated from the last announcement."""
         return time.monotonic() + self._ahead_s
 
     def note(self, has_started: bool, is_quiet: bool, last_order: str) -> bool:
-        """Records the facts that operators wait for. Returns whether they have changed."""
+        """Records whether the daemon has started or is quiet, and the last remote order that it obeyed.
+
+        Returns whether any of these facts has changed. Operators' commands wait for them.
+        """
         if (has_started, is_quiet, last_order) == (self._has_started, self._is_quiet, self._last_order):
             return False
         if self._is_quiet and not is_quiet:  # a repaired host is not judged by its earlier failures
@@ -182,12 +194,15 @@ class ConsoleData:
         return True
 
     def stop(self) -> None:
-        """Forgets the history, because there is no console."""
+        """Stops reporting to the history, and drops unsent reports, because no daemon has a console."""
         self.is_wanted, self._written = False, None
         self._unsent.clear()
 
     def commands(self, at: float) -> list[Command[None]]:
-        """The commands to send now. Pass the replies to `confirm`."""
+        """Returns the commands that write the daemon's state and its reports to the console's history.
+
+        ``at`` is the server's time. Pass the replies to `confirm`.
+        """
         self._ahead_s = at - time.monotonic()
         values = self._values()
         counts = self._counts(values)
@@ -198,35 +213,48 @@ class ConsoleData:
         elif at // MINUTE_S != self._since // MINUTE_S:
             self._report(at, counts)
             self._kinds.clear()
-        elif counts != self._written and not self._unsent:  # rejected reports grow only once a minute
+        # While reports are unconfirmed, a further report is added only once a minute.
+        elif counts != self._written and not self._unsent:
             self._kinds.update(counts.since(self._written).kinds)
-            if len(self._kinds) <= MAX_NAMED_KINDS:  # or each report could add as many fields to the hash
+            # Without this limit, each report could add that many new fields to the history's hash.
+            if len(self._kinds) <= MAX_NAMED_KINDS:
                 self._report(at, counts)
         return self._write(self._state(at, values))
 
     def state_commands(self, at: float) -> list[Command[None]]:
-        """Without a console: writes only the state, without the running tasks."""
+        """Returns the commands that write only the daemon's state, without its running tasks.
+
+        They are used while no daemon has a console.
+        """
         self._ahead_s = at - time.monotonic()
         daemon = self._state(at, self._values())
         workers = tuple(replace(worker, tasks=()) for worker in daemon.workers)
         return [publish_daemon(self._namespace, replace(daemon, workers=workers))]
 
     def last_commands(self) -> list[Command[None]]:
-        """The commands to send before the daemon exits; they include its last counts."""
+        """Returns the commands that write the daemon's final state and last counts before it exits."""
         at, values = self.now(), self._values()
         if self.is_wanted:
             self._report(at, self._counts(values))
         return self._write(replace(self._state(at, values), state="stopped", kinds=()))
 
     def confirm(self, replies: Sequence[Any]) -> None:
-        """Raises the first BrokerError among the replies; rejected reports are sent again."""
+        """Checks the replies to `commands` or `last_commands`, and marks the reports as written.
+
+        Raises the first BrokerError among the replies. The reports are then sent again with the next
+        commands.
+        """
         checked(replies)
         self._unsent.clear()
 
     def _report(self, at: float, counts: Counts) -> None:
-        """New counts belong to the minute in which they began; after an outage, to the previous minute."""
+        """Adds a report of the counts since the last report to the list of unsent reports.
+
+        The counts belong to the minute in which they began or, after an outage, to the previous minute.
+        """
         minute = int(min(max(self._since, at - MINUTE_S), at)) // MINUTE_S
-        self._reported_until = max(at, self._reported_until + 0.001)  # even if the clock was set back
+        # The reported time increases even if the clock was set back.
+        self._reported_until = max(at, self._reported_until + 0.001)
         new = counts.since(self._written or counts)
         report = add_history(
             self._namespace, self.daemon, minute, new, until=self._reported_until, began_at=self._began_at
@@ -259,20 +287,20 @@ class ConsoleData:
         )
 
     def _queues_with(self, flag: Cell) -> tuple[str, ...]:
-        """The queues of the workers that have set a flag on their boards."""
+        """Returns the sorted names of the queues of the workers that have set ``flag`` on their boards."""
         boards = [worker.board for worker in self._workers if worker.board.cells[flag]]
         return tuple(sorted({queue for board in boards for queue in board.queues}))
 
     def _rate(self, at: float, ended: int) -> float:
-        """Tasks that have ended per minute."""
+        """Records the total of ``ended`` attempts, and returns the recent rate in attempts per minute."""
         self._ended.append((at, ended))
-        while not 0 <= at - self._ended[0][0] <= _RATE_S:  # below 0 if the clock was set back
+        while not 0 <= at - self._ended[0][0] <= _RATE_S:  # negative if the clock was set back
             self._ended.popleft()
         first_at, first = self._ended[0]
         return round((ended - first) / (at - first_at) * 60, 1) if at > first_at else 0.0
 
     def _counts(self, values: Values) -> Counts:
-        """Everything that was counted since the daemon started."""
+        """Returns the totals since the daemon's start, in the form that the console's history uses."""
         reloads = values.counters.get((RELOADS, ("success",)), 0) + self._restarts
         counts = Counts(kinds=values.by_kind(), reloads=reloads)
         for (name, labels), count in values.counters.items():

@@ -1,9 +1,9 @@
-"""Knows which queues are available. The recoverer, the status and the metrics all read that here.
+"""Tracks which queues are available, for the recoverer, the status and the metrics.
 
 On a cluster, a queue is unavailable while its node is down or its hash slot moves, although the supervisor
 stays connected. No daemon can renew the queue's leases meanwhile, so afterwards the leases of live workers
-look expired. The queue then gets a grace period of its own, like that of all queues after an outage of Redis
-as a whole (see :mod:`~chronosd.supervisor.maintenance.grace_period`).
+look expired. The queue then gets a separate grace period, as all queues do after a complete outage of Redis
+(see :mod:`~chronosd.supervisor.maintenance.grace_period`).
 
 With a single server, the queues are as available as the connection, and no command is sent.
 """
@@ -24,12 +24,17 @@ from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _ASLEEP_PER_PASS = 4
-"""Sleeping queues hold no leases, so they take turns."""
+"""The maximum number of sleeping queues that one pass probes. They hold no leases, so they can take turns."""
 _BRIEF_SHARE = 0.1
-"""Of a lease. A shorter outage lets no lease expire, and frequent ones must not prevent all recovery."""
+"""The longest outage of a queue that starts no grace period, as a fraction of ``recover_min_idle``.
+
+Such a brief outage lets no lease expire, and frequent brief outages must not prevent all recovery.
+"""
 _FIRST_SHARE = 0.5
-"""Of a lease: the grace period after the first probe, because an outage may have ended just before it. Every
-daemon renews its leases within that time."""
+"""The grace period after a queue's first probe, as a fraction of ``recover_min_idle``.
+
+An outage may have ended just before that probe. Every daemon renews its leases within this time.
+"""
 
 
 @dataclass(slots=True)
@@ -38,11 +43,11 @@ class _Queue:
     error: BrokerError | None = None
     answered_at: float = -math.inf
     grace_until: float | None = None
-    """None until a probe has succeeded."""
+    """The monotonic time at which the queue's grace period ends; None until a probe has succeeded."""
 
 
 class Availability:
-    """Each pass probes the queues of a cluster. Instants are monotonic.
+    """The maintenance work that probes whether each queue of a cluster is available. Instants are monotonic.
 
     Args:
         on_return: called when a queue has become available again.
@@ -65,18 +70,21 @@ class Availability:
         self._queues: dict[str, _Queue] = {}
 
     def watch(self, queues: Sequence[QueueKeys], lease_s: float) -> None:
-        """From now on probes these queues. ``lease_s`` is ``recover_min_idle``."""
+        """Sets the queues that later passes probe. ``lease_s`` is ``recover_min_idle``."""
         self._queues = {keys.name: self._queues.get(keys.name) or _Queue(keys) for keys in queues}
         self._lease_s = lease_s
         self.interval_s = min(1.0, lease_s / 4)
 
     @property
     def errors(self) -> dict[str, BrokerError]:
-        """The unavailable queues, each with the reason."""
+        """The error of each unavailable queue, keyed by queue name."""
         return {name: queue.error for name, queue in self._queues.items() if queue.error is not None}
 
     def grace_left_s(self, name: str, now: float) -> float:
-        """For how long, at least, an old lease in this queue does not prove that its worker is dead."""
+        """Returns the minimum number of seconds that are left of a queue's grace period; 0 if none.
+
+        During the grace period, an expired lease in the queue does not prove that its worker is dead.
+        """
         queue = self._queues.get(name)
         if queue is None:
             return 0.0

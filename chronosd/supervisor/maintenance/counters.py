@@ -1,9 +1,9 @@
-"""The daemon's counters and histograms, complete also after workers have died.
+"""Sums the daemon's counters and histograms, including the counts of workers that have died.
 
-A metric's value is the supervisor's own total plus what stands on the boards of the living workers. The board
+A metric's value is the supervisor's own total plus the counts on the boards of the living workers. The board
 of a dead worker is added to the total in the same iteration in which the worker leaves the fleet, so no value
-ever goes down. A worker counts an ended task when Redis has confirmed it. Tasks whose confirmation it did not
-live to see are counted here when they are settled.
+ever decreases. A worker counts an ended task when Redis has confirmed its transition. If the worker dies
+before the confirmation, the supervisor counts the task when it settles the worker's tasks.
 """
 
 from __future__ import annotations
@@ -29,10 +29,16 @@ from chronosd.ipc.metrics import (
 from chronosd.ipc.tally import Histogram
 
 _MAX_PAIRS = 2000
-"""Pairs of queue and kind that are counted by name, over all reloads; later ones count as other."""
+"""The maximum number of (queue, kind) pairs that are counted by name, over all reloads.
+
+Further pairs are counted under the kind ``other``.
+"""
 
 ENDED = {end.label for end in CountedOutcome} - {CountedOutcome.POSTPONED.label, CountedOutcome.LOST.label}
-"""The outcomes that the console counts. A postponed task has not run, and a lost one is counted elsewhere."""
+"""The labels of the outcomes that the console counts as ended attempts.
+
+A postponed task has not run, and a lost task is counted elsewhere.
+"""
 FAILED = {
     end.label
     for end in (
@@ -45,32 +51,35 @@ FAILED = {
 
 Labels = tuple[str, ...]
 Unconfirmed = dict[tuple[str, str], tuple[str, CountedOutcome]]
-"""By queue and entry: kind and end of each task that a dead worker had ended without a reply from Redis."""
+"""The kind and outcome of each task that a dead worker had ended without a reply from Redis.
+
+The keys are (queue, entry).
+"""
 
 
 @dataclass(slots=True)
 class Values:
-    """Counters and histograms by name and labels."""
+    """A set of counters and histograms, each keyed by its metric's name and label values."""
 
     counters: dict[tuple[str, Labels], int] = field(default_factory=dict)
     histograms: dict[tuple[str, Labels], Histogram] = field(default_factory=dict)
 
     def add(self, name: str, *labels: str, n: int = 1) -> None:
-        """Adds to a counter."""
+        """Adds ``n`` to the counter with this name and these labels."""
         key = name, labels
         self.counters[key] = self.counters.get(key, 0) + n
 
     def merge(self, name: str, *labels: str, other: Histogram) -> None:
-        """Adds the observations of another histogram."""
+        """Adds the observations of ``other`` to the histogram with this name and these labels."""
         self.histograms.setdefault((name, labels), Histogram()).add(other.buckets, other.sum_s)
 
     def copy(self) -> Values:
-        """A copy that can be added to."""
+        """Returns an independent copy of all counters and histograms."""
         histograms = {key: Histogram(list(h.buckets), h.sum_s) for key, h in self.histograms.items()}
         return Values(dict(self.counters), histograms)
 
     def by_kind(self) -> dict[str, KindCounts]:
-        """The attempts and run times of each kind; the empty name stands for the label ``other``."""
+        """Returns the attempts and run times of each kind. The empty key stands for the label ``other``."""
         parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
         for (name, labels), count in self.counters.items():
             if name == PROCESSED and count and labels[2] in ENDED:
@@ -82,7 +91,7 @@ class Values:
 
 
 class Totals:
-    """What is counted beside the boards of the living workers.
+    """The counters and histograms that the supervisor keeps in addition to the living workers' boards.
 
     Args:
         kinds: returns the kinds that have a handler.
@@ -104,13 +113,13 @@ class Totals:
         self._values.merge(name, *labels, other=Histogram(buckets, max(seconds, 0.0)))
 
     def fold(self, board: Board) -> None:
-        """Adds the counters of a dead worker."""
+        """Adds the counters and histograms on a dead worker's board to the totals."""
         self._count(board, self._values)
 
     def values(self, boards: Iterable[Board]) -> Values:
-        """All counters and histograms, with those of the living workers' boards.
+        """Returns all counters and histograms: the totals plus the counts on the living workers' boards.
 
-        They are added up again only after a change, because an idle daemon keeps asking too.
+        The sum is recomputed only after a change, because even an idle daemon requests it regularly.
         """
         boards = list(boards)
         contents = [
@@ -144,7 +153,10 @@ class Totals:
     # -- settlements ------------------------------------------------------------------------------------
 
     def settled(self, path: str, settled: Settled) -> None:
-        """Counts the tasks that a settlement has ended, and those that it has recovered."""
+        """Counts the tasks that the settlement of a dead worker has ended or recovered.
+
+        ``path`` is the label of the recovery path: ``worker``, ``restart`` or ``host``.
+        """
         known = self._kinds() if settled.ends else ()
         for end in settled.ends:
             kind = self._bounded(end.queue, end.kind) if end.kind in known else OTHER
@@ -153,21 +165,22 @@ class Totals:
             self.add(RECOVERED, queue, path, n=count)
 
     def resolve(self, unconfirmed: Unconfirmed, settled: Settled) -> None:
-        """Counts the unconfirmed ends that Redis had taken; removes those on which the settlement decides.
+        """Counts the outcomes that Redis had stored, but had not confirmed to a worker before it died.
 
-        Redis had taken the end of an entry that was not pending for the dead worker any more.
+        Redis had stored a task's outcome if its entry was no longer pending for the dead worker. Every task
+        on which ``settled`` decides is removed from ``unconfirmed``.
         """
         for key in list(unconfirmed):
             was_pending = settled.moved.get(key)
             if was_pending is None and key[0] in settled.errors:
-                continue  # its queue could not be read in full: the next pass tells
+                continue  # its queue could not be read completely, so the next pass decides
             kind, end = unconfirmed.pop(key)
             if not was_pending:
                 self.add(PROCESSED, key[0], self._bounded(key[0], kind), end.label)
 
 
 def unconfirmed_on(board: Board) -> Unconfirmed:
-    """The tasks on a dead worker's board that have ended and are not counted."""
+    """Returns the tasks on a dead worker's board that have ended, but have not been counted yet."""
     found: Unconfirmed = {}
     for row in board.read():
         end = tally.end_of(board, row.counter) if row.counter and not row.is_counted else None
@@ -177,6 +190,9 @@ def unconfirmed_on(board: Board) -> Unconfirmed:
 
 
 def senders_on(board: Board) -> frozenset[tuple[str, str]]:
-    """The queue and entry of each task with the outcome `Sent`, the only success that has no counter."""
+    """Returns the queue and entry of each task on the board that has the outcome `Sent`.
+
+    `Sent` is the only successful outcome that has no counter.
+    """
     succeeded = (row for row in board.read() if row.state is RowState.SUCCEEDED)
     return frozenset((row.queue, row.entry) for row in succeeded if not row.counter)

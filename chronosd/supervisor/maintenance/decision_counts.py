@@ -1,7 +1,9 @@
 """Counts new dead letters by their decision, so that alerts can tell decisions from failures.
 
-No worker can count them: clients cancel waiting tasks, and a parent handles a failure after its child has
-ended. So they are read from the set ``archived``, and every daemon counts all of a queue's.
+A *decision* is a dead letter that is not a plain failure, such as a cancelled task or a child whose parent
+has handled its failure. No worker can count decisions, because clients cancel waiting tasks, and a parent
+handles a failure after its child has ended. They are therefore read from the set ``archived``, and every
+daemon counts all dead letters of a queue.
 """
 
 from __future__ import annotations
@@ -18,32 +20,39 @@ from chronosd.ipc.metrics import DEAD_LETTERS
 from chronosd.supervisor.maintenance.counters import Totals
 
 _PAGE: Final = 500
-"""The most dead letters of a queue that one pass reads."""
+"""The maximum number of dead letters that one pass reads from a queue."""
 _PARENT_S: Final = 10.0
-"""How long a parent has to handle a failure. One that it handles later counts as a failure."""
+"""How long a new dead letter stays uncounted, so that its parent has time to handle the failure.
+
+A failure that the parent handles later is counted as a failure.
+"""
 _NONE: Final = "none"
 
 
 class DecisionCounts:
-    """Reads each dead letter once, beginning with those that are archived from now on. Kept over a reload."""
+    """Counts each new dead letter once for the metrics, by its decision, such as ``cancelled``.
+
+    Dead letters that were archived before this object was created are not counted. It outlasts a reload.
+    """
 
     def __init__(self, totals: Totals, clock: Callable[[], float] = time.time) -> None:
         self._totals, self._clock = totals, clock
         self._began_at = clock()
         self._read_until: dict[str, float] = {}
-        """By queue, the score of the last dead letter that was read."""
+        """The score of the last dead letter that was counted, keyed by queue."""
         self._behind: set[str] = set()
 
     def count(self, queue: QueueKeys, *, may_have_new: bool) -> Operation[None]:
-        """Reads the next dead letters of a queue, if it may have any. Raises BrokerError."""
+        """Counts the next page of a queue's new dead letters, if it may have any. Raises BrokerError."""
         name = queue.name
         if name not in self._read_until:
             self._read_until[name] = self._began_at
-            for decision in (_NONE, *DECISIONS):  # Prometheus sees no increase in a first value
+            # Each series starts at 0, because Prometheus sees no increase in a first value.
+            for decision in (_NONE, *DECISIONS):
                 self._totals.add(DEAD_LETTERS, name, decision, n=0)
         if not may_have_new and name not in self._behind:
             return
-        self._behind.add(name)  # also after an error
+        self._behind.add(name)  # added first, so that the queue is read again after an error
         after, page = f"({self._read_until[name]!r}", ("WITHSCORES", "LIMIT", 0, _PAGE)
         reply: Any = yield from send(redis_command("ZRANGEBYSCORE", queue.archived, after, "+inf", *page))
         new = {text(task_id): float(at) for task_id, at in in_parts(reply, 2)}

@@ -1,4 +1,7 @@
-"""Delivers what follows tasks on other nodes of a cluster; see :mod:`chronosd.broker.tasks.follow_ups`."""
+"""Delivers follow-ups whose target queue is on another node of a cluster.
+
+See :mod:`chronosd.broker.tasks.follow_ups`, which explains why each record is delivered twice.
+"""
 
 from __future__ import annotations
 
@@ -29,36 +32,36 @@ from chronosd.supervisor.maintenance.polling import STANDBY_S, IsStandby, no_sta
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _IDLE_S = 0.5
-"""The interval while there has been nothing to deliver for so long."""
+"""The minimum interval between passes while no queue has a follow-up record."""
 _OTHERS_PER_S = 200
-"""How many queues that are not served here may be polled in a second."""
+"""How many of the queues that this daemon does not serve are polled for follow-ups per second."""
 _NAMES_KEPT_S = 5.0
-"""How long the names of all queues are kept while those that are served here sleep."""
+"""How long the names of all queues are cached while all of this daemon's queues are asleep."""
 
 
 @dataclass(slots=True)
 class _Progress:
-    """What this daemon has done with the records of one queue."""
+    """This daemon's progress in delivering the follow-up records of one queue."""
 
     queue: QueueKeys
     newest: str = "0"
-    """The id of the record behind which the next pass reads."""
+    """The id of the follow-up record after which the next pass reads."""
     delivered: OrderedDict[str, float] = field(default_factory=OrderedDict)
-    """By id, when records were first delivered; oldest first."""
+    """The monotonic time of each record's first delivery, keyed by record id, oldest first."""
     failed: OrderedDict[str, None] = field(default_factory=OrderedDict)
-    """The ids of records that could not be delivered. They take turns, and hold up no others."""
+    """The ids of the records whose delivery failed. They are retried in turn, and hold up no others."""
 
     @property
     def known(self) -> int:
-        """How many records are waiting for another delivery."""
+        """The number of follow-up records that await their second delivery, or a retry after a failure."""
         return len(self.delivered) + len(self.failed)
 
     def due_again(self, now: float) -> list[str]:
-        """A page of the ids whose second delivery is due."""
+        """Returns the ids of up to `PAGE` follow-up records whose second delivery is due."""
         return [id_ for id_, at in islice(self.delivered.items(), PAGE) if now - at >= KEPT_S]
 
     def to_deliver(self, page: Page) -> list[FollowUp]:
-        """The records of a page that this pass delivers."""
+        """Returns the records of a page to deliver now: the new records, and those that were reread."""
         new = [
             record for record in page.new if record.id not in self.delivered and record.id not in self.failed
         ]
@@ -69,25 +72,32 @@ class _Progress:
         self.failed.pop(id_, None)
 
     def move_on(self, page: Page, deleted: int) -> None:
-        """The page is dealt with, and so many of its records are about to be deleted."""
+        """Advances the read position past a page of records, and forgets those that no longer exist.
+
+        ``deleted`` is the number of the page's records that are about to be deleted.
+        """
         for id_, record in page.again.items():
             if record is None:  # another daemon has deleted it
                 self.forget(id_)
         if not page.is_cut and page.total - deleted > self.known:
-            # Unknown records lie behind: a deletion failed, or ids went back with a failover.
+            # There are unknown records before the read position, because a deletion failed, or a failover set
+            # the ids back.
             self.newest = "0"
         elif page.new:
             self.newest = page.new[-1].id
 
 
 class FollowUps:
-    """One pass delivers a page of the records of each queue, and deletes those that it has delivered twice.
+    """The maintenance work that delivers follow-ups to queues on other nodes of a cluster.
 
-    Queues with a backlog get further passes at once. Queues that are not served here are polled too: perhaps
-    no daemon serves them, and the queue of a group's callback has the records of its members.
+    Each pass delivers a page of each queue's follow-up records, and deletes the records that it has delivered
+    twice. Queues with a backlog get further passes at once. Queues that this daemon does not serve are polled
+    too, because perhaps no daemon serves them, and the queue of a group's callback has the records of its
+    members.
 
     Args:
-        others_every_s: the longest interval for those; it is reached only with thousands of them.
+        others_every_s: the maximum interval for polling the queues that this daemon does not serve. It is
+            reached only with thousands of such queues.
     """
 
     name = "follow_ups"
@@ -109,11 +119,11 @@ class FollowUps:
         self._namespace = namespace
         self._served = {queue.name: _Progress(queue) for queue in queues}
         self._others: dict[str, _Progress] = {}
-        """The queues that have records and are not served here."""
+        """The progress of each queue that has follow-up records, but that this daemon does not serve."""
         self._behind: list[_Progress] = []
-        """The queues that need another pass at once."""
+        """The progress of each queue that has a backlog of follow-ups, and needs another pass at once."""
         self._errors: dict[str, BrokerError] = {}
-        """By queue, since the last pass over all of them."""
+        """The errors since the last pass over all queues, keyed by queue."""
         self._others_every_s = others_every_s
         self._names: tuple[str, ...] = ()
         self._all_at = self._others_at = self._names_at = -inf
@@ -149,7 +159,7 @@ class FollowUps:
         return PassResult(has_progress=bool(pages), next_in_s=wait_s, errors=dict(self._errors))
 
     def _find_others(self, now: float) -> Operation[None]:
-        """Now and then, polls the queues that are not served here for records."""
+        """Finds out which queues that this daemon does not serve have follow-up records, if that is due."""
         if now < self._others_at:
             return
         if now >= self._names_at or not all(map(self._sleeps, self._served)):
@@ -170,9 +180,9 @@ class FollowUps:
         self._others_at = now + min(max(len(names) / _OTHERS_PER_S, _IDLE_S / 2), self._others_every_s)
 
     def _deliver(self, pages: Sequence[tuple[_Progress, Page]]) -> Operation[None]:
-        """Delivers the records that are due, and deletes those that were delivered twice.
+        """Delivers the follow-up records that are due, and deletes the records that were delivered twice.
 
-        Progress is noted only after the replies: a pass may be dropped at any round trip.
+        Progress is recorded only after the replies, because a pass may be dropped at any round trip.
         """
         due = [progress.to_deliver(page) for progress, page in pages]
         replies = iter((yield from send_each([deliver_follow_up(record) for some in due for record in some])))
@@ -203,7 +213,10 @@ class FollowUps:
 
     @staticmethod
     def _delete(records: Sequence[FollowUp]) -> Operation[None]:
-        """Deletes records, and then lets their marks expire. What fails is done again in a later pass."""
+        """Deletes delivered follow-up records, and then lets their delivery marks expire soon.
+
+        A record whose deletion fails is handled again in a later pass.
+        """
         ids: dict[QueueKeys, list[str]] = {}
         for record in records:
             ids.setdefault(record.queue, []).append(record.id)

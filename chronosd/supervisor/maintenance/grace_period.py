@@ -1,4 +1,4 @@
-"""Says when an old lease does not prove that its worker is dead.
+"""Tracks the periods in which an expired lease does not prove that its worker is dead.
 
 The only sign that a worker on another host has died is that its leases have not been renewed for
 `recover_min_idle`. After an outage of Redis that sign is misleading, because no daemon could renew the leases
@@ -16,16 +16,22 @@ from chronosd.log import get_logger
 log = get_logger("chronosd.supervisor")
 
 _JUMP_S = 2.0
-"""A larger change of the server's clock offset is a jump; a round trip to a busy server takes less."""
+"""The largest change of the server's clock offset that does not count as a jump of the clock.
+
+Even a round trip to a busy server takes less.
+"""
 
 
 class GracePeriod:
-    """A time in which an old lease does not prove that its owner is dead. Instants are monotonic."""
+    """The period after an outage in which expired leases are not recovered. Instants are monotonic.
+
+    During that period, an expired lease does not prove that its worker is dead.
+    """
 
     def __init__(self, length_s: float) -> None:
         self.length_s = length_s
         self.wake: Callable[[], None] = lambda: None
-        """Makes the heartbeat due, before other hosts consider this host's leases expired."""
+        """A callback that makes the heartbeat due, before other hosts consider this host's leases expired."""
         self._until = 0.0
         self._is_renewed = True
         self._renewed_at = -math.inf
@@ -41,20 +47,29 @@ class GracePeriod:
         self.wake()
 
     def renewed(self, now: float) -> None:
-        """Records that this host's leases are renewed. After an outage, other hosts get ``length_s`` more."""
+        """Records that this host has renewed its leases.
+
+        After an outage, the first renewal extends the grace period, so that other hosts get ``length_s``
+        more.
+        """
         self._renewed_at = now
         if not self._is_renewed:
             self._is_renewed = True
             self._until = max(self._until, now + self.length_s)
 
     def note_server(self, run_id: str, now: float) -> None:
-        """Records the server's ``run_id``. On a new server the leases count as fresh, since no host can have
-        recovered them while there was no server."""
+        """Records the server's ``run_id``, and treats this host's leases as fresh if the server is new.
+
+        No host can have recovered their tasks while there was no server.
+        """
         if run_id != self._run_id:
             self._run_id, self._renewed_at = run_id, now
 
     def note_clock(self, server_ahead_s: float, now: float) -> None:
-        """Records the server's clock offset. A jump makes every lease look old, so it suspends recovery."""
+        """Records the server's clock minus the monotonic clock, and suspends recovery after a jump.
+
+        A jump of the server's clock makes every lease look old.
+        """
         known, self._server_ahead_s = self._server_ahead_s, server_ahead_s
         if known is not None and abs(server_ahead_s - known) > _JUMP_S:
             self.note_clock_jump(now)
@@ -63,8 +78,10 @@ class GracePeriod:
         self.begin("the server's clock jumped", now)
 
     def latest_at(self, now: float) -> float | None:
-        """The latest time that the server's clock can show unless it has jumped; None while it is not
-        known."""
+        """Returns the latest Unix time that the server's clock can show at ``now``, unless it has jumped.
+
+        Returns None while the server's clock is not known.
+        """
         return None if self._server_ahead_s is None else now + self._server_ahead_s + _JUMP_S
 
     def is_fresh(self, now: float) -> bool:

@@ -1,4 +1,7 @@
-"""Keeps groups open whose members wait for days; see :mod:`chronosd.broker.tasks.waiting_members`."""
+"""Keeps a group from expiring while its members wait for days.
+
+See :mod:`chronosd.broker.tasks.waiting_members`.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,21 @@ from chronosd.supervisor.maintenance.sleep import never
 from chronosd.task import WAITING_SETS, State
 
 _EVERY_S = 6 * 3600.0
-"""A group lives for a week after each round, so many rounds may fail."""
+"""The interval between two rounds, each of which searches all queues for waiting members of groups.
+
+A group lives for a week after each round, so many rounds may fail.
+"""
 _FIRST_S = 60.0
-"""The delay of the first round: a daemon that has just started has more urgent work."""
+"""The delay before the first search for waiting members, because a new daemon has more urgent work."""
 _PAUSE_S = 0.01
 
 
 class GroupKeeper:
-    """A round reads all queues that may have tasks, also those that no daemon serves; a pass reads a page."""
+    """The maintenance work that keeps groups from expiring while their members wait.
+
+    A *round* reads all queues that may have tasks, including queues that no daemon serves. Each pass reads
+    one page of the round.
+    """
 
     name = "group_keeper"
     action = "keep groups open"
@@ -41,9 +51,9 @@ class GroupKeeper:
         self._round_at = clock() + _FIRST_S
         self._server_time = 0.0
         self._left: list[tuple[QueueKeys, State, str]] = []
-        """What this round has yet to read, each with its cursor."""
+        """The queue, state and cursor of each stream or set that the current round has yet to read."""
         self._errors: dict[str, BrokerError] = {}
-        """By queue, in the newest round."""
+        """The errors of the latest round over all queues, keyed by queue."""
 
     def run_once(self) -> Operation[PassResult]:
         if not self._left and self._clock() >= self._round_at:

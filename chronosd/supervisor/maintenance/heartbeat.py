@@ -4,9 +4,9 @@ A lease is an entry's idle time in the pending entries list; ``renew_leases.lua`
 JUSTID``. The supervisor reads the entries from the workers' boards, so a handler that blocks its event loop
 or holds the interpreter lock keeps its task as long as its process lives.
 
-The script renews only entries that are still pending for the worker, and the worker is told about the others.
-If such a lease had expired, another worker has the task, and this worker drops it. If the lease was fresh,
-the server may have lost its newest writes, and the worker checks whether the task still exists.
+The script renews only entries that are still pending for the worker, and the worker is told about its other
+entries. If such a lease had expired, another worker has the task, and this worker drops it. If the lease was
+fresh, the server may have lost its newest writes, and the worker checks whether the task still exists.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _CHECK_AGAIN_S = 0.1
 UNFINISHED = (RowState.CLAIMED, RowState.RUNNING)
 
 Lease = tuple[str, str, str]
-"""Consumer, queue, entry."""
+"""Identifies the lease of a task by its consumer, queue and entry id."""
 
 
 def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowState]]:
@@ -46,17 +46,19 @@ def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowS
 
 
 class _Renewal(NamedTuple):
-    """The last renewal in a queue of a cluster, before its renewals began to fail."""
+    """The time of a queue's last lease renewal before its renewals began to fail, and its cluster node."""
 
     at: float
     node: object
 
 
 class Heartbeat:
-    """Each pass renews every entry on every board, and its unique lock, one batch per round trip.
+    """The maintenance work that renews the lease and the unique lock of every task on the workers' boards.
+
+    Each round trip renews one batch.
 
     Args:
-        node_of: identifies the node of a cluster that has a queue.
+        node_of: identifies the cluster node that stores a queue.
     """
 
     name = "heartbeat"
@@ -80,7 +82,10 @@ class Heartbeat:
         self._passed_at = clock()
         self._failing: dict[str, _Renewal] = {}
         self._missing: dict[Lease, bool] = {}
-        """Entries that were not pending in the last pass, and whether their lease was fresh then."""
+        """The leases whose entries were not pending in the last pass, and whether each was fresh then.
+
+        A lease is fresh if it was renewed so recently that no other host can have taken its task.
+        """
 
     def run_once(self) -> Operation[PassResult]:
         began_at = self._clock()
@@ -103,14 +108,16 @@ class Heartbeat:
             for (consumer, queue, entries), reply in succeeded(batch, replies, errors, itemgetter(1)):
                 renewed += len(entries) - len(reply)
                 missing.update((consumer, queue, text(entry)) for entry in reply)
-        is_fresh = self._grace.is_fresh(self._clock())  # only now: the host may freeze during a pass
+        # This is checked only after the replies, because the host may freeze during a pass.
+        is_fresh = self._grace.is_fresh(self._clock())
         cut_off = yield from self._cut_off({queue for _, queue, _ in missing})
         self._note_failures(errors, began_at)
         # A queue whose key has the wrong type, or whose node is down, must not hold up recovery elsewhere.
         if renewed or not errors or self._namespace.is_cluster:
             self._grace.renewed(began_at)
-        # An entry may be missing because its task has just been completed, and its row not yet freed. So it
-        # is lost only if it is still on the board, and missing, in the next pass.
+        # An entry may be missing because its task has just been completed, and its row not yet freed. The
+        # entry therefore counts as lost only if it is still on the board, and still missing, in the next
+        # pass.
         lost = {lease: fresh for lease, fresh in self._missing.items() if lease in missing}
         self._missing = {lease: is_fresh and lease[1] not in cut_off for lease in missing - lost.keys()}
         if lost:
@@ -129,23 +136,28 @@ class Heartbeat:
         self._passed_at = began_at
 
     def _cut_off(self, names: set[str]) -> Operation[set[str]]:
-        """Those of these queues whose leases have expired on a node that other hosts may have reached.
+        """Returns the queues among ``names`` whose tasks other hosts may have recovered in an outage.
 
-        On a node that has restarted or taken over, the leases count as fresh, as on a new single server.
+        In these queues of a cluster, this host's leases have expired on a node that other hosts may have
+        reached. On a node that has restarted or taken over, the leases count as fresh, as on a new single
+        server.
         """
         found = set()
         for name in names & self._failing.keys():
             queue, last = self._namespace.queue(name), self._failing[name]
             age_s = self._clock() - last.at
             if age_s >= self._grace.length_s and self._node_of(queue) is last.node:
-                # INFO goes to the node of the probe
+                # The probe only directs INFO to the queue's node.
                 _, info = yield [maintenance.probe(queue), server.info()]
                 if isinstance(info, BrokerError) or info.uptime_s is None or info.uptime_s > age_s:
                     found.add(name)
         return found
 
     def _notify_workers(self, lost: dict[Lease, bool]) -> None:
-        """Tells workers which of their tasks are lost."""
+        """Tells each worker which of its unfinished tasks are no longer pending for it in Redis.
+
+        ``lost`` maps each lease to whether it was renewed too recently for another host to have its task.
+        """
         for worker in self._workers:
             on_board = {lease for lease, state in leases_of([worker]) if state in UNFINISHED}
             for is_fresh in (False, True):

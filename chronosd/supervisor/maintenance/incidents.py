@@ -1,8 +1,8 @@
 """Remembers the recent incidents that leave no trace in Redis, so that the daemon can publish them.
 
-A loss of data shows in one of two ways. A consumer group that the daemon has seen must be created again, as
-after ``FLUSHDB`` on any node. Or the server has forgotten the daemon's announcements, as after a restart from
-an older snapshot.
+A loss of data is detected in one of two ways. Either a consumer group that the daemon has seen must be
+created again, as after ``FLUSHDB`` on any node, or the server has forgotten the daemon's announcements, as
+after a restart from an older snapshot.
 """
 
 from __future__ import annotations
@@ -20,33 +20,39 @@ from chronosd.task import State
 _MAX_CRASHES = 1000
 _MAX_QUEUES = 50
 _ANNOUNCEMENT_KEPT_S = 3500.0
-"""Slightly less than the hour after which an announcement expires."""
+"""How long Redis certainly keeps a daemon's announcement: slightly less than its expiry of an hour."""
 
 
 class IncidentLog:
-    """Collects crashes, losses of data and leases, and trimmed dead letters. Instants are monotonic."""
+    """Collects the daemon's recent incidents: crashes, lost data, lost leases and trimmed dead letters.
+
+    Instants are monotonic.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._crashes: deque[float] = deque(maxlen=_MAX_CRASHES)
         self._data_lost_at: float | None = None
         self._growth: dict[tuple[str, Labels], tuple[int, float]] = {}
-        """For each watched counter, its value and the instant at which it last grew."""
+        """The value of each counter of lost leases or trimmed dead letters, and when it last grew."""
         self._announced: deque[float] = deque(maxlen=2)
-        """The latest two announcements that are an interval apart, in unix seconds by the server's clock."""
+        """The times of the daemon's latest two announcements that are at least an interval apart.
+
+        They are Unix seconds by the server's clock.
+        """
 
     def note_crash(self) -> None:
         """Records that a worker has died, or was killed for a fault, after it had begun to fetch."""
         self._crashes.append(self._clock())
 
     def note_data_loss(self, at: float) -> None:
-        """Records that Redis had lost data at an instant."""
+        """Records that Redis was found to have lost data at the monotonic time ``at``."""
         self._data_lost_at = max(at, self._data_lost_at or at)
 
     def note_announcement(self, reply: Announced) -> None:
-        """Records a loss of data if the server has forgotten the two announcements before this one.
+        """Records an announcement, and a loss of data if the server has forgotten the previous two.
 
-        A failover may lose the latest announcement alone, because replication is asynchronous.
+        A failover may lose just the latest announcement, because replication is asynchronous.
         """
         announced, at = self._announced, reply.at // 1  # the server stores whole seconds
         if announced and not (announced[-1] <= at < announced[0] + _ANNOUNCEMENT_KEPT_S):
@@ -57,7 +63,7 @@ class IncidentLog:
             announced.append(at)
 
     def recent(self, values: Values) -> Incidents:
-        """Returns the incidents to publish now. ``values`` are the daemon's counters."""
+        """Returns the recent incidents that the daemon publishes. ``values`` are the daemon's counters."""
         now = self._clock()
         for key, count in values.counters.items():
             is_watched = key[0] == LEASES_LOST or (key[0] == TRIMMED and key[1][1] == State.ARCHIVED.label)

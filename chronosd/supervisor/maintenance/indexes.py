@@ -1,15 +1,15 @@
 """Maintains the indexes of queues with keys or priorities, and the limits per key or kind in Redis.
 
-Workers keep an index current while they fetch. This loop covers the rest: it indexes a backlog, frees the
-key slots of tasks that no worker reported (those of dead workers, say), repairs damage, and offers the tasks
-that may start to idle workers, whose blocking read does not see indexed entries.
+Workers keep an index current while they fetch. This loop does the rest: it indexes a backlog, frees the key
+slots of tasks that no worker reported (such as the tasks of dead workers), repairs damage, and offers the
+tasks that may start to idle workers, whose blocking read does not see indexed entries.
 
-Workers obey the limits in Redis. Among hosts with different files the newest file wins:
+Workers obey the limits in Redis. If hosts have different configuration files, the newest file wins:
 
 - A daemon stores its limits when it has started or reloaded, and whenever none are stored.
-- A reload that removes them deletes them.
-- A daemon renews the stored limits while they equal its own. One that has watched other limits for 30 s
-  without a renewal stores its own, which may be none.
+- A reload that removes the limits from the file deletes the stored limits.
+- A daemon renews the stored limits while they equal its own. A daemon that has seen different limits go
+  unrenewed for 30 s stores its own limits, which may be none.
 - A daemon that is still starting, and may yet fail, or that is draining, only renews.
 """
 
@@ -37,54 +37,61 @@ log = get_logger("chronosd.supervisor")
 
 RENEW_S = 5.0
 ABANDONED_S = 30.0
-"""How long limits that no daemon renews outlive the files that had them."""
+"""How long stored limits per key or kind may go unrenewed before a daemon replaces them with its own."""
 HEAD_START_S = 3.0
-"""How long the workers of a daemon that starts wait for a backlog to be indexed."""
+"""The maximum time for which the workers of a starting daemon wait for a backlog to be indexed."""
 _POLL_S = 0.1
 _ASLEEP_S = 10.0
-"""How often a sleeping queue is visited, and its limits are renewed."""
+"""The interval at which a sleeping queue's index is maintained and its limits are renewed."""
 _MAX_BEHIND = 4
-"""How many queues index a full batch in one round trip."""
+"""The maximum number of queues with an unindexed backlog that index a full batch in one round trip."""
 
 
 @dataclass(slots=True)
 class _Queue:
-    """A served queue. Instants are monotonic."""
+    """The state of a served queue's index and of its limits per key or kind. Instants are monotonic."""
 
     keys: QueueKeys
     limits: KeyLimits | None
-    """Those of this daemon's file."""
+    """The queue's limits per key or kind in this daemon's configuration; None if it has none."""
     has_queue_limits: bool
-    """Its tasks are offered by :mod:`chronosd.supervisor.maintenance.limits`."""
+    """Whether the queue itself has ``max_in_flight`` or ``rate_limit``.
+
+    Its tasks are then offered by :mod:`chronosd.supervisor.maintenance.limits`.
+    """
     must_replace: bool
-    """The file's limits are to replace the stored ones."""
+    """Whether this daemon's configured limits have to replace the limits that are stored in Redis."""
     is_indexed: bool
     keeps_foreign: bool
-    """Other limits stay although no daemon renews them."""
+    """Whether stored limits that differ from this daemon's are kept even if no daemon renews them."""
     is_behind: bool = False
     checked: Checked | None = None
     renew_at: float = -math.inf
     is_in_effect: bool = False
-    """The last pass found the file's limits stored."""
+    """Whether the last pass found that the limits in Redis equal this daemon's configured limits."""
     foreign: Maintained | None = None
-    """The last pass, if it found other limits than the file's."""
+    """The last reply of `maintain_index`, if its stored limits differed from the configured limits."""
     foreign_since: float = 0.0
     seen_at: float = -math.inf
 
 
 class Indexes:
-    """One pass is one round trip: a poll of all indexed queues, or a batch of those that are behind.
+    """The maintenance work that updates the indexes of queues, and stores their limits per key or kind.
+
+    Each pass is one round trip. It either polls all indexed queues, or indexes a batch in the queues that
+    have an unindexed backlog.
 
     Args:
         offer: tells workers how many tasks may start, by queue.
-        is_serving: false while the daemon starts or drains.
-        defers: a queue that sets neither ``per_key`` nor ``per_kind`` keeps the limits of a stopped daemon.
+        is_serving: returns False while the daemon starts or drains.
+        defers: if true, a queue that sets neither ``per_key`` nor ``per_kind`` keeps the limits that a
+            stopped daemon has stored.
     """
 
     name = "indexes"
     action = "maintain the index of a queue"
     interval_s = 5.0
-    """While no queue has an index."""
+    """The interval between passes while no queue has an index."""
 
     def __init__(
         self,
@@ -110,12 +117,12 @@ class Indexes:
         self._poll_at = -math.inf
         self._head_start_until: float | None = None
         self._errors: dict[str, BrokerError] = {}
-        """By queue, since the last poll."""
+        """The errors since the last poll, keyed by queue."""
         self.wake: Callable[[], None] = lambda: None
-        """Makes the next pass due."""
+        """A callback that makes the next pass of this maintenance loop due at once."""
 
     def apply(self, queues: Mapping[str, QueueConfig]) -> None:
-        """The daemon has started or reloaded with these queues."""
+        """Sets the queues to maintain, and their configured limits, after a start or a reload."""
         before, self._queues, self._poll_at = self._queues, {}, -math.inf
         for name, config in queues.items():
             limits, old = KeyLimits.of(config), before.get(name)
@@ -130,7 +137,7 @@ class Indexes:
             )
 
     def note_index(self, name: str) -> None:
-        """The forwarder has seen that a queue has an index."""
+        """Records that a queue was found to have an index, and starts maintaining that index at once."""
         queue = self._queues.get(name)
         if queue is not None and not queue.is_indexed:
             queue.is_indexed, queue.is_behind, self._poll_at = True, True, -math.inf
@@ -138,7 +145,10 @@ class Indexes:
 
     @property
     def needs_head_start(self) -> bool:
-        """Whether workers should not begin yet: only indexed tasks have priorities, or take turns by key."""
+        """Whether the workers should wait for a backlog to be indexed before they begin to fetch.
+
+        Only indexed tasks have priorities, or take turns by key.
+        """
         if self._head_start_until is None:
             return any(queue.is_indexed for queue in self._queues.values())
         is_behind = any(queue.is_behind for queue in self._queues.values())
@@ -183,7 +193,10 @@ class Indexes:
         return is_watched and self._pace.is_due(_name(queue), now)
 
     def _note(self, visited: Sequence[_Queue], replies: Sequence[Any], now: float, *, is_poll: bool) -> bool:
-        """Acts on the replies of `maintain_index`. Returns whether any succeeded."""
+        """Updates each visited queue from its reply of `maintain_index`; a poll also offers its tasks.
+
+        Returns whether any reply was successful.
+        """
         offers, paused = {}, self._paused()
         for queue in visited:
             queue.is_behind = False
@@ -212,7 +225,7 @@ def _must_store(queue: _Queue, now: float, *, is_serving: bool) -> bool:
 
 
 def _compare_limits(queue: _Queue, state: Maintained | None, now: float) -> None:
-    """Decides whether the next pass stores the file's limits."""
+    """Compares a queue's stored limits with the configured limits, to decide whether to store them next."""
     earlier, was_watching = queue.foreign, now - queue.seen_at < RENEW_S
     queue.foreign, queue.seen_at = None, now
     queue.is_in_effect = state is not None and state.limits == _text(queue.limits)
@@ -228,7 +241,8 @@ def _compare_limits(queue: _Queue, state: Maintained | None, now: float) -> None
         if queue.keeps_foreign:
             facts["remedy"] = "if no daemon needs them, set per_key: {} for the queue"
         log.warning("limits in Redis differ from the file, those in Redis apply", **facts)
-    elif earlier.renewed_at != state.renewed_at or not was_watching:  # in an outage nobody could renew them
+    # The limits were renewed, or there was an outage, in which no daemon could renew them.
+    elif earlier.renewed_at != state.renewed_at or not was_watching:
         queue.foreign_since = now
     elif now - queue.foreign_since >= ABANDONED_S and not queue.keeps_foreign:
         queue.must_replace = True

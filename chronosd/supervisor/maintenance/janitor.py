@@ -1,4 +1,4 @@
-"""Keeps archived and completed tasks within their limits."""
+"""Deletes archived and completed tasks that exceed their maximum age or number."""
 
 from __future__ import annotations
 
@@ -27,18 +27,20 @@ _PASS_S = 2.0
 _CHECK_S = 1.0
 
 _Set = tuple[QueueKeys, State, float | None, int]
-"""Queue, state, highest age in seconds (None for any), highest number of tasks (0 for any)."""
+"""A set to trim: queue, state, maximum age in seconds (None: no limit), maximum size (0: no limit)."""
 
 
 class Janitor:
-    """Deletes batches until every set is within its limits; 0 is no limit.
+    """The maintenance work that deletes archived and completed tasks beyond their maximum age or number.
 
-    All sets are trimmed at the configured interval. In between, a check each second finds those that have a
-    full batch to delete: at 30,000 tasks a second, kept for five, a minute would be two million. A sleeping
-    queue needs no check, because it wakes when it has a full batch; an empty one is not trimmed either.
+    It deletes batches until every set is within its limits; 0 means no limit. All sets are trimmed at the
+    configured interval. In between, a check each second finds the sets that have a full batch to delete: at
+    30,000 tasks a second with a retention of five seconds, two million tasks would accumulate in a minute. A
+    sleeping queue needs no check, because it wakes when it has a full batch. An empty queue is not trimmed
+    either.
 
-    A pass ends after some hundred round trips, and the next one goes on at once: only a pass that has ended
-    is progress, and without progress the watchdog ends the daemon.
+    A pass ends after a few hundred round trips, and the next pass continues at once. Only a pass that has
+    ended counts as progress, and without progress the watchdog ends the daemon.
     """
 
     name = "janitor"
@@ -63,13 +65,13 @@ class Janitor:
         self._clock = clock
         self._trim_at = self._log_at = clock()
         self._deleted = 0
-        """All tasks deleted for a limit."""
+        """The total number of tasks that were deleted because of a count or memory limit."""
         self._unlogged: dict[tuple[str, str], int] = {}
-        """Tasks deleted for a limit since the last log line, by queue and state."""
+        """The number of tasks deleted for a count or memory limit and not yet logged, by queue and state."""
         self._sets: list[_Set] = []
         for queue in queues:
             self._sets.append((queue, State.ARCHIVED, limits.archived_retention or None, limits.max_archived))
-            # The completed set is scored by expiry, so its highest age is 0.
+            # The completed set is scored by expiry, so its maximum age is 0.
             self._sets.append((queue, State.COMPLETED, 0.0, limits.max_completed))
         self._checks = [maintenance.count_trimmable(*item) for item in self._sets]
 
@@ -80,7 +82,7 @@ class Janitor:
         if is_early:
             awake = [i for i, (queue, *_) in enumerate(sets) if not self._sleeps(queue.name)]
             replies = yield [self._checks[i] for i in awake]
-            # An error, as of a key of the wrong type, is reported when all sets are trimmed.
+            # An error, such as a key of the wrong type, is reported later, when all sets are trimmed.
             sets = [sets[i] for i, n in zip(awake, replies, strict=True) if isinstance(n, int) and n >= BATCH]
             if not sets:
                 return PassResult()
@@ -98,13 +100,16 @@ class Janitor:
             sets = sets[count:] + unfinished
         self._log_trimmed()
         if sets:
-            self._trim_at = began_at  # the rest follows at once
+            self._trim_at = began_at  # the next pass trims the remaining sets at once
         elif has_progress and not is_early:
             self._trim_at = began_at + self._trim_every_s
         return PassResult(has_progress, 0.0 if sets else None, errors)
 
     def trim_archived(self, queue: QueueKeys, keep: int, errors: dict[str, BrokerError]) -> Operation[bool]:
-        """Deletes a batch of the oldest dead letters beyond ``keep`` (not 0); False if it found none."""
+        """Deletes a batch of a queue's oldest dead letters beyond ``keep``, which must not be 0.
+
+        Returns whether it deleted any.
+        """
         before = self._deleted
         yield from self._trim([(queue, State.ARCHIVED, None, keep)], errors)
         self._log_trimmed()
@@ -113,7 +118,10 @@ class Janitor:
     def _trim(
         self, sets: Sequence[_Set], errors: dict[str, BrokerError]
     ) -> Operation[tuple[bool, list[_Set]]]:
-        """Deletes a batch; returns whether any set could be trimmed, and those that may have more."""
+        """Deletes one batch of tasks that exceed the limits of these sets.
+
+        Returns whether the script succeeded for any set, and the sets that may have more tasks to delete.
+        """
         limit = max(1, BATCH // len(sets))
         replies = yield [
             maintenance.trim(queue, state, age_s, keep, limit) for queue, state, age_s, keep in sets
@@ -134,15 +142,18 @@ class Janitor:
                 self._totals.add(TRIMMED, queue.name, state.label, n=over)
                 key = (queue.name, state.label)
                 self._unlogged[key] = self._unlogged.get(key, 0) + over
-            # Members of a group that were only taken out of the set count too: there may be more behind them.
+            # Group members that were only removed from the set count too, because more tasks may follow them.
             found = reply.aged + reply.over + len(reply.aged_members) + len(reply.over_members)
             if found >= limit or reply.is_partial:
                 unfinished.append(task_set)
         return any(not isinstance(reply, BrokerError) for reply in replies), unfinished
 
     def _log_trimmed(self) -> None:
-        """Logs what was deleted for a count or memory limit, which an operator may still have wanted; at most
-        once in an interval, for it may go on and on."""
+        """Logs how many tasks were deleted for a count or memory limit, at most once per interval.
+
+        An operator may still have wanted those tasks. The rate is limited because such deletions may continue
+        indefinitely.
+        """
         if self._unlogged and self._clock() >= self._log_at:
             self._log_at = self._clock() + self._trim_every_s
             for (name, label), count in self._unlogged.items():

@@ -1,6 +1,7 @@
-"""Maintenance jobs: work that few queues have. A job's key in a queue exists only while there is such work.
+"""Runs maintenance jobs, which are work that few queues have, such as firing stored schedules.
 
-The forwarder's poll tests those keys anyway, so this loop sends no command for the other queues.
+A job's key exists in a queue only while the queue has such work. The forwarder's poll tests those keys
+anyway, so this loop sends no command for the other queues.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from chronosd.supervisor.maintenance.stored_schedules import StoredSchedules
 from chronosd.supervisor.maintenance.workflow_records import WorkflowRecords
 
 MaintenanceJob = Callable[[QueueKeys], Operation[float | None]]
-"""Does one bounded batch in a queue. Returns the seconds until the next batch, or None if no work is left."""
+"""A function that performs one bounded batch of a maintenance job in a queue.
+
+It returns the seconds until the next batch, or None if no work is left.
+"""
 
 _QUEUES_AT_ONCE = 4
 _AFTER_ERROR_S = 1.0
@@ -28,12 +32,14 @@ _WHILE_PAUSED_S = 1.0
 
 
 class MaintenanceJobs:
-    """One pass does a batch of the maintenance jobs that have been due longest.
+    """The maintenance work that runs jobs that few queues have, such as firing stored schedules.
+
+    Each pass runs one batch of each of the jobs that have been due longest.
 
     Args:
         wake: makes the loop run soon.
         stored: fires the stored schedules; None to ignore them.
-        paused: the names of the paused queues.
+        paused: returns the names of the paused queues.
     """
 
     name = "chores"  # the loop's name in the status and the metrics
@@ -58,17 +64,23 @@ class MaintenanceJobs:
             "workflows": WorkflowRecords().check,
             "unreported": self._enqueue_notices,
         }
-        """By the name of its key; see `chronosd.broker.tasks.maintenance.Forwarded`."""
+        """The function of each job, keyed by the name of the Redis key that shows that the job has work.
+
+        See `chronosd.broker.tasks.maintenance.Forwarded`.
+        """
         if stored is not None:
             self._jobs["due"] = stored.fire
         self._due_at: dict[tuple[QueueKeys, str], float] = {}
-        """By queue and job; monotonic."""
+        """The monotonic time at which each job's next batch is due, keyed by queue and job name."""
         self._noted: set[tuple[QueueKeys, str]] = set()
-        """Those that were noted since their last batch began, which may have missed the new work."""
+        """The (queue, job) pairs for which new work was reported since their last batch began.
+
+        That batch may have missed the new work.
+        """
         self._errors: dict[tuple[QueueKeys, str], BrokerError] = {}
 
     def note(self, queue: QueueKeys, job: str) -> None:
-        """The forwarder has found the key of a maintenance job, or a worker has written it."""
+        """Schedules a queue's maintenance job, whose key the forwarder has found or a worker has written."""
         if job not in self._jobs:
             return
         self._noted.add((queue, job))
@@ -94,16 +106,20 @@ class MaintenanceJobs:
         self._errors |= errors
         due_at = self._wanted().values()
         next_in_s = max(min(due_at) - now, 0.0) if due_at else None
-        # Always progress: an error in one queue must not make the others back off.
+        # The pass always reports progress, because an error in one queue must not make the others back off.
         return PassResult(True, next_in_s, {queue.name: error for (queue, _), error in self._errors.items()})
 
     def _enqueue_notices(self, queue: QueueKeys) -> Operation[float | None]:
-        """Not into a paused queue, where they would look like the tasks that an operator has just deleted."""
+        """Enqueues a batch of notices, the tasks that report deleted or cancelled tasks to an adapter.
+
+        Returns the seconds until the next batch, or None if no notice was left. A paused queue gets no
+        notices, because they would look like the tasks that an operator has just deleted.
+        """
         if queue.name in self._paused():
             return _WHILE_PAUSED_S
         return 0.0 if (yield from send(enqueue_notices(queue))) else None
 
     def _wanted(self) -> dict[tuple[QueueKeys, str], float]:
-        """When the jobs of queues that are awake are due, and those whose errors are still reported."""
+        """Returns the due time of each job whose queue is awake, or whose last batch had an error."""
         jobs = self._due_at.items()
         return {job: at for job, at in jobs if job in self._errors or not self._sleeps(job[0].name)}

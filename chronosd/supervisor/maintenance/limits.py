@@ -1,9 +1,10 @@
-"""Tells workers of tasks in queues with limits (`max_in_flight`, `rate_limit`).
+"""Offers workers the tasks of queues with limits (`max_in_flight`, `rate_limit`).
 
-Such a queue cannot be part of a blocking read, which would claim tasks that may not start yet. So the
-supervisor asks, with one script per queue, how many pending tasks may start, and offers them to the workers;
-each asks for its share. A worker that has ended such a task asks again by itself, so a queue at its limit
-does not wait for the next pass, and an idle worker watches for new tasks (:mod:`chronosd.worker.watch`).
+Such a queue cannot be part of a blocking read, which would claim tasks that may not start yet. The supervisor
+therefore asks, with one script per queue, how many pending tasks may start, and offers them to the workers.
+Each worker then fetches its share. A worker that has ended such a task fetches again without an offer, so a
+queue at its limit does not wait for the next pass. An idle worker also watches for new tasks
+(:mod:`chronosd.worker.watch`).
 """
 
 from __future__ import annotations
@@ -25,14 +26,25 @@ from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 _ASK_S = 0.05
 _IDLE_S = 0.1
-"""The longest that a task waits for an offer of the daemon that polls; well within the burst of a rate."""
+"""The interval between polls of queues with limits while there is nothing to offer.
+
+It is the longest that a task waits for an offer of the daemon that polls, and is well within the burst of a
+rate limit.
+"""
 _NEVER_S = 60.0
 _BLOCKED_S = 1.0
-"""A worker whose event loop has been blocked that long gets no offers: they would only fill its link."""
+"""How long a worker's event loop may be blocked before the worker gets no more offers.
+
+The offers would only fill the worker's link.
+"""
 
 
 class Limits:
-    """One pass asks every queue that has limits and is neither paused nor asleep, in one round trip."""
+    """The maintenance work that offers workers the tasks of queues with ``max_in_flight`` or ``rate_limit``.
+
+    In one round trip, each pass counts the tasks that may start in every such queue that is neither paused
+    nor asleep.
+    """
 
     name = "limits"
     action = "read queues with limits"
@@ -75,17 +87,20 @@ class Limits:
 
 
 def responsive(workers: Iterable[SupervisedWorker], now: float) -> list[SupervisedWorker]:
-    """The running workers that read their links."""
+    """Returns the running workers whose event loops are not blocked, and which therefore read orders."""
     return [w for w in workers if w.phase is Phase.RUNNING and w.beat_age_s(now) < _BLOCKED_S]
 
 
 def offer(workers: Iterable[SupervisedWorker], offers: Mapping[str, int], now: float) -> None:
-    """Divides the tasks that may start, by queue, among the workers that fetch from each queue."""
+    """Divides each queue's startable tasks among the workers that fetch from it, and sends the offers.
+
+    ``offers`` is the number of tasks that may start, keyed by queue.
+    """
     fetching = [w for w in responsive(workers, now) if w.slots and w.remaining_tasks is None]
     random.shuffle(fetching)  # so that no worker is always first
     serving = Counter(name for worker in fetching for name in worker.board.queues)
     for worker in fetching:
         shares = {name: -(-offers[name] // serving[name]) for name in worker.board.queues if name in offers}
         if shares:
-            # If there is no room for it, the next one is as good.
+            # If the link has no room for this offer, the next offer serves just as well.
             worker.link.send({"t": "offer", "queues": shares})

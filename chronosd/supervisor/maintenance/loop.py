@@ -3,8 +3,8 @@
 A kind of work, such as forwarding due tasks or renewing leases, is an object with a method ``run_once``: an
 `Operation` that performs one *pass* and returns a :class:`PassResult`. Each call of
 :meth:`MaintenanceLoop.advance` makes one round trip of the pass, after which the supervisor checks its
-signals and workers again. An error ends the pass but never the loop: it is logged when it begins and when it
-is over, and the work is retried after a backoff.
+signals and workers again. An error ends the pass but never the loop: the error is logged when it first occurs
+and when it is over, and the work is retried after a backoff.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class Runner(Protocol):
-    """Executes commands; every call is one round trip that ends within its deadline."""
+    """The interface that executes Redis commands. Each call is one round trip, and ends within a deadline."""
 
     def run_many(self, commands: Sequence[Command[Any]], /) -> list[Any]: ...
     def unavailable_nodes(self) -> Sequence[str]: ...
@@ -36,18 +36,21 @@ class Runner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class PassResult:
-    """The result of one pass."""
+    """The result of one pass of a maintenance loop."""
 
     has_progress: bool = False
-    """Whether part of the work succeeded in spite of ``errors``. If none did, the loop backs off."""
+    """Whether part of the pass succeeded in spite of ``errors``.
+
+    After a pass with errors and no progress, the loop backs off.
+    """
     next_in_s: float | None = None
-    """When the next pass should begin; None for the usual interval, rounded down by `align_to_tick`."""
+    """The seconds until the next pass; None for the usual interval, rounded down by `align_to_tick`."""
     errors: Mapping[str, BrokerError] = field(default_factory=dict)
-    """By queue; empty name for an error that concerns no single queue."""
+    """The errors of the pass, keyed by queue name. The empty key is for an error of no single queue."""
 
 
 class Work(Protocol):
-    """One kind of work."""
+    """One kind of periodic work on Redis, which a `MaintenanceLoop` performs by calling ``run_once``."""
 
     @property
     def name(self) -> str:
@@ -56,7 +59,7 @@ class Work(Protocol):
 
     @property
     def action(self) -> str:
-        """Completes "cannot ..." in the log."""
+        """A phrase that names the work in log messages, where it completes "cannot ..."."""
         ...
 
     @property
@@ -65,23 +68,27 @@ class Work(Protocol):
 
 
 class MaintenanceLoop:
-    """Repeats one kind of work. Instants are monotonic seconds."""
+    """Repeats one kind of maintenance work, one round trip at a time. Instants are monotonic seconds."""
 
     def __init__(self, work: Work, *, now: float) -> None:
         self.work = work
         self.due_at = now
         self.returned_at = now
-        """When a pass last ended, with success or with an error from Redis."""
+        """When the loop last ended a pass, either successfully or with an error from Redis."""
         self.errors: dict[str, str] = {}
-        """By queue, as of the last pass."""
+        """The error messages of the last pass, keyed by queue."""
         self.lost_group = False
         """Whether the last pass found a queue without its consumer group."""
         self.has_sent = False
         """Whether the last `advance` made a round trip. A pass without work needs none."""
         self.is_in_partial_outage = False
-        """Whether a part of the cluster is away. A pass without an error may not have needed that part."""
+        """Whether a node or a queue of the cluster is unavailable.
+
+        Meanwhile no error is logged as over, because a pass without an error may not have needed that part of
+        the cluster.
+        """
         self._logged: dict[str, str] = {}
-        """By queue, the errors whose end has not been logged yet."""
+        """The error messages that were logged, and whose end has not been logged yet, keyed by queue."""
         self._pass: Operation[PassResult] | None = None
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)
@@ -94,7 +101,7 @@ class MaintenanceLoop:
 
     @property
     def deadline_s(self) -> float:
-        """How long it may go without ending a pass before it counts as stuck."""
+        """The seconds that the loop may go without ending a pass before it counts as stuck."""
         return max(10.0, 3 * self.work.interval_s)
 
     @property
@@ -103,16 +110,19 @@ class MaintenanceLoop:
         return bool(self.errors) or self._backoff.failures > 0
 
     def run_soon(self, now: float) -> None:
-        """Makes the loop due at ``now``. A pass under way may have missed the cause, so another follows."""
+        """Makes the loop due no later than ``now``.
+
+        A pass that is under way may have missed the new work, so another pass follows it.
+        """
         self._asked_at = min(self._asked_at, now)
         self.due_at = min(self.due_at, now)
 
     def wake(self) -> None:
-        """`run_soon` for work that has received something to do between its passes."""
+        """Makes the loop due at once, because its work has received something to do between two passes."""
         self.run_soon(time.monotonic())
 
     def replace_work(self, work: Work, now: float) -> None:
-        """Replaces the work with new work of the same name, and drops any pass under way."""
+        """Replaces the loop's work with new work of the same name, and drops any pass under way."""
         self.work = work
         self._pass = None
         self.returned_at = now
@@ -124,7 +134,10 @@ class MaintenanceLoop:
         self.returned_at = now
 
     def advance(self, runner: Runner, now: float) -> BrokerError | None:
-        """Makes one round trip; returns the error if the connection was lost, which concerns every loop."""
+        """Advances the current pass by at most one round trip, and begins a pass if none is under way.
+
+        Returns the error if the connection was lost, because that concerns every loop; otherwise None.
+        """
         self.has_sent = False
         try:
             if self._pass is None:
@@ -135,7 +148,7 @@ class MaintenanceLoop:
             replies = runner.run_many(self._commands) if self.has_sent else []
             _raise_lost_connection(replies)
             self._commands = self._pass.send(replies)
-            self.due_at = now  # the rest of the pass, after all else that is due
+            self.due_at = now  # the pass continues after all other loops that are due
         except StopIteration as end:
             self._end_pass(end.value, now)
         except BrokerError as error:
@@ -144,8 +157,9 @@ class MaintenanceLoop:
                 return error
             self._end_pass(PassResult(errors={"": error}), now)
         except Exception:
-            # A bug. The loop goes on: one task that triggers it must not stop all delayed tasks for ever.
-            # It does not count as progress, so a loop that always fails like this withholds the watchdog.
+            # This is a bug. The loop continues, because one task that triggers it must not stop all delayed
+            # tasks forever. The pass does not count as progress, so if a loop always fails like this, the
+            # watchdog is not notified.
             self._pass = None
             self.due_at = now + self._backoff.after_failure()
             log.exception("maintenance loop failed", loop=self.name)
@@ -167,7 +181,7 @@ class MaintenanceLoop:
             self.due_at = now + result.next_in_s
 
     def _log_changes(self, errors: Mapping[str, BrokerError]) -> None:
-        """Logs errors that are new since the last pass, and those that are over."""
+        """Records the errors of a pass, and logs the errors that are new and the errors that are over."""
         self.lost_group = any(error.trouble is ErrorClass.RECREATE for error in errors.values())
         failure, recovery = f"cannot {self.work.action}", f"can {self.work.action} again"
         self.errors = {q: str(e) for q, e in errors.items() if e.trouble is not ErrorClass.RECREATE}
@@ -194,11 +208,13 @@ def succeeded(
     errors: dict[str, BrokerError],
     queue: Callable[[T], str] = str,
 ) -> Iterator[tuple[T, Any]]:
-    """Yields each item with its reply. A reply that is an error goes into ``errors`` instead.
+    """Pairs each item of ``asked`` with its reply, and yields the pairs whose reply is not an error.
+
+    A reply that is an error is stored in ``errors`` under the item's queue name.
 
     Args:
         asked: one item for each reply; queue names, unless ``queue`` is given.
-        queue: the queue name of an item.
+        queue: returns the queue name of an item.
     """
     for item, reply in zip(asked, replies, strict=True):
         if isinstance(reply, BrokerError):

@@ -1,8 +1,9 @@
-"""Finds the daemons on the queues of a `chronosd.Worker`, whose defaults must not override their settings.
+"""Finds the daemons that share queues with a `chronosd.Worker`, so that their settings prevail.
 
-The worker leaves recovery to a running daemon, which has its own ``max_crashes`` and ``on_dead_letter``. It
-also follows the daemons' leases, or each side would take running tasks from the other. A draining daemon
-renews its leases but no longer announces itself, so leases go by all announcements that Redis still has.
+The worker's defaults must not override those settings. The worker leaves recovery to a running daemon, which
+has its own ``max_crashes`` and ``on_dead_letter``. It also adapts to the daemons' lease times, because
+otherwise each side would take running tasks from the other. A draining daemon renews its leases but no longer
+announces itself, so the lease times come from all announcements that Redis still has.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ _SILENT_S = 3 * server.ANNOUNCED_EVERY_S
 
 
 class PeerDaemons:
-    """One pass reads the announcements.
+    """The maintenance work with which an in-process worker finds the daemons that serve its queues.
+
+    Each pass reads the daemons' announcements.
 
     Args:
-        own_name: of this run.
+        own_name: the name of this run of the worker.
         on_change: called after `recoverable` or the result of `adapted` has changed.
     """
 
@@ -42,13 +45,20 @@ class PeerDaemons:
         self._own_name = own_name
         self._queues = frozenset(config.queues)
         self._on_change = on_change
-        self._must_warn = not (config.base / Path(config.source).name).is_file()  # it has only keywords
+        # No file exists if the worker was configured only with keyword arguments.
+        self._must_warn = not (config.base / Path(config.source).name).is_file()
         self._leases_s: set[float] = set()
         self.recoverable: frozenset[str] = frozenset()
-        """The queues that no running daemon serves; none until that is known."""
+        """The queues that this worker may recover, because no running daemon serves them.
+
+        It is empty until the announcements have been read.
+        """
 
     def adapted(self, config: Config) -> Config:
-        """The configuration with defaults that fit the daemons' leases."""
+        """Returns the configuration with its lease settings adapted to the daemons on the same queues.
+
+        It changes ``recover_min_idle`` and ``heartbeat_interval``, unless the user has set them.
+        """
         fitting = {
             "recover_min_idle": max([config.recover_min_idle, *self._leases_s]),
             "heartbeat_interval": min(

@@ -1,12 +1,12 @@
-"""Of the daemons that serve the same queues, one holds a lease and polls them. The others are on standby.
+"""Lets one of the daemons that serve the same queues hold a lease and poll them.
 
-The lease only saves commands, and no task depends on it:
+The other daemons are on standby. The lease only saves commands, and no task depends on it:
 
 - Any number of daemons may poll at once. A daemon is on standby only while it sees another daemon's lease.
 - A daemon on standby still does all the work, every `STANDBY_S`.
 - Each daemon offers the tasks of queues with limits to its own workers: see `OfferPace`.
 
-Daemons share a lease only if they would poll alike, so a host with other settings polls for itself.
+Daemons share a lease only if they would poll in the same way, so a host with other settings polls for itself.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 
 STANDBY_S = 5.0
-"""Well below the time after which an occurrence of a schedule counts as missed."""
+"""The interval at which a daemon on standby still polls its queues.
+
+It is well below the time after which an occurrence of a schedule counts as missed.
+"""
 _RENEW_S = 0.9
 _IN_DEMAND_S = 2.0
 
@@ -33,18 +36,22 @@ IsStandby = Callable[[], bool]
 
 
 def no_standby() -> bool:
-    """The `IsStandby` of a loop that always polls."""
+    """Always returns False. It is the `IsStandby` callback for a loop that is never on standby."""
     return False
 
 
 class PollingLease:
-    """One pass renews this daemon's lease, or checks another's. It sends nothing while all queues sleep.
+    """The maintenance work that decides, by a lease in Redis, whether this daemon polls or is on standby.
+
+    Each pass renews this daemon's lease, or checks another daemon's lease. It sends nothing while all queues
+    sleep.
 
     Args:
         owner: the name of this run of the daemon.
-        is_fit: whether this daemon can poll for others.
+        is_fit: returns whether this daemon can poll for others.
         on_change: called after `is_standby` has changed.
-        is_in_process: it runs in an application's process, which may stall it, so no daemon relies on it.
+        is_in_process: whether the supervisor runs in an application's process. The application may stall it,
+            so no daemon relies on it.
     """
 
     name = "polling_lease"
@@ -72,27 +79,37 @@ class PollingLease:
         self._clock = clock
         self._is_standby = False
         self._held = ""
-        """The key of the lease that this daemon holds, or may hold after a lost reply."""
+        """The Redis key of the polling lease that this daemon holds, or may hold after a lost reply.
+
+        It is empty if the daemon holds no lease.
+        """
         self._renew_at = -math.inf
         self.is_idle = False
-        """The last pass found all queues asleep."""
+        """Whether the last pass found all queues asleep."""
         self.apply(config)
 
     def apply(self, config: Config) -> None:
-        """From the next pass on, this configuration decides with which daemons the lease is shared."""
+        """Derives the polling lease's key from a configuration, for use from the next pass on.
+
+        Only daemons with the same queues and polling settings have the same key, and so share the lease.
+        """
         self._queues = sorted(config.queues)
-        # without max_memory, the lease is also shared with daemons of 0.7, which do not know that key
+        # An unset max_memory is omitted, so that the lease is also shared with daemons of version 0.7, which
+        # do not know that key.
         janitor = config.janitor.model_dump(exclude=None if config.janitor.max_memory else {"max_memory"})
         settings = (self._queues, config.forward_interval, janitor, self._is_in_process)
         digest = hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
         self.key = self._namespace.queue(self._queues[0]).poller(digest)
 
     def is_standby(self) -> bool:
-        """Whether another daemon polls for this one."""
+        """Whether another daemon polls the queues on behalf of this daemon."""
         return self._is_standby
 
     def skips(self, name: str, since: float = math.inf, /) -> bool:
-        """The `Sleeps` of work that a daemon on standby leaves to the holder."""
+        """Whether a loop may skip a queue, because the queue sleeps or this daemon is on standby.
+
+        It is the `Sleeps` callback for work that a daemon on standby leaves to the holder of the lease.
+        """
         return self._is_standby or self._sleeps(name, since)
 
     def run_once(self) -> Operation[PassResult]:
@@ -100,7 +117,7 @@ class PollingLease:
         self.is_idle = all(map(self._sleeps, self._queues))
         if self._held and (self._held != self.key or not is_fit):
             held, self._held = self._held, ""
-            yield [release_polling(held, self._owner)]  # after an error it expires
+            yield [release_polling(held, self._owner)]  # after an error, the lease expires
         try:
             self._set_standby(not self.is_idle and (yield from self._is_held_elsewhere(now, is_fit=is_fit)))
         except BrokerError:
@@ -109,7 +126,10 @@ class PollingLease:
         return PassResult(next_in_s=idle_s(now) if self.is_idle else None)
 
     def _is_held_elsewhere(self, now: float, *, is_fit: bool) -> Operation[bool]:
-        """Takes the lease if it is free, and renews this daemon's own."""
+        """Returns whether another daemon holds the polling lease.
+
+        If no other daemon does, and this daemon ``is_fit`` to poll, it acquires or renews the lease.
+        """
         if not self._held and (yield from send(is_leased(self.key))):
             return True
         if not is_fit or (self._held and now < self._renew_at):
@@ -128,16 +148,19 @@ class PollingLease:
 
 
 class OfferPace:
-    """How often a daemon asks a queue with limits for tasks that may start. Instants are monotonic.
+    """Decides how often a daemon asks a queue with limits for tasks that may start.
 
-    On standby it asks once a second. If it then finds such tasks, other hosts are not keeping up with the
-    queue, and for a while it asks as often as the holder.
+    On standby, the daemon asks once a second. If it then finds such tasks, other hosts are not keeping up
+    with the queue, so for a while it asks as often as the daemon that polls. Instants are monotonic.
     """
 
     def __init__(self, is_standby: IsStandby) -> None:
         self._is_standby = is_standby
         self._asked_in: dict[str, int] = {}
-        """By queue, the whole second of the last reply; loops without work wake at whole seconds."""
+        """The whole second in which each queue last replied, keyed by queue.
+
+        Whole seconds are used because loops without work wake at whole seconds.
+        """
         self._found_at: dict[str, float] = {}
 
     def is_due(self, queue: str, now: float) -> bool:
@@ -148,7 +171,7 @@ class OfferPace:
         )
 
     def note(self, queue: str, offered: int, now: float) -> None:
-        """The queue has answered, and this many of its tasks are offered."""
+        """Records that a queue has replied, and how many of its tasks are ``offered`` to the workers."""
         self._asked_in[queue] = int(now)
         if offered:
             self._found_at[queue] = now

@@ -1,7 +1,7 @@
 """Reads how many tasks the queues hold, and warns of tasks in queues that no daemon serves.
 
-With ``http`` all queues are read, for its metrics and pages; else only those that no daemon has
-announced. The counts of a sleeping queue are kept until one of its keys is written.
+If ``http`` is configured, all queues are read for the metrics and pages. Otherwise, only the queues that no
+daemon has announced are read. The counts of a sleeping queue are kept until one of its keys is written.
 """
 
 from __future__ import annotations
@@ -27,36 +27,45 @@ log = get_logger("chronosd.supervisor")
 
 EVERY_S = 5.0
 _UNSERVED_EVERY_S = 15.0
-"""Without ``http``."""
+"""The interval between passes if ``http`` is not configured, when only unserved queues are read."""
 _MAX_QUEUES = 200
-"""Queues beyond those that are served here; there may be thousands, and each is several time series."""
+"""The maximum number of queues that are measured in addition to the queues that this daemon serves.
+
+There may be thousands of them, and each adds several time series.
+"""
 _FETCHED_FROM_S = 60.0
-"""Workers of chronos-go announce no queues, but ask for tasks every second."""
+"""A queue counts as served if one of its consumers has been idle for less than this time.
+
+Workers of chronos-go announce no queues, but ask for tasks every second.
+"""
 _RESTART_S = 30.0
-"""The only daemon that serves a queue may be restarting."""
+"""How long tasks must wait in a queue that no daemon serves before a warning is logged.
+
+The queue's only daemon may just be restarting.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueSnapshot:
-    """One queue at one moment."""
+    """The task counts and the status of one queue at one moment."""
 
     stats: QueueStats
     oldest_pending_idle_s: float | None
-    """Since the oldest lease was last renewed; None if no task is active."""
+    """The seconds since the lease of the oldest active task was last renewed; None if no task is active."""
     is_served_here: bool
     is_unserved: bool
-    """Tasks wait there and no daemon, here or elsewhere, serves it."""
+    """Whether tasks wait in the queue, although no daemon on any host serves it."""
 
 
 class QueueMetrics:
-    """One pass reads the queues, a batch in a round trip.
+    """The maintenance work that counts the tasks of the queues, one batch of queues per round trip.
 
     Args:
-        is_wanted: whether all queues are read, or only those that no daemon has announced.
-        unserved: is told of queues that no daemon serves.
-        is_unchanged: whether a queue still has the tasks that it had at an instant.
-        paused: the served queues that are paused; a pause does not wake a queue.
-        decisions: counts among the new dead letters of the queues that are read.
+        is_wanted: whether all queues are read, or only the queues that no daemon has announced.
+        unserved: is notified of the queues that no daemon serves.
+        is_unchanged: returns whether a queue still has the tasks that it had at an instant.
+        paused: returns the served queues that are paused, because a pause does not wake a queue.
+        decisions: counts the new dead letters of the queues that are read, by their decision.
     """
 
     name = "queue_metrics"
@@ -86,7 +95,7 @@ class QueueMetrics:
         self.interval_s = EVERY_S if is_wanted else _UNSERVED_EVERY_S
         self.queues: tuple[QueueSnapshot, ...] = ()
         self.read_at: float | None = None
-        """Monotonic instant of the last complete reading; None before the first."""
+        """The monotonic time of the last complete reading of the queues; None before the first."""
 
     def run_once(self) -> Operation[PassResult]:
         ns = self._namespace
@@ -137,7 +146,7 @@ class QueueMetrics:
         counting = {
             counts.queue: self._decisions.count(
                 self._namespace.queue(counts.queue),
-                # a sleeping queue keeps its earlier counts
+                # A sleeping queue keeps its earlier `QueueStats` object.
                 may_have_new=counts.archived > 0 and counts is not earlier.get(counts.queue),
             )
             for counts in stats
@@ -164,16 +173,17 @@ class QueueMetrics:
 
 
 def _announced(namespace: Namespace) -> Operation[frozenset[str]]:
-    """The queues that daemons say they serve. Raises BrokerError."""
+    """Returns the names of the queues that running daemons have announced. Raises BrokerError."""
     now = yield from send(server.time())
     (served,) = yield [server.served_queues(namespace, now - 3 * server.ANNOUNCED_EVERY_S)]
-    return frozenset() if isinstance(served, BrokerError) else served  # an error: a key of another type
+    # An error means that the key has another type.
+    return frozenset() if isinstance(served, BrokerError) else served
 
 
 class Unserved:
-    """Logs that tasks wait in a queue that no daemon serves: once when it begins, once when it is over.
+    """Logs a warning when tasks wait in a queue that no daemon serves, and another line when that ends.
 
-    It is kept over a reload. Instants are monotonic.
+    The object outlasts a reload. Instants are monotonic.
     """
 
     def __init__(self) -> None:
@@ -181,7 +191,10 @@ class Unserved:
         self._logged: set[str] = set()
 
     def note(self, waiting: Mapping[str, int], now: float) -> None:
-        """``waiting``: how many tasks wait, by queue, of all queues that no daemon serves."""
+        """Records which queues have tasks but no daemon, and logs when that has lasted or has ended.
+
+        ``waiting`` is the number of waiting tasks in each queue that no daemon serves.
+        """
         for queue in self._since.keys() - waiting.keys():
             del self._since[queue]
             if queue in self._logged:

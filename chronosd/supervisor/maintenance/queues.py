@@ -1,12 +1,13 @@
-"""The queues that this daemon serves, and what must hold in Redis before workers may fetch from them.
+"""Prepares the queues that this daemon serves in Redis, so that workers may fetch from them.
 
-A queue needs its consumer group, and it must be known whether it is paused. Both are checked again and again:
-groups vanish under a running daemon (FLUSHALL, a failover to an empty replica), and operators pause and
-resume. The same loop watches the server: a jump of its clock makes every lease look old, and it may answer
-and yet take no writes.
+A queue needs its consumer group, and the daemon must know whether it is paused. Both are checked repeatedly,
+because groups can vanish under a running daemon (FLUSHALL, a failover to an empty replica), and operators
+pause and resume queues. The loop that checks the groups also watches the server: a jump of its clock makes
+every lease look old, and it may answer but reject writes.
 
-A paused queue is not fetched from, and its tasks that workers have and have not started are requeued. All
-else goes on there: due tasks become pending, dead workers' tasks are settled, clients enqueue.
+Workers do not fetch from a paused queue, and its tasks that they hold but have not started are requeued.
+Everything else continues there: due tasks become pending, dead workers' tasks are settled, and clients
+enqueue.
 """
 
 from __future__ import annotations
@@ -32,16 +33,20 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 log = get_logger("chronosd.supervisor")
 
 _SCRIPTS = ("read_pending", "retry", "requeue", "complete", "archive", "store_steps")
-"""Loaded ahead. A command whose script is missing is resent, too late for a cursor whose run has ended."""
+"""The Lua scripts that are loaded in advance on each new connection.
+
+A command whose script is missing has to be resent. That is too late to store the cursor of a run that has
+ended meanwhile.
+"""
 
 
 class ServedQueues:
-    """The queues of the configuration in effect, and during a reload also those of the next one.
+    """The queues that this daemon serves, with the loops that create their groups and read their pauses.
 
-    Instants are monotonic.
+    During a reload, the queues of the next configuration are prepared too. Instants are monotonic.
 
     Args:
-        skips: the queues whose groups need no check.
+        skips: returns whether a queue's consumer group needs no check.
     """
 
     def __init__(
@@ -61,7 +66,7 @@ class ServedQueues:
         self._namespace = namespace
         self.names = tuple(names)
         self.ever = set(self.names)
-        """Every queue that was served since the start."""
+        """The names of all queues that the daemon has served since its start."""
         self.setup = QueueSetup(
             namespace, self.keys(self.names), grace, on_clock=on_clock, sleeps=skips, workers=fleet
         )
@@ -70,47 +75,50 @@ class ServedQueues:
         self.pauses_loop = MaintenanceLoop(self.pauses, now=now)
 
     def keys(self, names: Iterable[str]) -> list[QueueKeys]:
-        """The keys of queues."""
+        """Returns the Redis keys of each named queue."""
         return [self._namespace.queue(name) for name in names]
 
     @property
     def is_ready(self) -> bool:
-        """Whether one queue at least has had its group since the start: Redis can be used."""
+        """Whether at least one queue has had its consumer group since the start, so that Redis is usable."""
         return self.setup.is_ready
 
     @property
     def may_fetch(self) -> bool:
-        """Whether workers may begin: Redis can be used, and it is known which queues are paused."""
+        """Whether workers may begin to fetch: Redis is usable, and it is known which queues are paused."""
         return self.is_ready and self.pauses.known.issuperset(self.names)
 
     @property
     def error(self) -> str:
-        """Why the queues are not ready, if Redis says so."""
+        """The errors from Redis that keep the queues from being ready; empty if there are none."""
         return "; ".join({**self.pauses_loop.errors, **self.setup_loop.errors}.values())
 
     # -- a reload ---------------------------------------------------------------------------------------
 
     def prepare(self, names: Iterable[str], now: float) -> None:
-        """Sets up the queues of the next configuration, beside those served now."""
+        """Starts setting up the queues of the next configuration, in addition to the served queues."""
         self._set_names((*self.names, *names))
         self.setup_loop.run_soon(now)
         self.pauses_loop.run_soon(now)
 
     def is_prepared(self, names: Iterable[str]) -> bool:
-        """Whether every queue that is new has its group, and is known to be paused or not."""
+        """Whether every new queue among ``names`` has its consumer group, and a known pause state."""
         return (self.setup.ready & self.pauses.known).issuperset(self._new(names))
 
     def preparation_error(self, names: Iterable[str]) -> str:
-        """Why a new queue does not get its group, if Redis says so."""
+        """Returns the errors from Redis that keep the new queues among ``names`` from getting their groups.
+
+        The string is empty if there are none.
+        """
         errors = self.setup_loop.errors
         return "; ".join(f"queue {name}: {errors[name]}" for name in self._new(names) if name in errors)
 
     def forget_preparation(self) -> None:
-        """The reload has failed: only the queues served now remain."""
+        """Stops preparing the next configuration's queues after a failed reload."""
         self._set_names(self.names)
 
     def apply(self, names: Iterable[str]) -> None:
-        """From now on these are served, and no others."""
+        """Replaces the served queues with ``names``."""
         self.names = tuple(names)
         self.ever.update(self.names)
         self._set_names(self.names)
@@ -126,7 +134,10 @@ class ServedQueues:
 
 
 class QueueSetup:
-    """Registers the queues, creates their groups, checks the server and its clock."""
+    """The maintenance work that registers the queues, and creates their consumer groups.
+
+    It also checks the server's settings and clock.
+    """
 
     name = "queue_setup"
     action = "prepare queues in Redis"
@@ -149,28 +160,37 @@ class QueueSetup:
         self._grace = grace
         self._clock = clock
         self._on_clock = on_clock
-        """Called with the seconds that make a monotonic instant one of the server's clock."""
+        """A callback that receives the server's clock minus the monotonic clock, in seconds."""
         self._warned: set[str] = set()
         self.is_connection_new = True
-        """Set on every new connection, which may lead to another server."""
+        """Whether the connection is new, so that the next pass checks the server and loads scripts.
+
+        A new connection may lead to another server.
+        """
         self.ready: set[str] = set()
-        """Queues that have had their group."""
+        """The names of the queues whose consumer group has been created or found."""
         self._grown_at = 0.0
-        """When a queue last became ready."""
+        """The monotonic time at which a queue was last added to ``ready``."""
         self.on_lost_group: Callable[[float], None] = lambda _: None
-        """Called with an instant at which the group of a ready queue had to be created again."""
+        """A callback that receives the time at which a queue's lost consumer group was created again.
+
+        The time is monotonic.
+        """
         self.is_ready = False
-        """Whether one queue at least has had its group since the daemon started."""
+        """Whether at least one queue has had its consumer group since the daemon started."""
         self.write_error = ""
-        """Why Redis takes no writes, whatever the queue, in one line; empty while it does."""
+        """The one-line error with which Redis rejects writes to all queues; empty while it accepts writes."""
 
     def set_queues(self, queues: Sequence[QueueKeys]) -> None:
-        """From the next pass on these, and no others."""
+        """Replaces the queues that later passes set up."""
         self._queues = tuple(queues)
         self.ready &= {queue.name for queue in queues}
 
     def note_created_by(self, board: Board) -> None:
-        """Reports a group that a worker has created, unless it may be the first group of its queue."""
+        """Reports a lost consumer group if a worker's board shows that the worker had to create one.
+
+        Nothing is reported if that group may have been the first group of its queue.
+        """
         created_at = board.cells[Cell.GROUP_CREATED] / 1e9
         if created_at > self._grown_at and self.ready.issuperset(board.queues):
             self.on_lost_group(created_at)
@@ -178,7 +198,7 @@ class QueueSetup:
     def run_once(self) -> Operation[PassResult]:
         for worker in self._workers:
             self.note_created_by(worker.board)
-        served = [queue.name for queue in self._queues]  # they may change while the replies are on their way
+        served = [queue.name for queue in self._queues]  # the queues may change before the replies arrive
         # A queue falls asleep only if it has its group.
         names = [name for name in served if name not in self.ready or not self._sleeps(name)]
         commands: list[Command[Any]] = [
@@ -209,10 +229,11 @@ class QueueSetup:
             elif name not in self.ready:
                 self.ready.add(name)
                 self._grown_at = self._clock()
-        # One queue is enough: a key of the wrong type under another must not keep the daemon from starting.
+        # One queue is enough, because another queue's key of the wrong type must not keep the daemon from
+        # starting.
         is_any_ready = any(name not in errors for name in served)
         self.is_ready = self.is_ready or is_any_ready
-        # A full server takes writes that need no memory, such as the creation of a group that exists.
+        # A full server still accepts writes that need no memory, such as creating a group that exists.
         is_refused = isinstance(registered, BrokerError) and (
             refuses_writes(str(registered)) or not is_any_ready
         )
@@ -221,13 +242,16 @@ class QueueSetup:
 
     def _check_clock(self, server_time: float, sent_at: float) -> None:
         now = self._clock()
-        # The middle of the round trip, so that half of a slow one is not taken for a jump.
+        # Use the middle of the round trip, so that half of a slow round trip is not mistaken for a jump.
         offset = server_time - (sent_at + now) / 2
         self._grace.note_clock(offset, now)
         self._on_clock(offset)
 
     def _check_server(self, info: server.ServerInfo) -> None:
-        """Warns, once each, of settings that can lose tasks; notices a server that has just started."""
+        """Warns once of each server setting that can lose tasks, and detects a restart of the server.
+
+        If the server has just started, the recoverer's grace period begins.
+        """
         self._grace.note_server(info.run_id, self._clock())
         if info.maxmemory_policy not in ("", "noeviction"):
             self._warn(
@@ -246,13 +270,13 @@ class QueueSetup:
 
 
 class Pauses:
-    """Reads which queues are paused, often enough that a pause holds everywhere within a second.
+    """The maintenance work that reads which queues are paused, so that a pause applies within a second.
 
-    On a cluster it copies each pause to the queue's own node. A daemon that starts while the node of the set
-    is down goes by these copies.
+    On a cluster, it copies each pause to the queue's own node. A daemon uses these copies if it starts while
+    the node with the set of paused queues is down.
 
     Args:
-        on_change: called with the queues that must not be fetched from, whenever they change.
+        on_change: called with the queues from which workers must not fetch, whenever they change.
     """
 
     name = "pauses"
@@ -266,25 +290,28 @@ class Pauses:
         self._queues = tuple(queues)
         self._on_change = on_change
         self.paused: frozenset[str] = frozenset()
-        """As last known, also while Redis is away."""
+        """The names of the paused queues as last read; they are kept while Redis is unreachable."""
         self.known: set[str] = set()
-        """Queues that have been asked about; before that they may not be fetched from."""
+        """The names of the queues whose pause state has been read. Until then, workers must not fetch."""
         self._copies: dict[str, bool] = {}
-        """On a cluster: the copies, as last written."""
+        """On a cluster, the pause state that was last copied to each queue's own node, keyed by queue."""
         self._withheld: frozenset[str] = frozenset()
-        """The paused queues, and those of which neither the set nor the copy could be read."""
+        """The queues from which workers must not fetch: paused queues, and queues of unknown state.
+
+        The state is unknown if neither the set of paused queues nor the queue's copy could be read.
+        """
 
     def set_queues(self, queues: Iterable[str]) -> None:
-        """From the next pass on these, and no others."""
+        """Replaces the queues whose pause state later passes read."""
         self._queues = tuple(queues)
         self.known.intersection_update(self._queues)
         self._copies.clear()
 
     def run_once(self) -> Operation[PassResult]:
-        queues = self._queues  # they may change while the reply is on its way
+        queues = self._queues  # the queues may change before the reply arrives
         (paused,) = yield [limits.paused_of(self._namespace, queues)]
         if isinstance(paused, BrokerError):
-            # A key of the wrong type must not keep the daemon from starting: no pause can be in it.
+            # A key of the wrong type must not keep the daemon from starting, and it cannot hold any pause.
             if paused.trouble is ErrorClass.OPERATOR:
                 self.known.update(queues)
             elif self._namespace.is_cluster:

@@ -1,4 +1,4 @@
-"""Counts a daemon's attempts of the last few minutes, so that its failures can be compared with others'."""
+"""Counts a daemon's attempts of the last few minutes, so that daemons' failures can be compared."""
 
 from __future__ import annotations
 
@@ -11,48 +11,56 @@ from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Labels, Values
 
 _LATEST, _FAILING_SHARE = 10, 0.75
-"""A kind is failing if more than this share of at least so many latest attempts has failed."""
+"""The sample size and the threshold that decide whether a kind is failing.
+
+A kind is failing if more than `_FAILING_SHARE` of its latest attempts have failed. The sample has at least
+`_LATEST` attempts, if the last few minutes had that many.
+"""
 _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDED.label
 
 
 class _Discards(NamedTuple):
-    """The tasks of a kind that were discarded since it last worked."""
+    """The number and timing of a kind's tasks that were discarded since the kind last worked."""
 
     tasks: int = 0
     last_at: float = 0.0
     gap_s: float = 0.0
-    """The time between the last two."""
+    """The seconds between the last two times at which tasks of the kind were discarded."""
 
     def is_ongoing(self, at: float) -> bool:
-        """Whether there were many, and the next is not overdue at the kind's own pace."""
+        """Whether many tasks were discarded, and the next discard is not overdue at the kind's own pace."""
         return self.tasks >= MANY_FAILURES and 0 <= at - self.last_at < 2 * self.gap_s
 
 
 class RecentAttempts:
-    """A sliding window over counters that only grow."""
+    """Counts each kind's attempts and failures in a sliding window over the daemon's counters."""
 
     def __init__(self) -> None:
         self._totals: Counter[Labels] = Counter()
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
         self._discarded: dict[tuple[str, str], _Discards] = {}
-        """By queue and kind. It outlasts the window, which holds too few attempts of a rare kind."""
+        """The tasks that were discarded since their kind last worked, keyed by queue and kind.
+
+        This outlasts the sliding window, which holds too few attempts of a rare kind.
+        """
 
     @property
     def total(self) -> int:
-        """All attempts since the daemon started, as of the last `count`."""
+        """The number of attempts since the daemon started, as of the last call of `count`."""
         return self._totals.total()
 
     def clear(self) -> None:
-        """Forgets the attempts that it has counted."""
+        """Forgets the attempts and the discarded tasks in the sliding window."""
         self._increments.clear()
         self._recent.clear()
         self._discarded.clear()
 
     def count(self, at: float, values: Values) -> list[DaemonKind]:
-        """The attempts of the `RECENT_S` before ``at``, sorted by failures and then by attempts.
+        """Advances the sliding window to ``at``, and returns the attempts and failures of each kind in it.
 
-        A rare kind that keeps discarding its tasks is also listed between its runs, without attempts.
+        The window is `RECENT_S` long. The kinds are sorted by failures and then by attempts, highest first. A
+        rare kind that keeps discarding its tasks is also listed between its runs, without attempts.
         """
         totals = Counter(
             {
@@ -64,7 +72,7 @@ class RecentAttempts:
         increment, self._totals = totals - self._totals, totals
         self._increments.append((at, increment))
         self._recent += increment
-        while not 0 <= at - self._increments[0][0] < RECENT_S:  # below 0 if the clock was set back
+        while not 0 <= at - self._increments[0][0] < RECENT_S:  # negative if the clock was set back
             self._recent -= self._increments.popleft()[1]
         self._count_discarded(at, increment)
         attempts: Counter[tuple[str, str]] = Counter()
@@ -101,7 +109,11 @@ class RecentAttempts:
                 del self._discarded[queue, kind]
 
     def _is_failing(self, queue: str, kind: str) -> bool:
-        """Reads backwards, because a busy kind's earlier successes would hide an outage for minutes."""
+        """Whether more than `_FAILING_SHARE` of a kind's latest attempts have failed.
+
+        Only the latest attempts count, because a busy kind's earlier successes would hide an outage for
+        minutes.
+        """
         attempts = failures = 0
         for _, increment in reversed(self._increments):
             attempts += sum(increment[queue, kind, outcome] for outcome in ENDED)

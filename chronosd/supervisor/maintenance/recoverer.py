@@ -30,19 +30,22 @@ from chronosd.supervisor.maintenance.sleep import Sleeps, never
 log = get_logger("chronosd.supervisor")
 
 _Errors = dict[str, BrokerError]
-"""By queue."""
+"""Errors from Redis, keyed by queue name."""
 
 
 class Rounds:
-    """Knows which queues the next pass visits, and where it continues in each list. Instants are monotonic.
+    """Tracks the recoverer's *rounds*, each of which reads every queue's pending entries list to its end.
 
-    A queue is *asleep* if it has no work, and Redis will report the next write to it. Such a queue is
-    visited at most once more. The exception is a queue that chronos-go, the Go implementation, serves too:
+    It knows which queues the next pass visits, and where the pass continues in each list. Instants are
+    monotonic.
+
+    A queue is *asleep* if it has no work, and Redis will report the next write to it. Such a queue is visited
+    at most once more. The exception is a queue that chronos-go, the Go implementation, serves too, because
     every round has to restore the expiry of its unique tasks' locks.
 
     Args:
-        sleeps: whether a queue has been asleep since before an instant.
-        is_empty: whether a queue is asleep and has no task in any state.
+        sleeps: returns whether a queue has been asleep since before an instant.
+        is_empty: returns whether a queue is asleep and has no task in any state.
     """
 
     def __init__(
@@ -56,16 +59,19 @@ class Rounds:
         self.interval_s = interval_s
         self.cursors = dict.fromkeys(self.queues, START)
         self.unfinished: list[str] = []
-        """The queues whose lists this round has not read to the end."""
+        """The queues whose pending entries lists the current round has not yet read to the end."""
         self.errors: _Errors = {}
-        """Of this round."""
+        """The errors of the current round over the pending entries lists, keyed by queue."""
         self._sleeps = sleeps
         self._is_empty = is_empty
         self._visited_at = dict.fromkeys(self.queues, -math.inf)
         self._next_round_at = -math.inf
 
     def begin_if_due(self, now: float) -> None:
-        """Begins a round if the last one has ended, or if a long list has delayed it for an interval."""
+        """Begins a new round over the pending entries lists, if the last round has ended.
+
+        It also does so if a long list has kept the last round going for a whole interval.
+        """
         if self.unfinished and now < self._next_round_at:
             return
         awake = [name for name, visited_at in self._visited_at.items() if not self._sleeps(name, visited_at)]
@@ -73,7 +79,10 @@ class Rounds:
         self._next_round_at = now + self.interval_s
 
     def advance(self, results: Mapping[str, Recovered], now: float) -> None:
-        """Records a pass. A queue without a result keeps its cursor, and waits for the next round."""
+        """Records how far a pass has read each queue's pending entries list.
+
+        A queue without a result keeps its cursor, and waits for the next round.
+        """
         self.unfinished = [name for name, result in results.items() if result.cursor != START]
         for name, result in results.items():
             self.cursors[name] = result.cursor
@@ -81,12 +90,13 @@ class Rounds:
 
 
 class Recoverer:
-    """Makes the passes, and says when the next one is due.
+    """The maintenance work that takes over and settles other hosts' tasks whose leases have expired.
 
     Args:
         grace: suspends the passes after an outage, when the leases of live workers look expired too.
-        availability: does the same for single queues of a cluster.
-        own_entries: returns the consumers of this host's tasks, by queue and entry. They are left alone.
+        availability: suspends them likewise for single queues of a cluster.
+        own_entries: returns the consumers of this host's tasks, by queue and entry. These tasks are left
+            alone.
     """
 
     name = "recoverer"
@@ -113,7 +123,7 @@ class Recoverer:
         self._clock = clock
 
     def run_once(self) -> Operation[PassResult]:
-        """One pass: recovers the tasks in the next part of each list."""
+        """Performs one pass, which recovers the expired leases in the next part of each pending list."""
         now, rounds = self._clock(), self._rounds
         if not self._grace.is_over(now):
             return PassResult(next_in_s=self._bounded(self._grace.left_s(now)))
@@ -126,7 +136,10 @@ class Recoverer:
         return PassResult(bool(results), self._next_pass_in_s(now), dict(rounds.errors))
 
     def _next_pass_in_s(self, now: float) -> float | None:
-        """None for the usual interval, which the end of a queue's grace period shortens."""
+        """Returns the seconds until the next pass, or None for the usual interval.
+
+        The wait is shorter if the round is unfinished, or if a queue's grace period ends sooner.
+        """
         if self._rounds.unfinished:
             return 0.0
         waits = [self._availability.grace_left_s(name, now) for name in self._rounds.queues]

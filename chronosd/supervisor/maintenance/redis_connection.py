@@ -1,7 +1,7 @@
 """The supervisor's connection to Redis, and its attempts to reconnect after an outage.
 
-This class waits for the server, which a supervisor in a thread may do. The daemon must not, and uses the
-subclass in :mod:`~chronosd.supervisor.maintenance.redis_probe`.
+`RedisConnection` blocks while it connects, which is acceptable for a supervisor in a thread. The daemon must
+not block, so it uses the subclass in :mod:`~chronosd.supervisor.maintenance.redis_probe`.
 """
 
 from __future__ import annotations
@@ -22,16 +22,21 @@ from chronosd.supervisor.backoff import Backoff
 log = get_logger("chronosd.supervisor")
 
 _CALL_LIMIT_S = 10.0
-"""Long, because a thread may have to wait for the interpreter lock several times in one call."""
+"""The time limit of each call to Redis.
+
+It is long, because a thread may have to wait for the interpreter lock several times in one call.
+"""
 _CHECK_AGAIN_S = 0.02
 
 
 class RedisConnection:
-    """Holds the connection while there is one, and tries to reach Redis while there is none. Instants are
-    monotonic.
+    """Holds the supervisor's connection to Redis, and reconnects with a backoff after it is lost.
+
+    Instants are monotonic.
 
     Args:
-        can_answer: whether to try at all; an embedded server that is being started would only refuse.
+        can_answer: returns whether to try to connect at all. An embedded server that is being started would
+            only refuse the connection.
     """
 
     def __init__(
@@ -43,30 +48,33 @@ class RedisConnection:
         self._probe_at = 0.0
         self._backoff = Backoff(0.05, 0.5)
         self.runner: SyncRunner | None = None
-        """None while Redis is away."""
+        """The runner that executes commands on the current connection; None while Redis is unreachable."""
         self.away_since: float | None = time.monotonic()
-        """None once a connection has proved to work."""
+        """The monotonic time since which Redis has been unavailable; None once a connection has worked."""
         self.is_new = False
-        """Set with every new runner; the supervisor's loop resets it."""
+        """Whether the connection is new. The supervisor's loop resets this flag when it has reacted."""
         self.error = ""
-        """Why Redis is away, in one line."""
+        """Why Redis is unavailable, in one line; empty once a connection has worked."""
         self._logged_errors: deque[str] = deque(maxlen=16)
-        """The errors of this outage. They can alternate: a server at ``maxclients`` sends an error, but may
-        close the connection before that is read."""
+        """The error messages that have been logged during the current outage.
+
+        Several are kept because errors can alternate: a server at ``maxclients`` sends an error, but may
+        close the connection before that error is read.
+        """
 
     @property
     def due_at(self) -> float:
-        """The next instant at which :meth:`tick` has something to do."""
+        """The monotonic time at which :meth:`tick` next tries to connect; infinite while connected."""
         return self._probe_at if self.runner is None else float("inf")
 
     @property
     def server(self) -> str:
-        """The address of the server; empty while Redis is away, and for a cluster."""
+        """The address of the Redis server; empty while Redis is unreachable, and for a cluster."""
         runner = self.runner
         return "" if runner is None or runner.target.is_cluster else runner.target.label
 
     def tick(self, now: float) -> None:
-        """Tries to connect, if that is due."""
+        """Tries to connect to Redis, if there is no connection and the next attempt is due."""
         if self.runner is None and now >= self._probe_at:
             if self._can_answer():
                 self._try_to_connect(now)
@@ -93,7 +101,7 @@ class RedisConnection:
         self._probe_at = now + self._backoff.after_failure()
 
     def lost(self, error: BrokerError, now: float) -> None:
-        """A call has failed, and another one needs a new connection."""
+        """Closes the connection after a call has failed, and schedules the next attempt to connect."""
         if self.runner is not None:
             self.runner.close()
             self.runner = None
@@ -102,8 +110,11 @@ class RedisConnection:
         self._failed(str(error), now)
 
     def proved(self, now: float) -> None:
-        """The connection works: the next outage begins with short delays again. Until then each loss makes
-        them longer, because a server that has become a replica accepts connections and refuses writes."""
+        """Records that the connection works, which ends the outage and resets the backoff.
+
+        Until this is called, each lost connection makes the delay longer, because a server that has become a
+        replica accepts connections but rejects writes.
+        """
         if self.away_since is not None:
             url, away_s = mask(self._url, is_url=True), round(now - self.away_since, 3)
             log.info("redis reached", url=url, server=self.server, after_s=away_s)

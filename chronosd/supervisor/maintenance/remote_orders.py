@@ -16,7 +16,10 @@ log = get_logger("chronosd.supervisor")
 
 
 class RemoteOrders:
-    """One pass reads this daemon's order, and obeys it if it is new and still valid."""
+    """The maintenance work that obeys the ``quiet`` and ``resume`` orders that operators store in Redis.
+
+    Each pass reads this daemon's order, and obeys it if it is new and has not expired.
+    """
 
     name = "remote_orders"
     action = "read the orders of operators"
@@ -34,14 +37,15 @@ class RemoteOrders:
         self._set_quiet = set_quiet
         self._log_action = log_action
         self.obeyed = ""
-        """The id of the last order that took effect."""
+        """The id of the last operator's order that took effect; empty if there was none."""
 
     def run_once(self) -> Operation[PassResult]:
         read = read_order(self._namespace, self._daemon)
         order = yield from send(read)
         if order is None or order.id == self.obeyed:
             return PassResult()
-        asked_at = time.monotonic()  # the process may be frozen, or the reply delayed, from here on
+        # The time is taken first, because the process may be frozen, or the reply delayed, from here on.
+        asked_at = time.monotonic()
         left_s, current = checked((yield [time_left(self._namespace, self._daemon), read]))
         if current == order and time.monotonic() < asked_at + left_s:
             self._set_quiet(order.command == "quiet")

@@ -1,10 +1,10 @@
 """Warns while the server fills up, and applies ``janitor.max_memory``.
 
-Above that limit the oldest dead letters are deleted, but only where they are the cause:
+Above that limit the oldest dead letters are deleted, but only if they are the cause:
 
 - If the server would exceed the limit even without them, all are kept.
 - They may always use a quarter of the limit. Otherwise a growing backlog would displace them one by one, and
-  fill the server all the same.
+  fill the server anyway.
 
 On a cluster this applies to each node. Dead letters of queues that this daemon does not serve count as other
 data.
@@ -33,42 +33,50 @@ from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 log = get_logger("chronosd.supervisor")
 
 _LEVELS = (0.5, 0.8, 0.95)
-"""The shares of the server's capacity that are logged."""
+"""The fractions of the server's memory capacity at which a warning is logged."""
 _FALL = 0.1
-"""A level is logged again only after the share has fallen this far below it."""
+"""How far the used fraction of memory must fall below a level before that level is logged again."""
 _ALERT_SHARE = 0.8
 _RARELY_S = 60.0
 _NEAR_S = 0.2
-"""The interval between half of the limit and the limit, and for a minute after a deletion: a burst of
-failures can fill the server within a second."""
+"""The short interval between memory checks while the server may soon exceed ``janitor.max_memory``.
+
+It applies between half of the limit and the limit, and for a minute after a deletion, because a burst of
+failures can fill the server within a second.
+"""
 _LOG_AGAIN_S = 3600.0
 
 _KEPT_SHARE = 0.25
 _STEP_SHARE = 0.05
-"""The most that one pass deletes of a queue's dead letters: another daemon may be deleting too."""
+"""The largest fraction of a queue's dead letters that one pass deletes.
+
+It is small because another daemon may be deleting too.
+"""
 _SAMPLES, _MIN_SAMPLES = 200, 3
-"""How many dead letters are weighed on a node, and at least in each of its queues."""
+"""How many dead letters are sampled to estimate their memory: per node, and at least per queue."""
 
 
 @dataclass(slots=True)
 class MemoryState:
-    """What is known of the server's memory. It outlasts a reload."""
+    """The server's last known memory usage, and the warnings logged about it. It outlasts a reload."""
 
     share: float | None = None
-    """The used share of the fullest server's capacity; None if that is unknown."""
+    """The fraction of its memory capacity that the fullest server uses; None if that is unknown."""
     logged_levels: set[float] = field(default_factory=set)
     logged_at: dict[str, float] = field(default_factory=dict)
-    """By message; monotonic."""
+    """The monotonic time at which each warning was last logged, keyed by its message."""
 
 
 class ServerMemory:
-    """One pass reads the memory of each server that has a queue, if any queue has changed.
+    """The maintenance work that warns while Redis fills up, and applies ``janitor.max_memory``.
 
-    Without changes it reads only while the supplied alert fires, once a minute, so that the alert can end.
+    Each pass reads the memory usage of every server that has a queue, if any queue has changed. Without
+    changes, it reads only while the usage is high enough for the supplied alert rule, and then once a minute,
+    so that the alert can end.
 
     Args:
         limit: ``janitor.max_memory`` in bytes; 0 for none.
-        node_of: identifies the server of a queue; None if that is not known yet.
+        node_of: identifies the server of a queue; returns None if that is not known yet.
     """
 
     name = "server_memory"
@@ -134,7 +142,7 @@ class ServerMemory:
         return list(nodes.values())
 
     def _note(self, readings: Sequence[maintenance.Memory | None]) -> None:
-        """Keeps the share for the gauge, and logs each level that it reaches."""
+        """Records the fullest server's memory usage for the metrics, and warns at each new level."""
         state = self._state
         self._is_forbidden = bool(readings) and not any(readings)
         if self._is_forbidden and self._limit:
@@ -156,7 +164,10 @@ class ServerMemory:
     def _free(
         self, queues: Sequence[QueueKeys], used: int, errors: dict[str, BrokerError]
     ) -> Operation[bool]:
-        """Deletes some dead letters of the node's queue in which they use the most memory, if that helps."""
+        """Deletes some dead letters on one node, if that helps to get below ``janitor.max_memory``.
+
+        It chooses the queue whose dead letters use the most memory. Returns whether it deleted any.
+        """
         samples = max(_SAMPLES // len(queues), _MIN_SAMPLES)
         replies = yield from send_each([maintenance.weigh_archived(queue, samples) for queue in queues])
         weights = dict(succeeded(queues, replies, errors, lambda queue: queue.name))

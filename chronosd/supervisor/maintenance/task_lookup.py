@@ -1,7 +1,8 @@
 """Finds the task ids and kinds of stream entries, for the log.
 
-The board of a worker names tasks by their entries, which mean nothing to people. The few that are worth a log
-line are looked up in Redis. While Redis is away the line is written without them.
+The board of a worker names tasks by their entries, which mean nothing to people. The few entries that appear
+in a log line are looked up in Redis. While Redis is unreachable, the line is written without the ids and
+kinds.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _KEPT = 1000
 
 
 class TaskLookup:
-    """One pass looks up all entries that were asked for since the last one, in one round trip."""
+    """The maintenance work that looks up the task id and kind of stream entries, for the log.
+
+    Each pass looks up all entries that were requested since the last pass, in one round trip.
+    """
 
     name = "task_lookup"
     action = "look up the names of tasks"
@@ -37,29 +41,35 @@ class TaskLookup:
         self._known: dict[Entry, tuple[str, str]] = {}
         self._reports: dict[Entry, bytes] = {}
         self.wake: Callable[[], None] = lambda: None
-        """Makes the next pass due."""
+        """A callback that makes the next pass of this maintenance loop due at once."""
 
     def ask(self, entries: Iterable[Entry]) -> None:
-        """Has entries looked up soon."""
+        """Requests that the next pass look up the task id and kind of each entry that is not known yet."""
         self._asked.update(entry for entry in entries if entry not in self._known)
         if self._asked:
             self.wake()
 
     def is_pending(self, entries: Iterable[Entry]) -> bool:
-        """Whether one of the entries has been asked for, and its pass has not run yet."""
+        """Whether the lookup of any of these entries has been requested, and its pass has not begun yet."""
         return not self._asked.isdisjoint(entries)
 
     def note_blocked(self, entry: Entry, facts: Mapping[str, Any]) -> None:
-        """Has a report that the task blocks its event loop stored with it, if it has been looked up."""
+        """Requests that the next pass store, in a task's hash, a report that the task blocks its event loop.
+
+        The report is stored only if the task's id has been looked up.
+        """
         self._reports[entry] = orjson.dumps(dict(facts))
         self.wake()
 
     def of(self, entry: Entry) -> tuple[str, str] | None:
-        """Task id and kind (empty if its message cannot be read), or None while that is not known."""
+        """Returns the task id and kind of an entry; None until they have been looked up.
+
+        The kind is empty if the task's message cannot be read.
+        """
         return self._known.get(entry)
 
     def describe(self, entries: Iterable[Entry]) -> list[str]:
-        """``kind id`` of each; queue and entry of those that are not known."""
+        """Returns ``kind id`` for each entry's task, or ``queue entry`` if it has not been looked up."""
         return [" ".join(reversed(self._known.get(e) or (e[1], e[0]))).strip() for e in sorted(entries)]
 
     def run_once(self) -> Operation[PassResult]:
@@ -79,5 +89,5 @@ class TaskLookup:
         ]
         if noted:
             yield noted
-        # more may have been asked for between the two round trips
+        # More entries may have been requested between the two round trips.
         return PassResult(next_in_s=0.0 if self._asked or self._reports else None, errors=errors)

@@ -1,6 +1,7 @@
 """Warns when the finished tasks of a `chronosd.Worker` accumulate, because nothing limits them.
 
-A worker does not apply the janitor's default limits: a stopped daemon may be meant to keep more.
+An in-process worker does not apply the janitor's default limits, because a stopped daemon may be configured
+to keep more tasks.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ _DEFAULTS = JanitorConfig()
 
 
 class UnsetLimits:
-    """One pass counts the tasks that a daemon's default limits would delete.
+    """The maintenance work that warns an in-process worker's user when finished tasks accumulate.
+
+    Each pass counts the tasks that a daemon's default limits would delete.
 
     Args:
-        queues: those that no daemon serves.
-        warned: the keys of ``janitor`` that were reported, which this work adds to.
+        queues: the queues that no daemon serves.
+        warned: the keys of ``janitor`` about which a warning was logged. Each new warning adds its key.
     """
 
     name = "unset limits"
