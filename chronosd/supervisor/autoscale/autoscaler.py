@@ -25,10 +25,13 @@ log = get_logger("chronosd.supervisor")
 
 
 class Autoscaler:
-    """A pass reads the boards. It makes a round trip only for a pool that is full, and may grow.
+    """The maintenance work that resizes each pool with ``min_workers`` according to its load.
+
+    Each pass reads the workers' boards. It makes round trips only for a pool that is full and may grow.
 
     Args:
-        is_reloading: a reload gives its new workers the sizes that it finds, so they must not change.
+        is_reloading: returns whether a reload is under way. A reload gives its new workers the sizes that it
+            finds, so the sizes must not change meanwhile.
     """
 
     name = "autoscaler"
@@ -55,8 +58,8 @@ class Autoscaler:
         now, layout = self._clock(), self._fleet.layout
         pools = [pool for pool in layout.pools.values() if pool.min_workers]
         self._demands = {pool.name: self._demands.get(pool.name) or Demand() for pool in pools}
-        # A pool waits for its new workers. If they cannot load, further workers would fail too, and a running
-        # worker that it stopped could not be started again.
+        # A pool is not resized until its new workers have loaded. If they cannot load, further workers would
+        # fail too, and a running worker that was stopped could not be started again.
         healthy = [
             pool for pool in pools if not any(place.is_failing for place in layout.places_of(pool.name))
         ]
@@ -81,7 +84,7 @@ class Autoscaler:
         return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
 
     def _may_grow(self, pool: Pool, now: float) -> bool:
-        """Whether all workers are full, and another could run tasks."""
+        """Whether all workers of a pool are full, and the pool may add a worker that could run tasks."""
         fleet, places = self._fleet, self._fleet.layout.places_of(pool.name)
         if fleet.is_quiet or fleet.is_held or len(places) >= fleet.layout.maximum[pool.name]:
             return False
@@ -92,7 +95,7 @@ class Autoscaler:
     def _count_startable(
         self, names: Sequence[str], errors: dict[str, BrokerError]
     ) -> Operation[dict[str, int]]:
-        """By queue, the pending tasks that no pause or limit holds back."""
+        """Returns the number of pending tasks that no pause or limit holds back, keyed by queue."""
         fleet, maintenance = self._fleet, self._maintenance
         is_idle = maintenance.sleep.is_unchanged
         names = [name for name in names if name not in fleet.paused and not is_idle(name)]
@@ -107,9 +110,10 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """How many slots of limits would move to new workers, because their tasks share a core.
+        """Returns how many tasks under a limit share a CPU core in this pool, and could move to new workers.
 
-        A slot moves only with its next task. A full limit holds that task back, so it is not startable.
+        A limit's slot moves to another worker only with its next task. A full limit holds that task back, so
+        `_count_startable` does not count it.
         """
         places = self._fleet.layout.places_of(pool.name)
         if not (crowded := sum(map(_crowded, places))):
@@ -132,7 +136,8 @@ class Autoscaler:
     def _shrink(self, pool: Pool, now: float) -> None:
         layout = self._fleet.layout
         places = layout.places_of(pool.name)
-        # Crowded tasks count, or a new worker would stop before a long task has passed its slot on.
+        # Tasks that lack a core count as load. Otherwise a new worker would be stopped before a long task has
+        # passed its slot on.
         shares = {place: _utilization(place, now) + _crowded(place) for place in places}
         with_new_tasks = [place for place in places if any(age < RECENT_S for age in _ages_s(place, now))]
         load, of_new_tasks = sum(shares.values()), sum(shares[place] for place in with_new_tasks)
@@ -143,10 +148,11 @@ class Autoscaler:
             log.info("pool shrinks", pool=pool.name, count=len(layout.places_of(pool.name)))
 
     def _removable(self, pool: Pool, places: Sequence[WorkerPlace], now: float) -> list[WorkerPlace]:
-        """The places of idle workers, the last first. The pool's first place always stays.
+        """Returns the places that the pool can remove: those of idle workers, highest position first.
 
-        Workers with several slots share even a light load, so none may ever be idle. One at a time then stops
-        fetching, unless it has a long task, with which it would outlast the next growth.
+        The pool's first place always stays. Workers with several slots share even a light load, so none may
+        ever be idle. One busy worker at a time is then chosen to stop fetching, unless it has a long task,
+        which would keep it alive beyond the pool's next growth.
         """
         places = sorted(places, key=lambda place: -place.position)
         ages_s = {place: _ages_s(place, now) for place in places if place.worker and place.position}
@@ -158,12 +164,16 @@ class Autoscaler:
 
 
 def _is_loading(place: WorkerPlace) -> bool:
-    """Whether its first worker is still loading."""
+    """Whether the autoscaler has added this place, and its first worker is still loading."""
     return not place.is_ready and place.is_added and place.worker is not None
 
 
 def _utilization(place: WorkerPlace, now: float) -> float:
-    """A place whose worker is blocked or being replaced is full, because it may take no task for long."""
+    """Returns the fraction of a place's capacity that is in use, from 0 to 1.
+
+    A place whose worker is blocked or being replaced counts as full, because it may accept no task for a long
+    time.
+    """
     worker = place.worker
     if worker is None or not responsive([worker], now) or worker.remaining_tasks is not None:
         return 1.0
@@ -173,12 +183,15 @@ def _utilization(place: WorkerPlace, now: float) -> float:
 
 
 def _crowded(place: WorkerPlace) -> int:
-    """How many further workers the limited tasks of its worker would fill."""
+    """Returns how many more workers are needed for this place's tasks under a limit that lack a CPU core."""
     return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 
 
 def _free_slots(places: Sequence[WorkerPlace], now: float) -> int:
-    """How many tasks the workers will take with their next fetch. Such tasks need no further worker."""
+    """Returns how many tasks these places' workers will accept with their next fetch.
+
+    Those tasks need no additional worker.
+    """
     return sum(
         max(worker.slots - len(worker.board.read()), 0)
         for place in places
@@ -189,11 +202,14 @@ def _free_slots(places: Sequence[WorkerPlace], now: float) -> int:
 
 
 def _ages_s(place: WorkerPlace, now: float) -> list[float]:
-    """How long its worker has held each of its tasks."""
+    """Returns the seconds for which a place's worker has held each of its tasks."""
     return [now - row.claimed_ns / 1e9 for row in place.worker.board.read()] if place.worker else []
 
 
 def _tasks_per_worker(places: Sequence[WorkerPlace]) -> int:
-    """How many tasks fill a worker of a full pool: fewer than its slots if CPU time is the limit."""
+    """Returns how many tasks fill one worker of a full pool.
+
+    That is fewer than the worker's slots if CPU time is the limit.
+    """
     held = max((len(place.worker.board.read()) for place in places if place.worker), default=0)
     return min(max(held, 1), places[0].pool.slots)

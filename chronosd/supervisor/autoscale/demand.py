@@ -7,10 +7,10 @@ A pool grows if its workers stay full, and tasks are seen waiting for half a sec
 not be continuous: under a rate limit, a task may start only now and then. It grows sooner if a deep backlog
 will clearly last that long.
 
-It shrinks to the highest load of the last 30 seconds. Among random arrivals, that alone would remove a worker
-that is needed again a minute later. So while the load varies, the pool also keeps a reserve, up to the
-highest load of the last ten minutes. Regular arrivals can look constant in the samples, so the pool never
-shrinks so far that new tasks would keep its workers nearly full. Only idle time and long tasks get no
+It shrinks to the highest load of the last 30 seconds. If tasks arrive at random, that rule alone would remove
+a worker that is needed again a minute later. While the load varies, the pool therefore also keeps a reserve,
+up to the highest load of the last ten minutes. Regular arrivals can look constant in the samples, so the pool
+never shrinks so far that new tasks would keep its workers nearly full. Only idle time and long tasks get no
 reserve.
 """
 
@@ -21,43 +21,57 @@ from collections import deque
 
 SAMPLE_S = 0.5
 CONFIRM_S = 0.1
-"""The interval while tasks wait for full workers."""
+"""The interval between the autoscaler's passes while tasks wait and all workers of a pool are full."""
 RECENT_S = 30.0
 FULL = 0.75
-"""A worker with this utilization is full. Beside a backlog, slots are also briefly free between two tasks."""
+"""The utilization, from 0 to 1, at or above which a worker counts as full.
+
+It is below 1, because even with a backlog, slots are briefly free between two tasks.
+"""
 
 _CONFIRMATIONS = round(SAMPLE_S / CONFIRM_S)
 _DEEP = 8
-"""A backlog that would fill the pool this many times is no chance accumulation."""
+"""A backlog counts as deep if it would fill the pool's workers this many times.
+
+Such a backlog has not accumulated by chance.
+"""
 _RECENT_SAMPLES = round(RECENT_S / SAMPLE_S)
 _HISTORY_SAMPLES = round(600 / SAMPLE_S)
 _RESERVE = 6
-"""Standard deviations above the mean load."""
+"""The reserve that a pool keeps while its load varies, in standard deviations above the mean load."""
 _NEGLIGIBLE = 0.1
-"""A load that keeps no worker, such as the CPU time of idle workers."""
+"""The load, in workers, that is too small to keep a worker, such as the CPU time of idle workers."""
 _HYSTERESIS = 0.1
-"""The spare share of a worker that separates a pool that has just shrunk from a full pool."""
+"""The spare capacity, in workers, that a pool keeps when it shrinks, so that it is not full at once."""
 
 
 class Demand:
-    """A pool's recent load and backlog. Time passes only with the calls, so an outage is no idle time."""
+    """Decides how many workers to add to a pool or remove from it, from its recent load and backlog.
+
+    Time advances only with the calls of its methods, so an outage does not count as idle time.
+    """
 
     def __init__(self) -> None:
         self._recent: deque[float] = deque(maxlen=_RECENT_SAMPLES)
-        """Samples of the load since the last growth."""
+        """The latest samples of the pool's load, since the pool last grew."""
         self._of_new_tasks: deque[float] = deque(maxlen=_RECENT_SAMPLES)
         self._history: deque[float] = deque(maxlen=_HISTORY_SAMPLES)
         self._backlog = 0.0
         self._had_backlog: deque[bool] = deque(maxlen=_RECENT_SAMPLES)
-        """The last observations since the workers became full."""
+        """Whether tasks were waiting, for each recent observation since the pool's workers became full."""
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the next call of `growth` is due after `CONFIRM_S`, instead of `SAMPLE_S`."""
+        """Whether tasks were waiting for full workers at the last call of `growth`.
+
+        If so, the next call is due after `CONFIRM_S`, instead of `SAMPLE_S`.
+        """
         return self._backlog > 0
 
     def growth(self, size: int, backlog: float | None) -> int:
-        """How many workers to add. A pool at most doubles, because its tasks may be short.
+        """Records a pool's backlog, and returns how many workers to add to its current ``size``.
+
+        A pool at most doubles, because its tasks may be short.
 
         Args:
             backlog: how many workers the tasks that may start would fill; None unless all workers are full.
@@ -76,10 +90,13 @@ class Demand:
         return min(math.ceil(backlog), size)
 
     def surplus(self, size: int, load: float, of_new_tasks: float = 0.0) -> int:
-        """How many workers are not needed. Call it every `SAMPLE_S`.
+        """Records a sample of a pool's ``load``, and returns how many of its workers are not needed.
+
+        Call it every `SAMPLE_S`.
 
         Args:
-            of_new_tasks: the part of the load in workers that hold a task of the last `RECENT_S`.
+            of_new_tasks: the part of the load that comes from workers that have fetched one of their current
+                tasks within the last `RECENT_S`.
         """
         recent = self._recent
         recent.append(load)
