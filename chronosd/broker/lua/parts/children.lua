@@ -19,9 +19,9 @@ local function local_parent(key, root)
   return is_read and type(parent) == 'string' and parent
 end
 
--- Notes the success of a child's task, and wakes the parent or requests a check. The result of a last task is copied,
--- because `max_completed` may delete the task before the parent reads it.
--- Returns whether the task had its retention only to keep that result.
+-- Notes the success of a child's task. For a last task or a member, it wakes the parent or requests a check. The result
+-- of a last task is copied, because `max_completed` may delete the task before the parent reads it. Returns whether the
+-- task had its retention only to keep that result.
 local function note_success(key, id, msg, retention, is_last)
   if not is_in_child(id) then return false end
   local root, is_member = string.sub(id, 1, 36), string.find(id, ':m', 37, true)

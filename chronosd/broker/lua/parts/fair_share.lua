@@ -1,4 +1,4 @@
--- Part of other scripts. Computes a worker's share of `count` tasks, if each ready task goes to the least loaded one.
+-- Part of other scripts. Computes a worker's share of `count`, if each ready task goes to the least loaded worker.
 -- siblings: for each other worker, its number of tasks minus this worker's, separated by spaces ('' = none)
 -- ready: how many tasks may start (default: all waiting tasks); least: the minimum share
 -- Returns  the share, and 1 if ready tasks are withheld for the siblings, else 0

@@ -55,7 +55,7 @@ local function classify(prefix, id, limits)
   return key, priority and DEFAULT_LEVEL - math.max(-100, math.min(priority, 100)) or DEFAULT_LEVEL, size
 end
 
--- Removes a waiting entry that is being deleted from the index, if there is one. The task's hash must still exist.
+-- Removes a waiting entry from the queue's index, if any, before its deletion. The task's hash must still exist.
 -- A fetch skips deleted entries anyway; this call only keeps the counts of the keys exact.
 local function unindex(prefix, id, entry)
   local base = string.sub(prefix, 1, -3)
