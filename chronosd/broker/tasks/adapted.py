@@ -7,7 +7,7 @@ either does not start, or is known to be running.
 
 The start mark is the run's entry. If the run cannot end its task, the mark tells the next run what to report.
 It then becomes a `Stop`. After a lost lease, it becomes ``ended`` if the old run finishes first, or
-``repeated`` if the new run starts first.
+``repeated`` if the new run comes first and the task must not start twice.
 """
 
 from __future__ import annotations

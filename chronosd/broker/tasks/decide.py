@@ -93,7 +93,7 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The entry of the task's run that was cancelled; None if no run was cancelled."""
+    """The entry of the task's run that was cancelled; None if there is none, or the task has a clean-up."""
     trace: bytes | None = None
     """The task's W3C ``traceparent``; None if it has none."""
 

@@ -31,7 +31,7 @@ class Forwarded:
     dropped: int
     """The number of due ids that were dropped, because their messages had been deleted."""
     next_due_s: float | None
-    """Seconds until the next task is due; 0 if more are due now; None if the set is empty."""
+    """Seconds until the next task is due, at most a day; 0 if more are due now; None if the set is empty."""
     is_indexed: bool = False
     """Whether the queue has an index, which the supervisor has to maintain."""
     due_jobs: tuple[str, ...] = ()

@@ -11,7 +11,10 @@ from chronosd.config.schema import JanitorConfig
 
 
 class NextWork(NamedTuple):
-    """When a queue next has work, and its state. Both are valid until one of the queue's keys is written."""
+    """When a queue next has work, and its state. Both are valid until one of the queue's keys is written.
+
+    If ``in_s`` is 0, the state may not have been read, and the other fields are then False or empty.
+    """
 
     in_s: float
     """The seconds until the queue next has work; 0 if it has work now, and at most a day."""
