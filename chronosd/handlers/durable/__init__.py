@@ -1,4 +1,4 @@
-"""Steps and waits: a handler that is run again continues where its last attempt ended.
+"""Steps and waits, which let a handler continue where its previous attempt ended.
 
 Python cannot store a running function, so every attempt calls the handler from its first line. A *step* has a
 name, and its result is stored in the task's hash. A later attempt *replays* the step: it returns the stored
@@ -12,10 +12,14 @@ several attempts::
     task.step("ship", ship)                                     calls ship, stores its result
 
 A wait ends its attempt with an exception, and the task sleeps in the set ``retry`` without a worker. From
-that exception on, the attempt is *frozen*: the handler's ``finally`` blocks run, but their steps do not. The
-asyncio tasks of an async handler are its *branches*. A wait only *parks* its branch, and the attempt ends
-when no branch can go on. Outcomes of concurrent calls are numbered, so that each attempt gets them in the
-same *turns*.
+that exception on, the attempt is *frozen*: the handler's ``finally`` blocks run, but their steps are
+*refused*, that is, they raise the exception again. The asyncio tasks of an async handler are its *branches*.
+A wait only *parks* its branch, and the attempt ends when no branch can continue. The outcomes of concurrent
+steps and waits get numbers, their *turns*, so that each attempt receives them in the same order.
+
+In this package, a *call* is one call of a step or wait, and *plain code* is the handler's code outside its
+steps. The worker *stops* an attempt when it interrupts the handler because of a timeout, a drain, a lost
+lease or the task's cancellation.
 
 ::
 
@@ -25,7 +29,7 @@ same *turns*.
     ledger              what earlier attempts have stored, and the rules that steps and waits share
     calls               drives I/O that is written once for sync and async handlers
 
-    replay_order        the turns
+    replay_order        delivers concurrent outcomes in the order of their turns
     step_errors         replays errors, and forgets them for a retry
     error_codec         converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and
                         ``placeholders``
@@ -33,12 +37,12 @@ same *turns*.
 
     suspension          ends an attempt at a wait, and freezes it
     parking             parks waits until all ``branches`` are idle
-    early_wakes         ends a sleep early if it may have cut a branch off
+    early_wakes         ends a sleep early if another branch may have had more to do
     endings             decides the outcome of an attempt that has raised, or was stopped
     clean_up            lets a cancelled task run the steps of its ``finally`` blocks
-    abandoned_children  stops the children of cancelled waits before the handler goes on
+    abandoned_children  stops the children of cancelled waits before the handler continues
 
-    step_types          reports a name that has become another type of step
+    step_types          reports a name that was stored by another type of step
     unawaited           reports a missing ``await``
     transactions        warns of a wait within a database transaction
 """

@@ -1,8 +1,8 @@
-"""Stops the children of cancelled waits before the handler goes on.
+"""Stops the child tasks of cancelled waits before the handler continues.
 
-When a ``TaskGroup`` cancels a branch in ``task.run``, the child keeps running, but a
-compensation must not overtake it. The child is cancelled at the handler's next step or wait, which begins
-once the child has stopped. A handler that fails without another call keeps its children for the retry.
+When a ``TaskGroup`` cancels a branch in ``task.run``, the child keeps running, but a compensation must not
+overtake it. The child is therefore cancelled at the handler's next step or wait, which begins once the child
+has stopped. A handler that fails without another step or wait keeps its children for the retry.
 """
 
 from __future__ import annotations
@@ -19,32 +19,38 @@ from chronosd.handlers.durable.calls import Calls, drive_async
 from chronosd.handlers.durable.parking import POLL_S
 
 _LOOP_ITERATIONS: Final = 8
-"""Iterations of the event loop in which a cancellation reaches the branches of nested groups."""
+"""The number of event loop iterations that a cancellation gets to reach the branches of nested groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
-"""Cancels the children of one wait. Returns the sleeps until the end of those that still run."""
+"""A function that cancels the child tasks of one wait.
+
+It returns a `Sleep` for each child that has not stopped yet.
+"""
 
 
 class AbandonedChildren:
-    """The cancelled waits of one attempt whose children may still run."""
+    """Tracks an attempt's cancelled waits whose child tasks may still run, and stops those children."""
 
     def __init__(self) -> None:
         self._stops: dict[str, Stop] = {}
         self._waiting: dict[str, tuple[Branch, int]] = {}
-        """The waits for children that are in progress: the branch, and how often it had been cancelled."""
+        """The waits for children that are in progress, keyed by name.
+
+        Each value is the wait's branch, and the branch's number of cancel requests when the wait began.
+        """
         self._locks: defaultdict[asyncio.AbstractEventLoop, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def __bool__(self) -> bool:
         return bool(self._stops)
 
     def add(self, name: str, stop: Stop | None) -> None:
-        """Records a cancelled wait."""
+        """Records a cancelled wait, with the function that cancels its children. Does nothing without one."""
         if stop is not None:
             self._stops[name] = stop
 
     @contextmanager
     def watching(self, name: str, stop: Stop | None) -> Iterator[None]:
-        """Surrounds an awaited wait."""
+        """Returns a context for an awaited wait, which records the wait if it is cancelled."""
         if stop is not None and (branch := asyncio.current_task()) is not None:
             self._waiting[name] = branch, branch.cancelling()
         try:
@@ -56,11 +62,15 @@ class AbandonedChildren:
             self._waiting.pop(name, None)
 
     async def has_any(self) -> bool:
-        """Whether there are such waits, including those that are being cancelled with the current branch."""
+        """Whether any cancelled wait may still have running children.
+
+        First waits for the waits that are being cancelled together with the current branch, so that they
+        count too.
+        """
         own = asyncio.current_task()
         for _ in range(_LOOP_ITERATIONS if self._waiting and own is not None and own.cancelling() else 0):
             await asyncio.sleep(0)
-        while self._is_any_ending(own):  # noqa: ASYNC110 - it first finishes enqueueing its child
+        while self._is_any_ending(own):  # noqa: ASYNC110 - a cancelled wait first enqueues its child
             await asyncio.sleep(POLL_S[0])
         return bool(self._stops)
 
@@ -69,7 +79,10 @@ class AbandonedChildren:
         return any(branch is not own and branch.cancelling() > before for branch, before in waiting)
 
     def stop(self) -> Calls[Sleep | None]:
-        """Cancels the children. Returns the sleep until one of them ends, or None if all have stopped."""
+        """Cancels the children of all cancelled waits.
+
+        Returns a `Sleep` that lasts until one of the children ends, or None if all have stopped.
+        """
         sleeps: list[Sleep] = []
         for name, stop in list(self._stops.items()):
             if running := (yield from stop()):
@@ -79,6 +92,10 @@ class AbandonedChildren:
         return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
 
     async def stop_async(self) -> Sleep | None:
-        """`stop` for branches. They take turns, so that they do not repeat each other's requests."""
+        """Cancels the children of all cancelled waits, from a branch of an async handler.
+
+        Returns a `Sleep` that lasts until one of the children ends, or None if all have stopped. Branches do
+        this one at a time, so that they do not repeat each other's requests.
+        """
         async with self._locks[asyncio.get_running_loop()]:
             return await drive_async(self.stop())

@@ -1,8 +1,8 @@
-"""Finds the asyncio tasks of an attempt, its branches, and tells whether they can go on without a wait.
+"""Finds an attempt's branches (its asyncio tasks), and tells whether they can continue without a wait.
 
-A task factory would slow down every handler, and asyncio has no public way to ask what a task waits for. So
-this module reads asyncio's private attributes and the frames of coroutines. Whatever it does not recognise
-counts as busy, which only delays a sleep.
+A task factory would slow down every handler, and asyncio has no public way to ask what a task waits for. This
+module therefore reads asyncio's private attributes and the frames of coroutines. A branch that it does not
+recognise counts as *busy*, which only delays the task's sleep.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ Branch: TypeAlias = "asyncio.Task[Any]"
 _LOCKS = (asyncio.Lock, asyncio.Semaphore)
 _PRIMITIVES = (*_LOCKS, asyncio.Event, asyncio.Condition, asyncio.Queue)
 _JOINS = {"_wait": "fs", "wait_for": "fut", "_cancel_and_wait": "fut"}
-"""Functions of asyncio that wait for futures, and the variable that holds those."""
+"""The local variable that holds the awaited futures, keyed by the asyncio function that waits for them."""
 
 _MAX_FRAMES = 200
 _MAX_MEMBERS = 100
 
 
 def _branches_of(task: Task[Any]) -> list[Branch]:
-    """The unfinished asyncio tasks of the running loop that were started within an attempt."""
+    """Returns the unfinished asyncio tasks of the running loop that were started within an attempt."""
     return [
         branch
         for branch in asyncio.all_tasks()
@@ -49,12 +49,13 @@ def _context(branch: Branch) -> Context | None:
 
 
 class Snapshot:
-    """What the branches of an attempt wait for at one moment.
+    """A snapshot of what each branch of an attempt is waiting for.
 
     Args:
-        task: None if a test calls the handler directly. Only ``root`` and ``parked`` are known then.
+        task: the attempt's task. None if a test calls the handler directly; only ``root`` and ``parked`` are
+            known then.
         root: the branch that runs the handler, if it is known.
-        parked: the branches that are suspended by chronosd.
+        parked: the branches that chronosd has suspended.
     """
 
     def __init__(self, task: Task[Any] | None, root: Branch | None, parked: Collection[Branch]) -> None:
@@ -67,7 +68,7 @@ class Snapshot:
         self._queued = {branch: found for branch in self._joined if (found := _primitive(branch)) is not None}
 
     def busy(self) -> list[Branch]:
-        """The branches that are likely to go on although no wait ends."""
+        """Returns the branches that are likely to continue even if no wait ends, as during I/O."""
         return [branch for branch in self._joined if not self._is_idle(branch)]
 
     def _is_idle(self, branch: Branch) -> bool:
@@ -79,10 +80,11 @@ class Snapshot:
         return bool(joined) and all(other in self.awaited for other in joined)
 
     def cut_off(self) -> list[Branch]:
-        """The branches whose work a sleep might lose. A heartbeat or a library's idle task is not among them.
+        """Returns the branches whose work might be lost if the attempt ended now and the task slept.
 
-        They wait for a lock that no parked branch holds. Or the handler awaits them, and they are busy or
-        wait for an event or a queue.
+        Such a branch waits for a lock that no parked branch holds. Alternatively, the handler awaits the
+        branch, which is busy or waits for an event or a queue. A heartbeat or a library's idle task is not
+        included.
         """
         needed = set(self._with_joined(self._roots or [*self._leading]))
         unheld = [branch for branch, found in self._queued.items() if id(found) not in self._held]
@@ -95,12 +97,12 @@ class Snapshot:
         return isinstance(self._queued.get(branch), _LOCKS)
 
     def locks(self) -> set[int]:
-        """The ids of the locks and semaphores that branches wait for."""
+        """Returns the `id` of each lock and semaphore that a branch waits for."""
         return {id(found) for found in self._queued.values() if isinstance(found, _LOCKS)}
 
     @cached_property
     def _leading(self) -> set[Branch]:
-        """The parked branches, and those that wait for them, directly or not."""
+        """The parked branches, and the branches that wait for them, directly or indirectly."""
         found = {branch for branch in self.awaited if branch in self._parked}
         while more := {
             branch for branch, ends in self._joined.items() if branch not in found and found & set(ends)
@@ -113,11 +115,14 @@ class Snapshot:
         return _held_by(self._leading)
 
     def frames(self) -> Iterator[FrameType]:
-        """The frames of the handler and of the code around the waits."""
+        """Yields the frames of the handler's branch, the parked branches and the branches that await them."""
         return (frame for branch in {*self._leading, *self._roots} for frame in frames_of(branch))
 
     def exit_methods(self) -> Iterator[FunctionType]:
-        """The ``__aexit__`` functions of the open ``async with`` blocks in those frames."""
+        """Yields the ``__aexit__`` functions of the ``async with`` blocks that are open around the waits.
+
+        These are the open blocks in `frames`.
+        """
         frames = (pair for branch in {*self._leading, *self._roots} for pair in _frames_with_owners(branch))
         managers = (manager for pair in frames for manager in _entered(*pair))
         methods = (getattr(type(manager), "__aexit__", None) for manager in managers)
@@ -129,7 +134,10 @@ class Snapshot:
 
     @cached_property
     def _known(self) -> set[int]:
-        """The ids of `_variables`, and of the members of the collections among them."""
+        """The `id` of each local variable's value in the handler and around its waits.
+
+        If a value is a list, tuple, set or dict, the ids of its first members are included too.
+        """
         collections = (value for value in self._variables if type(value) in (list, tuple, set, dict))
         members = (
             member for collection in collections for member in gc.get_referents(collection)[:_MAX_MEMBERS]
@@ -137,24 +145,28 @@ class Snapshot:
         return {*map(id, self._variables), *map(id, members)}
 
     def time_limits(self) -> set[str]:
-        """The time limits around the waits. They start again in a replay."""
+        """Returns the names of the asyncio time limits around the parked waits, such as ``asyncio.timeout``.
+
+        Such limits start again in a replay.
+        """
         found = set()
         for branch in self._leading:
             of_branch = [name for pair in _frames_with_owners(branch) if (name := _time_limit(*pair))]
-            found.update(of_branch[:1])  # `wait_for` uses `timeout`
+            found.update(of_branch[:1])  # only the outermost, because `wait_for` uses `timeout`
         return found
 
     def wait_timeouts(self) -> list[float]:
-        """The timeouts, in seconds, of the calls of ``asyncio.wait`` around the parked branches."""
+        """Returns the timeouts of the ``asyncio.wait`` calls that await parked branches, in seconds."""
         frames = (frame for branch in self._leading if branch in self._joined for frame in frames_of(branch))
         waits = (frame for frame in frames if frame.f_code is asyncio.wait.__code__)
         return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
     def owned(self) -> list[Branch]:
-        """The branches that end with the handler.
+        """Returns the branches that belong to the handler, and are to end with it.
 
-        They lead to a wait, a variable holds them, or one of these awaits them. A branch that only a
-        collection holds must also be idle: libraries keep their own tasks in collections.
+        Such a branch is parked or awaits a parked branch, or a local variable refers to it, or another such
+        branch awaits it. A branch that only a collection refers to must also be idle, because libraries keep
+        their own tasks in collections.
         """
         named = {*map(id, self._variables)}
         held = [
@@ -167,9 +179,9 @@ class Snapshot:
         return self._with_joined([*self._roots, *self._leading, *held])
 
     def _with_joined(self, branches: list[Branch]) -> list[Branch]:
-        """These branches, and those that they wait for, directly or not."""
+        """Returns these branches, and all branches that they wait for, directly or indirectly."""
         found, seen = [*dict.fromkeys(branches)], {*branches}
-        for branch in found:  # it grows meanwhile
+        for branch in found:  # the list grows during the loop
             for joined in self._joined.get(branch, ()):
                 if isinstance(joined, asyncio.Task) and joined in self.awaited and joined not in seen:
                     seen.add(joined)
@@ -178,17 +190,23 @@ class Snapshot:
 
 
 def is_held_elsewhere(locks: Collection[int], own: Collection[Branch]) -> bool:
-    """Whether an asyncio task other than ``own`` is within one of the locks that have these ids."""
+    """Whether an asyncio task that is not in ``own`` holds one of these locks with ``async with``.
+
+    ``locks`` contains the `id` of each lock or semaphore.
+    """
     others = (other for other in asyncio.all_tasks() if other not in own)
     return any(not _held_by([other]).isdisjoint(locks) for other in others)
 
 
 def awaiting(branch: Branch, among: Collection[Branch]) -> list[Branch]:
-    """The branches in ``among`` that wait for ``branch`` to end, directly or through other branches."""
+    """Returns the branches in ``among`` that wait for ``branch`` to end.
+
+    They may wait directly, or through other branches that are not in ``among``.
+    """
 
     def leads_to_branch(start: Branch) -> bool:
         found = [start]
-        for waiting in found:  # it grows meanwhile
+        for waiting in found:  # the list grows during the loop
             ends = (end for end in _joined(waiting) if isinstance(end, asyncio.Task))
             found += [end for end in ends if end not in among and end not in found]
         return branch in found
@@ -197,13 +215,16 @@ def awaiting(branch: Branch, among: Collection[Branch]) -> list[Branch]:
 
 
 def errors_in(branch: Branch) -> list[BaseException]:
-    """The exceptions that a suspended branch is handling, or has in its variables."""
+    """Returns the exceptions that a suspended branch is handling, or has in its local variables."""
     held = (referent for pair in _frames_with_owners(branch) for referent in gc.get_referents(*pair))
     return [referent for referent in held if isinstance(referent, BaseException)]
 
 
 def gather_of(branch: Branch) -> object | None:
-    """For a branch that consists of a single call: identifies the only ``gather`` that gets its result."""
+    """Returns an object that identifies the ``asyncio.gather`` call that receives a branch's result.
+
+    Returns None unless the branch consists of a single step or wait, and only that ``gather`` awaits it.
+    """
     callbacks = getattr(branch, "_callbacks", None) or []
     frame = getattr(_coroutine(branch), "cr_frame", None)
     if len(callbacks) != 1 or frame is None or not is_of_handlers(frame):
@@ -213,12 +234,15 @@ def gather_of(branch: Branch) -> object | None:
 
 
 def position(branch: Branch) -> str:
-    """The name of a branch's coroutine, for the log."""
+    """Returns the name of a branch's coroutine, for the log."""
     return str(getattr(_coroutine(branch), "__qualname__", branch.get_name()))
 
 
 def _coroutine(branch: Branch) -> Any:
-    """None for a finished branch: on Python 3.12.1, ``get_coro`` crashes if the task finished eagerly."""
+    """Returns a branch's coroutine, or None if the branch has finished.
+
+    On Python 3.12.1, ``get_coro`` crashes if the task finished eagerly.
+    """
     return None if branch.done() else branch.get_coro()
 
 
@@ -228,7 +252,7 @@ def _awaited(branch: Branch) -> asyncio.Future[Any] | None:
 
 
 def _joined(branch: Branch) -> list[asyncio.Future[Any]]:
-    """The unfinished futures whose end a branch waits for."""
+    """Returns the unfinished futures that a branch waits for, looking through ``gather`` and the like."""
     awaited = _awaited(branch)
     if awaited is None:
         return []
@@ -250,7 +274,7 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
             continue
         name, variables = frame.f_code.co_name, frame.f_locals
         own = variables.get("self")
-        if type(own).__name__ == "TaskGroup" or isinstance(own, asyncio.TaskGroup):  # also that of anyio
+        if type(own).__name__ == "TaskGroup" or isinstance(own, asyncio.TaskGroup):  # also anyio's
             return getattr(own, "_tasks", ())
         if name == "_wait_for_one":  # as_completed: a function until Python 3.12, then a class
             return getattr(own, "_todo", None) or _reporting_to(variables.get("done"))
@@ -263,7 +287,7 @@ def _joined_by_frames(branch: Branch) -> Iterable[asyncio.Future[Any]]:
 
 
 def _time_limit(frame: FrameType, owner: object) -> str:
-    """The name of the time limit in which a frame is suspended; empty if there is none."""
+    """Returns the name of the asyncio time limit in which a frame is suspended; empty if there is none."""
     name = frame.f_code.co_name
     if _is_of_asyncio(frame):
         is_limited = name in ("wait", "wait_for") and frame.f_locals.get("timeout") is not None
@@ -275,9 +299,10 @@ def _time_limit(frame: FrameType, owner: object) -> str:
 
 
 def _entered(frame: FrameType, owner: object) -> Iterator[Any]:
-    """The context managers of the open ``async with`` blocks of a frame.
+    """Yields the context managers of a frame's open ``async with`` blocks.
 
-    Each block keeps its exit method on the coroutine's stack: bound, or since Python 3.14 beside its object.
+    ``owner`` is the frame's coroutine or generator. Each block keeps its exit method on the coroutine's
+    stack: as a bound method, or since Python 3.14 as a function next to its object.
     """
     for held, following in pairwise([*gc.get_referents(owner, frame), None]):
         if type(held) is MethodType and getattr(held.__func__, "__name__", "") == "__aexit__":
@@ -287,19 +312,19 @@ def _entered(frame: FrameType, owner: object) -> Iterator[Any]:
 
 
 def _held_by(branches: Iterable[Branch]) -> set[int]:
-    """The ids of the context managers that these branches are within."""
+    """Returns the `id` of each context manager that these branches have entered with ``async with``."""
     frames = (pair for branch in branches for pair in _frames_with_owners(branch))
     return {id(manager) for frame, owner in frames for manager in _entered(frame, owner)}
 
 
 def _shielded(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]]:
-    """What ``shield`` has wrapped in this future."""
+    """Returns the futures that ``asyncio.shield`` has wrapped in this future; empty for other futures."""
     held = _held_by_callbacks(future, "shield.<locals>._outer_done_callback")
     return [referent for referent in held if asyncio.isfuture(referent) and referent is not future]
 
 
 def _reporting_to(queue: object) -> list[Branch]:
-    """The tasks whose results ``as_completed`` collects in this queue."""
+    """Returns the asyncio tasks whose results ``as_completed`` collects in this queue."""
     callback = "as_completed.<locals>._on_completion"
     return [
         branch
@@ -309,14 +334,14 @@ def _reporting_to(queue: object) -> list[Branch]:
 
 
 def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[object]:
-    """The variables in the closures of a future's done callbacks with this qualified name."""
+    """Yields the closure variables of a future's done callbacks that have the qualified name ``name``."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__qualname__", "") == name:
             yield from gc.get_referents(*callback.__closure__ or ())
 
 
 def _primitive(branch: Branch) -> object | None:
-    """The lock, semaphore, event, condition or queue that a branch waits for."""
+    """Returns the lock, semaphore, event, condition or queue that a branch waits for, if any."""
     owners = (frame.f_locals.get("self") for frame in frames_of(branch) if _is_of_asyncio(frame))
     return next((owner for owner in owners if isinstance(owner, _PRIMITIVES)), None)
 
@@ -326,12 +351,15 @@ def _is_of_asyncio(frame: FrameType) -> bool:
 
 
 def frames_of(branch: Branch) -> Iterator[FrameType]:
-    """The frames of a suspended branch, outermost first. A running branch gives only its outermost frame."""
+    """Yields the frames of a suspended branch, outermost first.
+
+    For a running branch, yields only the outermost frame.
+    """
     return (frame for frame, _ in _frames_with_owners(branch))
 
 
 def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
-    """The frames of a suspended branch, each with its coroutine or generator."""
+    """Yields each frame of a suspended branch, together with the frame's coroutine or generator."""
     awaitable = _coroutine(branch)
     for _ in range(_MAX_FRAMES):
         if awaitable is None:
@@ -349,7 +377,7 @@ def _frames_with_owners(branch: Branch) -> Iterator[tuple[FrameType, object]]:
 
 
 def _awaited_in(frame: FrameType, owner: Any) -> Any:
-    """The object that a frame's coroutine or generator awaits; None while the frame is running.
+    """Returns the object that a frame's coroutine or generator awaits; None while the frame is running.
 
     Before Python 3.13, reading ``cr_await``, ``gi_yieldfrom`` or ``ag_await`` of a running frame's owner can
     cause a segmentation fault. Do not add a call between the check and the read: Python can switch threads

@@ -1,4 +1,4 @@
-"""Code that does I/O, written once for sync and async handlers."""
+"""Lets code that performs I/O be written once, as a generator, for both sync and async handlers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Blocking(NamedTuple):
-    """A call that does I/O, in its forms for sync and for async handlers."""
+    """A call that performs I/O: its sync function, the equivalent async function, and the arguments."""
 
     sync: Callable[..., Any]
     coroutine: Callable[..., Awaitable[Any]]
@@ -17,11 +17,14 @@ class Blocking(NamedTuple):
 
 
 Calls = Generator[Blocking, Any, T]
-"""Code for both kinds of handler: yields its blocking calls, and is sent their results."""
+"""A generator that yields its I/O as `Blocking` calls, and is sent their results.
+
+`drive` runs it for a sync handler, and `drive_async` for an async handler.
+"""
 
 
 def drive(calls: Calls[T]) -> T:
-    """Makes the calls in this thread, and returns the result."""
+    """Runs a `Calls` generator, performing its I/O synchronously. Returns the generator's result."""
     reply = None
     try:
         while True:
@@ -33,7 +36,7 @@ def drive(calls: Calls[T]) -> T:
 
 
 async def drive_async(calls: Calls[T]) -> T:
-    """`drive` for an async handler."""
+    """Runs a `Calls` generator, awaiting each of its I/O calls. Returns the generator's result."""
     reply = None
     try:
         while True:

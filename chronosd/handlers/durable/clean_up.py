@@ -1,24 +1,25 @@
 """Lets a cancelled task run the steps of its ``finally`` blocks.
 
-A sleep unwinds the handler, so such a step is attempted and refused. A note with the sleep records that, and
-holds until the task begins new work. Cancelling a task with this note wakes it. It replays up to the calls
-that have no outcome, is cancelled there like a running task, and may then take several attempts to clean up.
-The note names the refused calls, so that a replay which takes another path still makes them, or warns.
-Any other sleeping task is archived at once. lua/parts/clean_up.lua reads the notes.
+A sleep unwinds the handler, so the handler calls such a step, and the frozen attempt refuses it. A note that
+is stored with the sleep records this, and is valid until the task begins new work. Cancelling a task with
+this note wakes it. The task replays up to the calls that have no outcome, is cancelled there like a running
+task, and may then take several attempts to clean up. The note names the refused calls, so that a replay which
+takes another path still makes them, or warns. Any other sleeping task is archived at once.
+lua/parts/clean_up.lua reads the notes.
 
-A cancellation that finds an attempt in a wait, or still replaying, freezes that attempt and leaves the same
-note. So the clean-up always begins at the right point, and survives the death of its worker. An attempt that
-fails or is stopped in a step leaves the note too, if it has shown a clean-up. So does an attempt that
-chronosd postpones, for example because a wait cannot reach Redis.
+If a task is cancelled while its attempt is in a wait, or is still replaying, the attempt is frozen and leaves
+the same note. The clean-up therefore always begins at the right point, and survives the death of its worker.
+An attempt that fails or is stopped in a step also leaves the note, if the handler has shown that it has a
+clean-up. So does an attempt that chronosd postpones, for example because a wait cannot reach Redis.
 
-A handler that is cancelled in new work cleans up *in place*, with its local variables. If that was in a step,
-the first call of its clean-up stores the notes of a task woken from a sleep, so that later attempts can
-continue it.
+A handler that is cancelled during new work cleans up *in place*: in the same attempt, with its local
+variables. If it was cancelled in a step, the first call of its clean-up stores the same notes that a task has
+after it was woken from a sleep, so that later attempts can continue the clean-up.
 
-An attempt that is killed can leave no note. So a handler that *names* the cancellation, as in ``except
-CancelledError``, stores the note before each step's function is called, and empties it together with the
-step's outcome. The note must not outlast the step: the replay of a cancelled task would then run the plain
-code that follows the step, which is new work. Other handlers do not pay for this round trip.
+An attempt that is killed cannot leave a note. Therefore, if a handler *names* the cancellation, as in
+``except CancelledError``, the note is stored before each step's function is called, and is emptied together
+with the step's outcome. The note must not outlast the step, because the replay of a cancelled task would then
+run the plain code that follows the step, which is new work. Other handlers do not pay for this round trip.
 """
 
 from __future__ import annotations
@@ -49,69 +50,92 @@ _MAX_LINKS: Final = 1000
 
 
 class CleanUp:
-    """Tracks whether an attempt is replaying its last sleep, is cancelled, or is cleaning up.
+    """Tracks whether an attempt is replaying up to the task's last sleep, is cancelled, or is cleaning up.
 
     Args:
-        stored: all that earlier attempts have stored.
-        results: the results of steps, by field. Later results appear in it.
+        stored: all hash fields that earlier attempts have stored.
+        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
+            it.
     """
 
     def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
         asleep, cancelled = _read(stored, ASLEEP_NOTE), _read(stored, CANCELLED_NOTE)
         self._results = results
         self.is_cancelled = CANCELLED_NOTE in stored
-        """The task runs only to clean up."""
+        """Whether the task was cancelled, and runs only to clean up."""
         self.is_in_place = False
-        """This attempt was cancelled in new work, and has reached a call of its clean-up."""
+        """Whether this attempt was cancelled during new work, and has begun the clean-up itself."""
         self.is_due = self.is_cancelled
-        """The handler has yet to get its cancellation."""
+        """Whether the task was cancelled, but the cancellation has yet to be raised in the handler."""
         self.is_replaying = bool(asleep) and not self.is_cancelled
-        """It has begun no new work since the sleep."""
+        """Whether the attempt is still replaying, and has begun no new work since the task's last sleep."""
         self.is_needed = False
-        """Since this attempt was frozen, the handler has shown that it has a clean-up."""
+        """Whether the handler has shown, since this attempt was frozen, that it has a clean-up."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The calls refused since the freeze, and whether each was in an ``except`` or ``finally`` block."""
+        """The steps and waits that were refused because the attempt is frozen, keyed by name.
+
+        A value is True if the call was in an ``except`` or ``finally`` block that a sleep or a cancellation
+        had led to.
+        """
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
-        """The `_refused` calls that were stored with the last sleep."""
+        """The steps and waits that were refused at the task's last sleep, which its clean-up should call.
+
+        The keys and values are as in `_refused`.
+        """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """The replay has reached the clean-up without the cancellation, as when a polling loop has ended."""
+        """Whether the replay has reached the clean-up without getting the cancellation.
+
+        This happens, for example, when a polling loop has ended.
+        """
         self._has_begun = "at" in cancelled
-        """Whether some attempt has begun a call of the clean-up."""
+        """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
         self._around = set(asleep.get("around", ()))
-        """The steps whose functions contain the waits. A replay has to call them."""
-        # Version 0.5 may have continued the task, and leaves the note as it is.
+        """The names of the steps whose functions contain the open waits.
+
+        A replay has to call these functions.
+        """
+        # Version 0.5 may have continued the task without updating the note.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
         self._stored_cancelled_calls = set(cancelled.get("at", ()))
         self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_cancelled_calls
-        """The calls that count as unfinished even if they have a result, such as the timer of the sleep."""
+        """The names of the steps and waits that count as unfinished even if they have a result.
+
+        An example is the timer of the last sleep, which is stored as done when the sleep begins.
+        """
         self._cancelled_calls: set[str] = set()
-        """The calls at which this attempt has got the cancellation."""
+        """The names of the steps and waits at which this attempt has raised the cancellation."""
         self._interrupted: dict[str, Any] | None = None
         self._stopped_in: set[str] = set()
-        """The calls in which the worker's stop has reached the handler."""
+        """The names of the steps and waits in which the worker has interrupted the handler."""
         self._stopped_around: set[str] = set()
-        """The steps whose functions contain those calls."""
+        """The names of the steps whose functions contain a call that the worker has interrupted."""
         self.branches: Collection[Branch] = ()
-        """The branches of an async handler that have got the cancellation."""
+        """The branches of an async handler that have received the task's cancellation."""
         self._is_winding_up = False
         self.is_named = False
-        """A function around one of this attempt's calls so far names the cancellation."""
+        """Whether a function around any step or wait of this attempt has named the cancellation.
+
+        A function does so by referring to its exception class, as in ``except CancelledError``.
+        """
         self._was_named = bool(asleep.get("named"))
         self._failed = set(asleep.get("failed", ()))
-        """The steps whose errors have ended the previous attempt."""
+        """The names of the steps whose errors ended the previous attempt."""
         self._running: set[str] = set()
-        """The running steps for which `note_running` has asked for the note."""
+        """The names of the running steps whose clean-up note is stored, in case the worker is killed."""
         self._has_failed_after_stop = self._has_noted_timeout = False
         self._called_in_clean_up: set[str] = set()
-        """Those of `_called` that have followed the cancellation."""
+        """The names of the steps and waits that the handler has called after it received the cancellation."""
 
     def _count_results(self) -> int:
         return sum(map(is_result_field, list(self._results)))
 
     def note_call(self, name: str, *, is_frozen: bool) -> None:
-        """The handler calls a step or wait. A frozen attempt refuses it."""
+        """Records that the handler is calling a step or wait.
+
+        A frozen attempt refuses the call, which shows that the handler has a clean-up.
+        """
         if is_frozen:
             self.is_needed = True
             self._refused.setdefault(name, _follow_cancellation([sys.exception()], or_sleep=True))
@@ -121,29 +145,42 @@ class CleanUp:
                 self._called_in_clean_up.add(name)
 
     def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
-        """The attempt is frozen within this code, which may show a clean-up."""
+        """Records that the handler has a clean-up, if the ``code`` around a wait names the cancellation.
+
+        Code names the cancellation as in ``except CancelledError``.
+        """
         if names_cancellation(code):
             self.is_needed = self.is_named = True
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
-        """Whether a call is the wait of the last sleep, or lies beyond it."""
+        """Whether a step or wait is unfinished: it is the wait of the last sleep, or comes after that wait.
+
+        ``has_ended`` tells whether the call has a stored outcome.
+        """
         if name in self._open and name not in self._cancelled_calls:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
     def wind_up(self, branches: Collection[Branch]) -> None:
-        """A stopped handler has raised, and waits for these cancelled branches. They may only clean up."""
+        """Restricts these cancelled branches to their clean-up, so that they begin no new work.
+
+        This is called when a handler that the worker has interrupted has raised, and its attempt waits for
+        the branches.
+        """
         self._is_winding_up, self.branches = True, self.branches or branches
 
     def may_stop(self, *, is_wait: bool) -> bool:
-        """Whether `stops` applies to an awaited call.
+        """Whether an awaited step or wait may have to raise the task's cancellation. If so, `stops` decides.
 
-        In place, a handler that swallows the cancellation may still finish its steps, but not wait.
+        A handler that is cancelled while it runs, and swallows the cancellation, may still finish its steps,
+        but may not wait.
         """
         return self._is_winding_up or (self.is_cancelled and (is_wait or not self.is_in_place))
 
     def stops(self, name: str, branch: Branch | None) -> bool:
-        """Whether an unfinished call of a cancelled task gets the cancellation, instead of cleaning up.
+        """Whether an unfinished step or wait of a cancelled task must raise the cancellation.
+
+        If so, the call is recorded as cancelled. Otherwise it runs as part of the clean-up.
 
         Args:
             branch: the branch that makes the call; None in a thread.
@@ -158,24 +195,30 @@ class CleanUp:
         return False
 
     def has_swallowed(self, branch: Branch | None) -> bool:
-        """Whether the handler has left the blocks that its cancellation led to. It must begin no new work."""
+        """Whether the handler has swallowed its cancellation, by leaving the blocks that handled it.
+
+        Such a handler must not begin new work. ``branch`` is the current branch; None in a thread.
+        """
         if is_handling_cancellation():
             return False
-        if branch is None:  # a thread of an async handler cannot tell
+        if branch is None:  # a thread of an async handler cannot see what the branches are handling
             return all(branch.done() for branch in self.branches)
         if branch in self.branches:
             return True
-        # A cancellation that was raised without parking has noted no branches.
+        # If the cancellation was raised without parking, `self.branches` is empty.
         cancelled = self.branches or asyncio.all_tasks() - {branch}
         starters = awaiting(branch, cancelled) or self.branches
         return not _follow_cancellation([error for starter in starters for error in errors_in(starter)])
 
     def has_stopped(self, name: str) -> bool:
-        """Whether the task's cancellation is what has ended a call, and not the handler's own decision."""
+        """Whether a step or wait was ended by the task's cancellation, and not by the handler itself."""
         return self.is_cancelled and (name in self._cancelled_calls or name in self._around)
 
     def begin_step(self) -> dict[str, bytes]:
-        """The fields to store before a call of the clean-up. They also forbid resuming the task."""
+        """Returns any hash fields to store before a step or wait of the clean-up begins.
+
+        They record where the task was cancelled, and forbid resuming its work.
+        """
         if not (self.is_cancelled or self.is_in_place):
             return {}
         if self._has_begun and self._cancelled_calls <= self._stored_cancelled_calls:
@@ -185,48 +228,73 @@ class CleanUp:
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_cancelled_calls)})}
 
     def begin_step_after_timeout(self) -> dict[str, bytes]:
-        """The fields to store before a call that follows the last timeout, so that no bulk rerun follows."""
+        """Returns any hash fields to store before a step or wait that follows the last attempt's timeout.
+
+        They exclude the dead letter from bulk reruns.
+        """
         if not self.is_named or self.is_cancelled or self._has_noted_timeout:
             return {}
         self._has_noted_timeout = True
         return {COMPENSATED_NOTE: FORGOTTEN}
 
     def note_running(self, name: str) -> bool:
-        """With `is_named`, a step is about to be called. Returns whether to store `work_note` first."""
+        """Records that a step's function is about to be called. Returns whether to store `work_note` first.
+
+        This is only for a handler that names the cancellation (`is_named`).
+        """
         if self.is_cancelled or self.is_in_place:
             return False
         self._running.add(name)
         return True
 
     def end_running(self, name: str) -> bool:
-        """A step's function has ended. Returns whether `work_note` must be stored with its outcome."""
+        """Records that a step's function has ended.
+
+        Returns whether `work_note` must be stored again, together with the step's outcome.
+        """
         if name not in self._running:
             return False
         self._running.discard(name)
         return not self.is_cancelled
 
     def work_note(self) -> dict[str, bytes]:
-        """The note of an attempt that does new work. It is empty unless a noted step is running."""
+        """Returns the hash field with the clean-up note for an attempt that is doing new work.
+
+        While a step that `note_running` has recorded is running, the note says that the task has a clean-up.
+        Otherwise the note is empty.
+        """
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
     def note_failure_after_stop(self) -> None:
-        """A noted step has raised an error after the worker's stop, which the handler may thus never see."""
+        """Records that a step with a clean-up note has failed after the worker interrupted the attempt.
+
+        The handler gets the step's error, and may thus never see the interruption.
+        """
         self._has_failed_after_stop = True
 
     def note_stop(self, running: Iterable[str], around: Iterable[str]) -> None:
-        """The worker has stopped the attempt during these calls. Those that only replay do not count."""
+        """Records the steps and waits that were running when the worker interrupted the attempt.
+
+        Calls that only replay a result do not count. ``around`` names the steps whose functions contain the
+        running calls.
+        """
         self._stopped_in.update(name for name in running if Field.STEP + name not in self._results)
         self._stopped_around.update(around)
 
     def note_stop_before(self, name: str, around: Iterable[str]) -> None:
-        """A thread gets the cancellation instead of making this call."""
+        """Records that a step or wait in a thread raises the task's cancellation instead of beginning.
+
+        ``around`` names the steps whose functions contain that call.
+        """
         self._stopped_in.add(name)
         self._stopped_around.update(around)
 
     def begin_in_place(self) -> dict[str, bytes]:
-        """Makes this the attempt of a task woken from a sleep and cancelled. Returns such a task's notes.
+        """Begins the clean-up in the attempt that was cancelled while it ran. Returns the notes to store.
 
-        There are none after a cancellation in plain code, which a replay would run again, to its end.
+        The notes are those of a task that was cancelled during a sleep and woken, so that later attempts can
+        continue the clean-up. There are no notes if the handler was cancelled outside a step, because a
+        replay would run that code again, to its end.
         """
         self.is_in_place, self._expected, self._open = True, {}, set()
         if not self._stopped_in:
@@ -236,17 +304,21 @@ class CleanUp:
         return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
-        """Once the handler has ended: the calls that seem to belong to the clean-up, and were not made."""
+        """Returns the names of the steps and waits that seem to belong to the clean-up, but were not called.
+
+        Call this after the handler has ended.
+        """
         made = self._called - self._cancelled_calls
         names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
         stopped = self._cancelled_calls - self._open if self._has_skipped_wait else ()
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
-        """Once the handler has ended: the call that has got the cancellation too early, if there is one.
+        """Returns the name of the step or wait at which the replay was cancelled too early; empty for none.
 
-        That is a call before all the ``waits`` in which the task was cancelled, and outside the clean-up's
-        ``try``. A handler that does not name the cancellation is left to `missed_calls`.
+        Such a call precedes all the ``waits`` in which the task was cancelled, and is outside the clean-up's
+        ``try`` block. Call this after the handler has ended. A handler that does not name the cancellation
+        (`is_named`) is left to `missed_calls`.
         """
         if not (self.is_named or self._was_named):
             return ""
@@ -258,7 +330,10 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """`call_cancelled_early` for a task that was cancelled before a retry."""
+        """Returns the step at which a replay was cancelled before it reached the step that had failed.
+
+        This applies to a task that was cancelled while it awaited a retry. The name is empty for none.
+        """
         return self._cancelled_call_before(self._failed)
 
     def _cancelled_call_before(self, calls: set[str]) -> str:
@@ -268,37 +343,51 @@ class CleanUp:
 
     @property
     def was_skipped(self) -> bool:
-        """Once the handler has ended: whether its replay has reached neither cancellation nor clean-up."""
+        """Whether the handler, which has ended, has reached neither its cancellation nor its clean-up."""
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
-        """The fields to store with a sleep. ``timer`` names the one that is stored as done, if any."""
+        """Returns the hash field to store with a sleep, which notes whether the task has a clean-up.
+
+        ``timer`` names the ``task.sleep`` that is stored as done, if any, and ``around`` the enclosing steps.
+        """
         if self.is_cancelled:
             return {}
         at = [timer] if timer else []
         note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
-        note["refused"] = [*self._refused.items()]  # orjson takes no enum as a key
+        note["refused"] = [*self._refused.items()]  # a list, because orjson rejects an enum as a key
         note |= {"named": True} if self.is_named else {}
         return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
 
     def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
-        """The attempt is cancelled in these unfinished calls, or in its replay."""
+        """Records where the attempt was interrupted, for the clean-up note that `end` returns.
+
+        ``at`` names the unfinished steps and waits, and ``around`` the steps that enclose them.
+        """
         if self.is_replaying:
             at, around = self._open.union(at), self._around.union(around)
         if self._interrupted is None and not self.is_cancelled:
             self._interrupted = {"at": sorted(at), "around": sorted(around)}
 
     def postpone(self) -> None:
-        """A stop has refused a call. The task still owes it if it is cancelled before its next step."""
+        """Records that a step or wait was refused, because the worker has interrupted the attempt.
+
+        The call may belong to a clean-up. The task must then still run it, if the task is cancelled before
+        its next step.
+        """
         if self.is_replaying:
             self.interrupt((), ())
         elif self._stopped_in:
             self.interrupt(self._stopped_in - self._stopped_around, self._stopped_around)
 
     def note_postponement(self, around: Iterable[str], *, is_in_wait: bool) -> None:
-        """chronosd ends the attempt to repeat it. In an unfinished wait, that counts as a sleep there."""
+        """Records that chronosd is ending the attempt in order to repeat it.
+
+        If the attempt is in an unfinished wait, this counts as a sleep at that wait. ``around`` names the
+        enclosing steps.
+        """
         if self.is_replaying and not is_in_wait:
-            return  # the note of the last sleep still holds
+            return  # the note of the last sleep is still valid
         self.is_needed |= self.is_named or (self.is_replaying and self._was_needed)
         self.is_replaying = False
         self.interrupt((), around)
@@ -309,7 +398,12 @@ class CleanUp:
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def end(self) -> dict[str, bytes]:
-        """The handler has raised. Returns the note of `interrupt`, or empties that of steps left running."""
+        """Returns the hash field with the clean-up note to store after the handler has raised, if any.
+
+        After an interruption, the note says where the attempt was interrupted, and whether it has a clean-up.
+        A step that has failed after the worker's interruption counts as such a point. Otherwise, the note of
+        any steps that were left running is emptied.
+        """
         was_running, self._running = bool(self._running), set()
         if self._has_failed_after_stop and not self.is_in_place:
             self.interrupt((), ())
@@ -322,16 +416,21 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note)}
 
     def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """The fields to store once an attempt has failed in ``steps``, with these frames around them."""
+        """Returns the hash field that notes a clean-up, if any, for an attempt that has failed in ``steps``.
+
+        There is a clean-up if the ``frames`` around those steps name the cancellation, as in
+        ``except CancelledError``.
+        """
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
         return _note_of_clean_up((), (), failed=sorted(steps))
 
 
 class WatchedSleep(Sleep):
-    """A sleep that notices the ``contextmanager`` functions through which it passes.
+    """A `Sleep` that checks the ``contextmanager`` functions through which it passes for a clean-up.
 
-    Their frames are on no stack, and contextlib removes them from the traceback by assigning to it.
+    Their frames are on no stack, and contextlib removes them from the traceback by assigning to
+    ``__traceback__``.
     """
 
     clean_up: CleanUp | None = None
@@ -343,12 +442,16 @@ class WatchedSleep(Sleep):
 
 
 def has_clean_up(stored: Mapping[str, bytes]) -> bool:
-    """Whether cancelling a task with these fields has to run its handler."""
+    """Whether a task with these hash fields has a clean-up, so that cancelling it must run its handler."""
     return bool(_read(stored, ASLEEP_NOTE).get("cleans_up"))
 
 
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
-    """Whether the code around a call may catch its cancellation. A sleep does not enter such a block."""
+    """Whether any of these frames or functions refers to a cancellation's exception class by name.
+
+    Such code may have a clean-up, as in ``except CancelledError``, that a sleep does not reveal because it
+    does not enter that block. The code of chronosd, asyncio and anyio is ignored.
+    """
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
         for part in code
@@ -371,7 +474,7 @@ def is_handling_cancellation() -> bool:
 
 
 def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool = False) -> bool:
-    for count, error in enumerate(errors):  # it grows meanwhile
+    for count, error in enumerate(errors):  # the list grows during the loop
         if is_cancellation(error) or (or_sleep and isinstance(error, Sleep)):
             return True
         if error is not None and count < _MAX_LINKS:

@@ -1,9 +1,9 @@
-"""Stores a cursor so that it comes back equal, although no type is declared for it.
+"""Encodes a cursor so that it is read back equal, although no type is declared for it.
 
-The field ``cursor`` holds plain JSON. If the cursor has values that JSON lacks, ``cursor_types`` lists them
-as ``[path, type]``, innermost first: ``[[[0],"date"],[[],"tuple"]]`` for ``(date(2027, 3, 1), 7)``. Types
-come from a fixed table, so nothing that Redis holds is ever imported. A cursor with any other type, such as a
-dataclass, comes back as plain JSON.
+The hash field ``cursor`` holds plain JSON. If the cursor has values of types that JSON lacks,
+``cursor_types`` lists them as ``[path, type]``, innermost first: ``[[[0],"date"],[[],"tuple"]]`` for
+``(date(2027, 3, 1), 7)``. The types come from a fixed table, so no name from Redis is ever imported. A cursor
+with any other type, such as a dataclass, is read back as plain JSON.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 
 
 def cursor_fields(value: Any, max_bytes: int, *, had_types: bool = False) -> dict[str, bytes]:
-    """The fields of the task's hash that store a cursor. Raises InvalidTask, PayloadTooLarge.
+    """Encodes a cursor as fields of the task's hash. Raises InvalidTask or PayloadTooLarge.
 
     Args:
-        had_types: the types of an earlier cursor are stored, and must be overwritten.
+        had_types: whether the types of an earlier cursor are stored, and must be overwritten.
     """
     fields = {Field.CURSOR: encode_json(value, "cursor", max_bytes)}
     if had_types:
@@ -70,7 +70,7 @@ def cursor_fields(value: Any, max_bytes: int, *, had_types: bool = False) -> dic
 
 
 def read_cursor(fields: Mapping[str, bytes]) -> Any:
-    """The cursor in the fields of a task's hash; None if there is none."""
+    """Decodes the cursor from the fields of a task's hash; None if there is no cursor."""
     raw, types = fields.get(Field.CURSOR, b"null"), fields.get(Field.CURSOR_TYPES)
     if not types:
         return decode_args(raw)

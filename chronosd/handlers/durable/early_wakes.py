@@ -1,10 +1,11 @@
-"""Ends a sleep early if the handler may have had more to do when it began.
+"""Ends a task's sleep early if the handler may have had more to do when the sleep began.
 
-A branch that queues for another task's semaphore, or a thread beside the one that waits, cannot be told from
-one that will never go on. Such a sleep is *provisional*: the task also wakes after 1, 4, 16 s and so on, and
-then stays awake for 1, 3, 7 s, so that a long queue cannot starve it. A new result starts the series again.
+A branch that waits for another task's semaphore, or a thread other than the waiting thread, cannot be
+distinguished from one that will never continue. A sleep that ends such an attempt is *provisional*: the task
+also wakes after 1, 4, 16 s and so on, and then stays awake for 1, 3, 7 s, so that a long queue cannot starve
+it. A new result restarts the series.
 
-When one branch reaches a wait while another is in plain code, that other branch decides:
+When one branch reaches a wait while another branch is in plain code, the state of that other branch decides:
 
 - If it needs a lock or semaphore that a waiting branch holds with ``async with``, the task waits as usual.
 - If it needs any other lock or semaphore, the task waits provisionally.
@@ -30,36 +31,49 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Tracks a task's consecutive provisional sleeps, and decides when the next one ends.
+    """Counts a task's consecutive provisional sleeps, and decides when the next one ends.
+
+    A sleep is provisional if another branch or thread may have had more to do, so that the task must wake
+    early.
 
     Args:
-        stored: all that earlier attempts have stored.
-        results: the results of steps, by field. Later results appear in it.
+        stored: all hash fields that earlier attempts have stored.
+        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
+            it.
     """
 
     def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
         self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
         self._results = results
         self.awake_until = 0.0
-        """The monotonic time at which half of the attempt's timeout is over. 0 outside a worker, where all
-        sleeps are final: no time passes, and no other task releases a lock."""
+        """The monotonic time at which half of the attempt's timeout has passed; 0 outside a worker.
+
+        A wait in a thread keeps the attempt alive until then at most. Outside a worker, no sleep ends early,
+        because no time passes, and no other task releases a lock.
+        """
 
     @property
     def _count(self) -> int:
-        """How many early wakes in a row have brought no new result."""
+        """The number of consecutive early wakes after which the task has stored no new result."""
         return int(self._note["wakes"]) if self._note.get("results") == len(self._results) else 0
 
     @property
     def awake_s(self) -> float:
-        """How long the attempt waits for its other branches before another provisional sleep."""
+        """How long the attempt waits for its other branches before the task sleeps again, in seconds.
+
+        The time grows with each early wake that has brought no new result.
+        """
         return 2.0**self._count - 1
 
     def shortened(self, sleep: Sleeping, wait: Wait | None) -> tuple[Sleeping, dict[str, bytes]]:
-        """The sleep that the attempt ends with, and the fields to store for the next one.
+        """Shortens a provisional sleep, so that the task wakes early to let its other branches continue.
+
+        Returns the sleep that ends the attempt, and the hash fields to store for the next attempt.
 
         Args:
-            wait: its open form if it is provisional. A timer that is stored as done would end with the early
-                wake, so the note names it instead, for lua/parts/skip_timer.lua.
+            wait: the sleep's open `Wait` if the sleep is provisional; otherwise None. A timer that is stored
+                as done would end with the early wake, so it stays open, and the note names it for
+                lua/parts/skip_timer.lua.
         """
         delay_s = 4.0**self._count
         if wait is None or not self.awake_until or sleep.delay_s <= delay_s:

@@ -1,16 +1,16 @@
 """Decides the outcome of an attempt whose handler has raised, and stores what the next attempt needs.
 
-chronosd never starts a clean-up in a task that goes on, and never resumes the work of a cancelled task that
+chronosd never starts a clean-up in a task that continues, and never resumes the work of a cancelled task that
 has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as in plain Python::
 
     the attempt ends by                           steps in ``finally``        then
     a wait                                        refused                     the task sleeps
-    a wait that Redis fails                       refused                     it goes on, as after a sleep
-    a replay that has to be repeated              refused                     it goes on, as after a sleep
+    a failure of Redis during a wait              refused                     it continues, as after a sleep
+    a replay that has to be repeated              refused                     it continues, as after a sleep
     a result that cannot be stored or replayed    refused                     a failure
     a crash                                       not reached                 a retry or a failure
     `RetryIn`                                     run                         a retry or a failure
-    a stop, a lost lease, a retried timeout       refused                     it goes on
+    a stop, a lost lease, a retried timeout       refused                     the task continues
     an error, or the last timeout                 run                         a retry or a failure
     the last timeout, if it names cancellations   run                         a failure that is a decision
     `SkipRetry`, after acting on a step's error   run                         a failure that is a decision
@@ -20,6 +20,9 @@ has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as
     a step's error after a cancellation           see `CleanUp.end`           cancelled
     a cancellation before the open waits          not reached                 a failure of the clean-up
     the failure of a clean-up's step or child     run                         a retry or a failure
+
+A failure that is a *decision* is a dead letter that bulk reruns leave out. A handler *names* cancellations if
+it refers to their exception class, as in ``except CancelledError``. *In place* means in the same attempt.
 """
 
 from __future__ import annotations
@@ -54,13 +57,17 @@ _TOO_EARLY: Final = (
 
 
 def end(ledger: Ledger, error: BaseException) -> Outcome | None:
-    """Ends the attempt. Returns its outcome, or None if the exception or the worker's stop decides that."""
+    """Ends an attempt whose handler has raised ``error``, and stores what the next attempt needs.
+
+    Returns the attempt's outcome, or None if the caller is to derive it from the exception or from the
+    worker's reason for interrupting the attempt.
+    """
     suspension = ledger.suspension
     suspension.interrupt_if_waiting()
     suspension.close()
     ledger.store_soon(ledger.clean_up.end())
     is_frozen = suspension.is_frozen
-    suspension.stop("ended")  # for the branches and threads that the handler has left behind
+    suspension.stop("ended")  # freezes the branches and threads that the handler has left behind
     if is_frozen:
         return _end_frozen(ledger, error)
     if ledger.stopped_by:
@@ -74,7 +81,10 @@ def end(ledger: Ledger, error: BaseException) -> Outcome | None:
 
 
 def cause(ledger: Ledger, error: BaseException) -> BaseException:
-    """The error that has ended the attempt. ``error`` may only have unwound the handler."""
+    """Returns the error that has really ended an attempt whose handler has raised ``error``.
+
+    ``error`` may only have unwound the handler after an unusable result, or after a failure in the clean-up.
+    """
     if ledger.suspension.refusal is not None:
         return ledger.suspension.refusal
     failure = _failure_of_clean_up(ledger, error) if ledger.clean_up.is_cancelled else None
@@ -82,7 +92,7 @@ def cause(ledger: Ledger, error: BaseException) -> BaseException:
 
 
 def _end_frozen(ledger: Ledger, error: BaseException) -> Outcome | None:
-    """What the handler has made of the freeze does not count."""
+    """Returns the outcome of a frozen attempt, whatever the handler has raised after the freeze."""
     suspension, outcome = ledger.suspension, ledger.suspension.outcome
     ledger.unawaited.close()
     if suspension.refusal is not None:
@@ -90,7 +100,7 @@ def _end_frozen(ledger: Ledger, error: BaseException) -> Outcome | None:
     if ledger.stopped_by == "timeout" and outcome is None:
         ledger.store_soon(ledger.errors.forget(None))
     if isinstance(outcome, Sleeping) and suspension.was_stopped and not suspension.task_goes_on:
-        if ledger.stopped_by == "timeout":  # after the sleep, the work would follow its own clean-up
+        if ledger.stopped_by == "timeout":  # otherwise the work would resume after its own clean-up
             ledger.store_soon(ledger.errors.forget(None))
             return Failed(_CANNOT_WAIT % (outcome.name, "the last timeout"))
         if ledger.clean_up.is_in_place:
@@ -107,7 +117,7 @@ def _end_stopped(ledger: Ledger, error: BaseException) -> Outcome | None:
     elif ledger.stopped_by == "request" and ledger.clean_up.is_in_place:
         _report_clean_up(ledger, error)
     elif ledger.stopped_by == "request" and ledger.clean_up.is_owed:
-        return None  # the replay that cleans up needs the errors that the handler has handled
+        return None  # keep the handled errors, because the replay that cleans up needs them
     elif isinstance(error, RetryIn | SkipRetry):
         return _end_failed(ledger, error)
     return None
@@ -126,7 +136,11 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
 
 
 def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
-    """The next attempt calls the steps again that may have caused the failure."""
+    """Forgets the step errors that may have caused a failure, so that the retry calls those steps again.
+
+    If the handler has acted on one of those errors and raised `SkipRetry`, the returned outcome marks the
+    dead letter as compensated. None leaves the outcome to the caller.
+    """
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)
     if ledger.clean_up.is_cancelled or not ledger.errors.repeats_acted_on(error, forgotten):
@@ -138,7 +152,10 @@ def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
 
 
 def _failure_of_clean_up(ledger: Ledger, error: BaseException) -> BaseException | None:
-    """Only errors of steps and children count: a handler may end its clean-up with an error of its own."""
+    """Returns the exception with which a step or child has made the clean-up fail, if any.
+
+    Other errors do not count, because a handler may end its clean-up by raising its own error.
+    """
     errors = (error, *ledger.suspension.branch_errors)
     return next((candidate for candidate in errors if ledger.errors.failures_behind(candidate)), None)
 

@@ -1,7 +1,8 @@
 """Converts the exception of a step to JSON values, and rebuilds it for a replay.
 
-A class is looked up among those that are loaded, and its ``__init__`` is not called: nothing that Redis holds
-is imported or run. An attribute that has no JSON, such as ``error.response``, comes back as a `Placeholder`.
+The exception's class is looked up among the loaded classes, and its ``__init__`` is not called, so that
+nothing from Redis is imported or run. An attribute that cannot be converted to JSON, such as
+``error.response``, is rebuilt as a `Placeholder`.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _MAX_TEXT = 8192
 _MAX_PLACEHOLDER_TEXT = 200
 _MAX_SHORT_BODY = 4096
 _ROOM_FOR_TEXT = 56 * 1024
-"""Bytes of all longer strings of one error, as JSON."""
+"""The maximum total size of the long strings in one stored error, in bytes of JSON."""
 
 _SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     int: (hex, lambda text: int(text, 16)),
@@ -51,10 +52,12 @@ _COLLECTIONS = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 
 
 def encode_error(error: BaseException, *, with_details: bool, with_bodies: bool) -> dict[str, Any]:
-    """JSON values for `rebuild_error`. It runs code of the exception's class, which may raise anything.
+    """Converts an exception to JSON values, from which `rebuild_error` rebuilds it.
+
+    This runs code of the exception's class, which may raise anything.
 
     Args:
-        with_details: include its stack, an HTTP body of a few KiB, and long strings as far as there is room.
+        with_details: include the stack, an HTTP body of a few KiB, and as many long strings as fit.
         with_bodies: include the body of an HTTP response even if it is longer.
     """
     return _Encoder(with_details, with_bodies).error(error, 0)
@@ -69,9 +72,15 @@ class _Encoder:
         short_body = _MAX_SHORT_BODY if with_details else _MAX_PLACEHOLDER_TEXT
         self._longest_body = _ROOM_FOR_TEXT if with_bodies else short_body
         self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
-        """A decoded body may be an OrderedDict, as in Stripe's library. It comes back as a dict."""
+        """The mapping types that are stored with their items, and are rebuilt as dicts.
+
+        A decoded HTTP body may be an OrderedDict, as in Stripe's library.
+        """
         self._hidden: set[str | bytes] = set()
-        """The strings in withheld attributes. The error's arguments or its cause may hold them too."""
+        """The strings from secret attributes, which must not be stored anywhere else either.
+
+        The error's arguments or its cause may contain them too.
+        """
 
     def error(self, error: BaseException, depth: int) -> dict[str, Any]:
         self._open.add(id(error))
@@ -104,7 +113,7 @@ class _Encoder:
         return form | encode_http(error, attributes, self._longest_body, encode_briefly)
 
     def value(self, value: Any, depth: int) -> Any:
-        """A JSON scalar, or a list of a tag and its values."""
+        """Encodes a value within an exception as a JSON scalar, or as a list of a type tag and its data."""
         kind = type(value)
         self._left -= 1
         if self._is_hidden(value):
@@ -142,7 +151,7 @@ class _Encoder:
         return type(value) in (str, bytes) and value in self._hidden
 
     def _long_text(self, value: str | bytes) -> Any:
-        """The encoded string; None if the error's long strings would exceed their limit."""
+        """Encodes a long string or bytes value; None if it exceeds the room left for the error's strings."""
         if len(value) > self._room or (isinstance(value, str) and not _is_plain(value, self._room)):
             return None
         form = value if isinstance(value, str) else ["bytes", _SCALARS[bytes][0](value)]
@@ -153,7 +162,7 @@ class _Encoder:
 
 
 def _secrets_of_error(attributes: Mapping[str, Any]) -> Iterator[str]:
-    """The names of an error's own attributes that are not stored."""
+    """Yields the names of an error's attributes that may contain secrets, and are therefore not stored."""
     if attributes.get("api_key"):
         yield "api_key"
     if attributes.get("hide_parameters") and attributes.get("params"):  # SQLAlchemy's StatementError
@@ -161,12 +170,15 @@ def _secrets_of_error(attributes: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_secret_of_object(value: Any, name: str) -> bool:
-    """Whether an attribute of an attached object is not stored. A request's body may hold credentials."""
+    """Whether an attribute of an object that is attached to an error may be secret, and is not stored.
+
+    This applies to an API key, and to a request's body, which may contain credentials.
+    """
     return name == "api_key" or (name == "body" and "method" in dir(value))
 
 
 def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
-    """The form of a `Placeholder` that has only these attributes of a value."""
+    """Returns the JSON form of a `Placeholder` for a value, which keeps only these ``attributes``."""
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
     others += [DYNAMIC] if _is_dynamic(value) else []
     others += [TEXT] if isinstance(value, str | bytes | bytearray) else []
@@ -175,7 +187,10 @@ def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
 
 
 def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
-    """A string itself, or the strings among SQL parameters, which are one row or a list of rows."""
+    """Yields the strings in a secret value: the string itself, or the strings among SQL parameters.
+
+    SQL parameters are one row or a list of rows.
+    """
     if type(parameters) in (str, bytes):
         yield parameters
     elif levels and isinstance(parameters, Mapping | list | tuple):
@@ -192,12 +207,15 @@ def _is_plain(value: Any, longest: int) -> bool:
 def _is_true(value: Any) -> bool:
     try:
         return bool(value)
-    except Exception:  # an array, say
+    except Exception:  # for example, an array
         return True
 
 
 def _members(value: object) -> Iterator[tuple[str, Any]]:
-    """The attributes in ``__slots__`` and in the fields of C types, such as ``OSError.errno``."""
+    """Yields the name and value of each attribute in ``__slots__`` or in a C type's fields.
+
+    An example is ``OSError.errno``.
+    """
     for owner in type(value).__mro__:
         if owner in (BaseException, BaseExceptionGroup):
             continue
@@ -207,19 +225,26 @@ def _members(value: object) -> Iterator[tuple[str, Any]]:
 
 
 def _is_dynamic(value: Any) -> bool:
-    """Whether its class makes up attributes. The ``__getattr__`` of `TaskInfo` only words an error."""
+    """Whether a value's class provides dynamic attributes through ``__getattr__``.
+
+    The ``__getattr__`` of `TaskInfo` does not count, because it only improves an error message.
+    """
     hook = getattr(type(value), "__getattr__", None)
     return hook is not None and getattr(hook, "adds_attributes", True)
 
 
 def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
-    """The items that ``__getattr__`` serves from the object or one of its dicts, as in Stripe's library."""
+    """Yields the name and value of each short scalar that an object provides through ``__getattr__``.
+
+    The candidates are the items of the object, if it is a dict, and of the dicts in its attributes, as in
+    Stripe's library.
+    """
     if isinstance(value, Placeholder) or not _is_dynamic(value):
         return
     for holder in (value, *getattr(value, "__dict__", {}).values()):
         if issubclass(type(holder), dict) and dict.__len__(holder) < _MAX_VALUES:
             for name, item in list(dict.items(holder)):
-                with suppress(Exception):  # it is the library's code
+                with suppress(Exception):  # the library's `__getattr__` may raise anything
                     if _is_plain(item, _MAX_PLACEHOLDER_TEXT) and getattr(value, name) is item:
                         yield name, item
 
@@ -231,11 +256,13 @@ def _name_of(kind: type) -> list[str]:
 def rebuild_error(
     form: dict[str, Any], missing: Callable[[str], NoReturn], warn: Callable[[str], None]
 ) -> BaseException:
-    """The exception that `encode_error` was given. Raises any `Exception` if its class cannot be rebuilt.
+    """Rebuilds an exception from the result of `encode_error`.
+
+    Raises any `Exception` if the exception's class cannot be rebuilt.
 
     Args:
-        missing: see `Placeholder`.
-        warn: is given the name of a class that is not loaded. Its base classes stand in for it.
+        missing: called with a description when the handler uses a part of the error that is not stored.
+        warn: called with the name of a class that is not loaded. Its base classes are used instead.
     """
     is_built = False
 
@@ -256,7 +283,8 @@ class _Decoder:
     def error(self, form: dict[str, Any]) -> BaseException:
         kind, text = self._class(form["classes"]), form["text"]
         error = self._instance(kind, form)
-        # `re` and `json` would reject a stand-in with a TypeError, so reading the attribute counts as its use
+        # `re` and `json` would reject a placeholder with a TypeError, so merely reading such an attribute
+        # counts as using it.
         lost = {name: attribute for name, attribute in vars(error).items() if type(attribute) is LostText}
         overrides: dict[str, Any] = {name: property(text._use) for name, text in lost.items()}
         if overrides:
@@ -283,7 +311,7 @@ class _Decoder:
         if "cause" in form:
             try:
                 object.__setattr__(error, "__cause__", self.error(form["cause"]))
-            except Exception:  # the error itself is whole
+            except Exception:  # the error is usable without its cause
                 self._warn(".".join(form["cause"]["classes"][0]))
         return error
 
@@ -294,7 +322,7 @@ class _Decoder:
         if not found:
             self._warn(".".join(names[0]))
             found = [loaded for name in names[1:] for loaded in _loaded(name, BaseException)]
-        return _subclass(names[0], found)  # a class that a function makes exists once for each call
+        return _subclass(names[0], found)  # a class defined in a function exists once for each call
 
     def value(self, form: Any) -> Any:
         match form:
@@ -305,7 +333,7 @@ class _Decoder:
             case ["enum", name, value]:
                 return _loaded(name, Enum)[0](self.value(value))
             case ["remnant", kind, is_true, attributes, others]:
-                is_text = kind in ("str", "bytes") or TEXT in others.split()  # version 0.5 has no mark
+                is_text = kind in ("str", "bytes") or TEXT in others.split()  # version 0.5 stores no TEXT
                 return (LostText if is_text else Placeholder)(
                     kind, is_true, attributes, others, self._missing
                 )
@@ -330,7 +358,7 @@ def _subclass(name: list[str], bases: list[Any], **attributes: Any) -> type[Base
 
 
 def _loaded(name: list[str], base: type) -> list[Any]:
-    """The subclasses of ``base`` with this module and qualified name."""
+    """Returns the loaded subclasses of ``base`` that have this ``[module, qualified name]``."""
     owner: Any = sys.modules.get(name[0])
     for part in name[1].split("."):
         owner = getattr(owner, "__dict__", {}).get(part)

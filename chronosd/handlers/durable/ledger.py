@@ -1,4 +1,4 @@
-"""What the attempts at one task have stored, and the rules that its steps and waits have in common."""
+"""The data that a task's attempts have stored, and the rules that its steps and waits have in common."""
 
 from __future__ import annotations
 
@@ -41,22 +41,28 @@ from chronosd.wording import is_lazy_text
 _log = logging.getLogger("chronosd.worker")
 
 MAX_VALUE = 64 * 1024
-"""Bytes of the longest cursor, and of the longest value of a signal."""
+"""The maximum size of a cursor, and of a signal's value, in bytes."""
 
 MAX_RESULTS = 32 * 1024 * 1024
-"""Bytes of the results of all steps and children of a task: as much as the callback of a group may get."""
+"""The maximum total size of the results of a task's steps and children, in bytes.
+
+The results that a group's callback receives have the same limit.
+"""
 
 MAX_NAMES = 1024 * 1024
-"""Bytes of the fields' names of all steps and waits of a task. This bounds their number."""
+"""The maximum total length of the hash field names of a task's steps and waits.
+
+This limits the number of steps.
+"""
 
 MAX_NAME = 200
-"""Longest name of a step, in characters."""
+"""The maximum length of a step's name, in characters."""
 
 _SOON_S = 0.02
 
 
 class Store(Protocol):
-    """Stores fields with the task of a running attempt."""
+    """The interface through which a running attempt writes fields to its task's hash."""
 
     @property
     def is_lost(self) -> bool:
@@ -64,41 +70,67 @@ class Store(Protocol):
 
     @property
     def stopped_by(self) -> str:
-        """Why the worker has cancelled the attempt, such as ``request`` or ``drain``; empty if it has not."""
+        """The reason why the worker has cancelled the attempt; empty if it has not.
+
+        The reasons are ``request`` (the task was cancelled), ``timeout``, ``drain`` and ``lost``.
+        """
 
     @property
     def is_verified(self) -> bool:
-        """Whether the attempt is known to have owned the task a moment ago. Storing a field verifies it."""
+        """Whether the attempt is known to have owned the task a moment ago.
+
+        Storing a field verifies the ownership again.
+        """
 
     @property
     def may_replay(self) -> bool:
-        """False while results of earlier attempts may lack their confirmation. Storing a field gets it."""
+        """Whether the results of earlier attempts may be replayed without asking Redis first.
+
+        With ``redis.confirm``, they may still be unconfirmed. Storing a field confirms them.
+        """
 
     def store(self, field: str, value: bytes) -> Awaitable[None]:
-        """Stores a field before the awaitable is done. For async handlers."""
+        """Stores a hash field for an async handler. The awaitable is done once the field is stored."""
 
     def store_from_thread(self, field: str, value: bytes) -> None:
-        """Returns once the field is stored. For sync handlers. Raises `TaskLost`."""
+        """Stores a hash field for a sync handler, and blocks until it is stored.
+
+        Raises `TaskLost` if the attempt has lost its task.
+        """
 
     def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
-        """Stores fields together, a little later. Only the latest values count. From any thread."""
+        """Stores hash fields together within ``within_s`` seconds, without waiting. Thread-safe.
+
+        Only the latest value of each field is written.
+        """
 
     def continue_as_clean_up(self) -> None:
-        """The attempt goes on as that of a task that was woken to clean up: `stopped_by` is empty again."""
+        """Lets a cancelled attempt continue like that of a task that was woken to clean up.
+
+        `stopped_by` becomes empty again.
+        """
 
 
 class Ledger:
-    """The steps of one task, as the present attempt sees them. The arguments are those of `Steps`."""
+    """The stored steps and waits of one task, as its current attempt sees them.
+
+    Args:
+        fields: the fields of the task's hash that earlier attempts have stored.
+        store: writes new fields; None keeps them only in memory, for tests.
+    """
 
     def __init__(self, fields: Mapping[str, bytes], store: Store | None) -> None:
         results = {name: raw for name, raw in fields.items() if not is_error_field(name)}
         self.waits = {name: wait for name, raw in results.items() if (wait := Wait.of(raw))}
-        """The waits that have begun, by field."""
+        """The stored state of each wait that has begun, keyed by hash field."""
         self.fields = {name: raw for name, raw in results.items() if name not in self.waits}
-        """Results, the cursor and the progress."""
+        """The results of steps, the cursor and the progress, keyed by hash field."""
         self.store = store
         self.is_sync = False
-        """Steps return no awaitables, although the thread runs an event loop: that of a test."""
+        """Whether steps return plain values even though an event loop is running in this thread.
+
+        This is set when a test runs a sync handler, because the test itself may be async.
+        """
         self.errors = StepErrors(fields)
         self.clean_up = CleanUp(fields, self.fields)
         self.suspension = Suspension(EarlyWakes(fields, self.fields), self.clean_up)
@@ -119,7 +151,11 @@ class Ledger:
 
     @property
     def taken(self) -> TakenSignals:
-        """Built at first use, since most tasks have no signals. All threads of a handler must share one."""
+        """The record of which step has taken each value of the task's signals.
+
+        It is built at first use, since most tasks have no signals. All threads of a handler must share one
+        instance.
+        """
         with self._taken_lock:
             if self._taken is None:
                 self._taken = TakenSignals(self.fields, self.waits)
@@ -127,14 +163,18 @@ class Ledger:
 
     @cached_property
     def order(self) -> ReplayOrder:
-        """Built at first use, since only awaited calls have turns."""
+        """The `ReplayOrder` that delivers the outcomes of concurrent steps in their stored order.
+
+        It is built at first use, since only awaited calls have turns.
+        """
         stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
         of_results = [*filter(None, map(read_turn, self._notes))]
         last = max((turn[0] for turn in (*stored, *of_results)), default=0)
         failures = {turn.number for turn in stored}
         failures |= {number for number, name, _ in of_results if Field.STEP + name in self._failed_waits}
         for number, name, field in of_results:
-            if self._has_ended(name):  # else its signal was given back, or its child is awaited again
+            # otherwise its signal's value was given back, or its child is awaited again
+            if self._has_ended(name):
                 stored.append(StoredTurn(number, Call(name, field), is_error=False))
         children = {
             wait.race or field.removeprefix(Field.STEP): wait.is_abandoned or last in failures
@@ -149,33 +189,39 @@ class Ledger:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
 
     def is_orphan(self, child: str) -> bool:
-        """Whether the task was waiting for this child when it was cancelled; see lua/run_task.lua."""
+        """Whether this child was cancelled together with the task, which has been resumed since.
+
+        lua/run_task.lua notes the children that the task was waiting for.
+        """
         return note_field(f"orphan {child}") in self._notes
 
     def turn(self, call: Call) -> Turn:
-        """Surrounds an awaited step or wait."""
+        """Registers an awaited step or wait in the replay order. Returns a context to run the call in."""
         past = self.errors.past(call)
         if past != "cancelled" and self._has_ended(call.name):
             return self.order.enter(call, "ended")
         return self.order.enter(call, past or ("open" if Field.STEP + call.name in self.waits else "none"))
 
     def turn_fields(self, turn: Turn | None) -> dict[str, bytes]:
-        """What to store with the new result of a call."""
+        """Returns the hash field that records the turn of a call's new result; empty if it has no turn."""
         number = 0 if turn is None else self.order.number(turn)
         return turn_fields(number, turn.call.field) if turn and number else {}
 
     def is_async(self) -> bool:
-        """Whether a step that is called here returns an awaitable."""
+        """Whether a step that is called from the current thread returns an awaitable."""
         return _is_in_event_loop() and not self.is_sync
 
     @property
     def stopped_by(self) -> str:
-        """See `Store`."""
+        """The reason why the worker has cancelled the attempt, such as ``timeout``; empty if it has not."""
         return "" if self.store is None else self.store.stopped_by
 
     @property
     def is_live(self) -> bool:
-        """False once errors may be mere consequences of the attempt's end."""
+        """Whether the attempt is running normally: it is not frozen, ended or cancelled by the worker.
+
+        Otherwise an error may be a mere consequence of the attempt's end.
+        """
         return not (self.suspension.is_frozen or self.suspension.is_over or self.stopped_by)
 
     def check_running(self, name: str = "") -> None:
@@ -193,14 +239,23 @@ class Ledger:
             raise Interrupted("request")
 
     def reach(self, call: Call, work: Work) -> bool:
-        """A call is about to begin. False if it only replays an outcome, or leads to the open waits."""
+        """Prepares ``work`` for a step or wait that is about to begin.
+
+        Returns whether the call is unfinished.
+
+        The result is False if the call only replays an outcome, or is an outer step through which the replay
+        reaches the open waits.
+        """
         is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
         work.is_unfinished = is_unfinished and not self.stopped_by
         work.branch = asyncio.current_task() if self.is_async() else None
         return is_unfinished
 
     def stop_if_cancelled(self, call: Call) -> None:
-        """Raises the task's cancellation in an unfinished call that cannot be parked, unless it cleans up."""
+        """Raises the task's cancellation, if any, in an unfinished step or wait that cannot be parked.
+
+        A call that belongs to the clean-up continues instead.
+        """
         clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
         self._begin_clean_up_in_place(branch)
         if not clean_up.is_cancelled:
@@ -211,7 +266,10 @@ class Ledger:
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
-        """`stop_if_cancelled` for an awaited call. All branches get the cancellation together."""
+        """Raises the task's cancellation, if any, in an awaited step or wait outside the clean-up.
+
+        The branch is parked first, so that all branches get the cancellation together.
+        """
         clean_up = self.clean_up
         self._begin_clean_up_in_place(work.branch)
         if not clean_up.may_stop(is_wait=work.is_wait):
@@ -224,7 +282,10 @@ class Ledger:
         self.suspension.begin_clean_up()
 
     def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
-        """Does nothing unless this is the first call with which a running handler answers a cancellation."""
+        """Begins the clean-up in this attempt, if the handler was cancelled while it ran.
+
+        Does nothing unless this is the first step or wait with which the handler reacts to the cancellation.
+        """
         clean_up, store = self.clean_up, self.store
         if store is None or store.stopped_by != "request" or clean_up.is_cancelled or clean_up.is_in_place:
             return
@@ -237,17 +298,20 @@ class Ledger:
             store.continue_as_clean_up()
 
     def begin(self, name: str, step_type: StepType, call_site: Hashable = None) -> Call:
-        """Checks the name of a step: it is the first of that name in this attempt, and of the same type.
+        """Validates and records the name of a step or wait that the handler is calling. Returns its `Call`.
+
+        The name must be new in this attempt, and earlier attempts must not have stored it for an incompatible
+        type of step. Raises if the attempt must not begin another step.
 
         Args:
-            call_site: see `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
+            call_site: the result of `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
         """
         self.suspension.refuse_if_stopped(name)
         self.suspension.detect_clean_up()
-        is_text = isinstance(name, str) and name.isprintable()  # it is not checked yet
+        is_text = isinstance(name, str) and name.isprintable()  # the name is not validated yet
         if is_text:
             self.clean_up.note_call(name, is_frozen=self.suspension.is_frozen)
-        if not self.is_async():  # else when it is awaited
+        if not self.is_async():  # an async call is checked when it is awaited
             self.check_running(name if is_text else "")
         check_step_name("step", name)
         self.check_unused(name, step_type)
@@ -263,7 +327,7 @@ class Ledger:
         return self.errors.begin(name, self.suspension.enclosing_field())
 
     def has_result(self, name: str) -> bool:
-        """Whether the step of this name has ended. ``name`` may be invalid."""
+        """Whether the step or wait of this name has a result. ``name`` may be invalid."""
         return isinstance(name, str) and Field.STEP + name in self.fields
 
     def check_unused(self, name: str, step_type: StepType) -> None:
@@ -278,17 +342,21 @@ class Ledger:
             )
 
     def working(self, call: Call) -> Work:
-        """Surrounds a step or wait from its beginning to its end."""
+        """Returns a context in which a step or wait counts as running, from its beginning to its end."""
         return self.suspension.work(call.field)
 
     async def begin_async(self, call: Call) -> None:
-        """Begins an awaited call. If an earlier attempt cancelled it, waits to be cancelled again."""
+        """Begins an awaited step or wait, or raises if the attempt must not continue.
+
+        If the handler cancelled this call in an earlier attempt, waits for a limited time for it to do so
+        again.
+        """
         self.suspension.refuse_if_stopped(call.name)
         self.suspension.check()
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
             self.suspension.suspend(sleep)
         if (after_s := self.errors.cancelled_after(call)) is not None:
-            # its cancellation comes later by the time for which the replay waits for late branches
+            # The cancellation is delayed by the time that the replay spends waiting for late branches.
             until = time.monotonic() + after_s + GRACE_S - self.order.waited_s
             while (left_s := until + self.order.waited_s - time.monotonic()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(left_s)
@@ -297,51 +365,65 @@ class Ledger:
             )
 
     def note_cancellation(self, call: Call, work: Work) -> None:
-        """Stores that the handler has cancelled an unfinished step or wait, as a failing TaskGroup does."""
+        """Stores the fact that the handler has cancelled an unfinished step or wait.
+
+        A failing ``TaskGroup`` does this to its other branches.
+        """
         self.suspension.interrupt_if_waiting()
         if self.clean_up.has_stopped(call.name):
             return
         is_replay = Field.STEP + call.name in self.fields and self.errors.cancelled_after(call) is None
         branch = asyncio.current_task()
-        # without a request, the error comes from something that the step has awaited
+        # Without a cancel request for the branch, the error comes from something that the step has awaited.
         if self.is_live and not is_replay and branch is not None and branch.cancelling():
             raw = self.errors.record_cancellation(call, time.monotonic() - work.began_at)
             self.store_soon({call.field: raw} if raw else {})
 
     def end_running(self, name: str) -> bool:
-        """A step has ended, and its outcome is about to be stored. Returns whether it had left a note."""
+        """Empties the clean-up note of a step that has ended, and whose outcome is about to be stored.
+
+        Returns whether the step had such a note. The note stays while other steps that need it are running.
+        """
         if is_noted := self.clean_up.end_running(name):
             self.store_soon(self.clean_up.work_note())
         return is_noted
 
     def note_failure(self, call: Call) -> None:
-        """A step that had left a note has failed. After a stop, its error may bypass the clean-up's block.
+        """Treats a failed step with a clean-up note as interrupted, if the worker has cancelled the attempt.
 
-        The step then counts as interrupted: the replay of a cancelled task gets the cancellation there.
+        The step's error may bypass the clean-up's block. The error is therefore forgotten, so that the replay
+        of a cancelled task gets the cancellation at this step.
         """
         if self.stopped_by:
             self.clean_up.note_failure_after_stop()
-            if self.errors.discard(call):  # the reply to storing the error has brought the cancellation
+            if self.errors.discard(call):  # the cancellation has arrived with the reply to storing the error
                 self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
-        """See `StepErrors.note_progress`."""
+        """Marks the current branch's step errors as handled, after a finished step or at a wait."""
         self.errors.note_progress(self.suspension.root)
 
     def note_success(self, call: Call) -> None:
-        """A step or wait has its result."""
+        """Records that a step or wait has its result, and forgets any error that is stored for the call."""
         self.note_progress()
         if self.errors.discard(call):
             self.store_soon({call.field: FORGOTTEN})
 
     def replay_error(self, call: Call, call_site: Hashable) -> None:
-        """See `StepErrors.replay`."""
+        """Raises the error that an earlier attempt has stored for this call of a step, if there is one.
+
+        Otherwise warns if the step is about to be called again after the handler has acted on its error.
+        """
         self.errors.replay(call, call_site, self._repeat_step)
         if not self.has_result(call.name):
             self.store_soon(self.errors.warn_if_acted_on(call))
 
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
-        """The handler needs more of a replayed error than is stored: the next attempt repeats the call."""
+        """Ends the attempt, so that the next attempt calls a step again instead of replaying its error.
+
+        This happens when the handler uses a part of the error that is not stored. ``raw`` replaces the stored
+        error.
+        """
         if self.suspension.is_over:
             raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
         self.store_soon({call.field: raw})
@@ -349,13 +431,13 @@ class Ledger:
         self.suspension.postpone(call.name, RetryIn(0, reason, charge=False))
 
     def count(self, name: str, raw: bytes) -> None:
-        """Adds a value to the size of the task's steps, and refuses it if that is too large."""
+        """Adds a value to the total size of the task's steps, and archives the task beyond the limits."""
         field = Field.STEP + name
         self.names_size += 0 if field in self.waits else len(field)
         self._results_size += len(raw)
         if self.names_size > MAX_NAMES:
             self.refuse_to_store(name, "the task has too many steps; for a long loop, use task.cursor")
-        # with the names, because version 0.5 has allowed that much beside the results of children
+        # The names are included, because version 0.5 allowed that much besides the results of children.
         if self._results_size + self.names_size > MAX_RESULTS + MAX_NAMES:
             self.refuse_to_store(
                 name,
@@ -367,13 +449,16 @@ class Ledger:
         self.refuse(name, SkipRetry(f"step {name!r} was called, but its result cannot be stored: {why}"))
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
-        """Archives the task, whatever the handler catches. A test that calls the handler gets the error."""
+        """Ends the attempt so that the task is archived with ``refusal``, whatever the handler catches.
+
+        If a test calls the handler directly, ``refusal`` is simply raised.
+        """
         if self.store is None and running_task.get() is None:
             raise refusal from None
         self.suspension.refuse(name, refusal)
 
     def frozen_outcome(self) -> Outcome | None:
-        """The outcome of an attempt that is over, and frozen. Stores what its sleep needs."""
+        """Returns the outcome of a frozen attempt that has ended, and stores the fields for its sleep."""
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome
         if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
@@ -389,7 +474,7 @@ class Ledger:
         return Journal.of(self._stored_journal).fields_after(self._calls, waits, time.time())
 
     def store_soon(self, fields: Mapping[str, bytes]) -> None:
-        """Stores fields no later than the next step, or the end of the attempt."""
+        """Writes hash fields without waiting, at the latest with the next step or at the attempt's end."""
         _store_soon(self.store, fields)
 
 
@@ -399,7 +484,7 @@ def _store_soon(store: Store | None, fields: Mapping[str, bytes]) -> None:
 
 
 def check_step_name(what: str, name: str) -> None:
-    """Raises InvalidTask, whose message begins with ``what``."""
+    """Raises InvalidTask if a step's or signal's name is invalid. The message begins with ``what``."""
     if is_lazy_text(name):
         raise InvalidTask(
             f"{what}: the name must not be a lazy translation, because the step would run again under"

@@ -1,10 +1,11 @@
-"""Suspends the waits of an async handler until none of its branches can go on, and then ends the attempt.
+"""Suspends the waits of an async handler until none of its branches can continue, then ends the attempt.
 
-A wait that cannot finish parks its branch on a future. Once no step runs and each branch is parked or waits
-for another one, the attempt is frozen and its handler cancelled. An exception that is thrown into the handler
+A wait that cannot finish parks its branch on a future. Once no step runs, and each branch is parked or waits
+for another branch, the attempt is frozen and its handler is cancelled. Throwing an exception into the handler
 instead would leave the branches of a ``TaskGroup`` running.
 
-A task that is to clean up is parked in the same way, and then cancelled without being frozen.
+The branches of a task that has to clean up are parked in the same way. Its handler is then cancelled, but the
+attempt is not frozen.
 """
 
 from __future__ import annotations
@@ -25,56 +26,67 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 GRACE_S: Final = 5.0
-"""How long a branch may do I/O outside steps after the last step or wait has ended. It cannot be told from an
-endless heartbeat."""
+"""How long an attempt waits for a branch that does I/O outside steps, in seconds.
+
+The time counts from the end of the last step or wait. It is limited because such a branch cannot be
+distinguished from an endless heartbeat.
+"""
 
 EVENT_POLL_S: Final = 1.0
 _POLLS_PER_S: Final = 100
-"""While other branches are busy, parked waits poll for their events again, but no more often than this."""
+"""The maximum number of polls per second by all parked waits of an attempt together.
+
+Parked waits poll for their events again while other branches are busy.
+"""
 
 _LOOP_ITERATIONS: Final = 5
-"""Iterations of the event loop in which callbacks pass the end of a branch on to those that wait for it."""
+"""The number of event loop iterations that callbacks get to pass a branch's end on to its waiters."""
 
 _LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
 """The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
 
 _CANCEL_ITERATIONS: Final = 20
-"""Iterations of the event loop in which a cancellation passes down nested task groups. A second cancellation
-would interrupt a clean-up."""
+"""The number of event loop iterations that a cancellation gets to pass down nested task groups.
+
+Only then are the remaining branches cancelled, because a second cancellation would interrupt a clean-up.
+"""
 
 POLL_S: Final = (0.001, 0.05)
-"""The first and the longest interval at which busy branches are checked."""
+"""The initial and the maximum interval at which busy branches are checked, in seconds."""
 
 _reported_limits: set[tuple[str, str]] = set()
-"""Kinds and constructs. A process warns of each once."""
+"""The pairs of a task kind and a time limit around a wait that this process has already warned of."""
 
 
 class Work:
-    """A step that runs, or a wait that does I/O. The attempt does not sleep meanwhile.
+    """A step or wait that is in progress. Unless it is parked, it keeps the attempt from ending in a sleep.
 
-    As a context manager, it is among ``working``, the work of its attempt. ``on_error`` is called just before
-    an exception ends it, and ``on_end`` after any end.
+    While it is entered as a context manager, it is a member of ``working``, the attempt's set of such calls.
+    ``on_error`` is called just before an exception ends it, and ``on_end`` after any end.
     """
 
     def __init__(
         self, field: str, working: set[Work], on_error: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
         self.field = field
-        """Identifies the call: see `chronosd.handlers.durable.step_errors.Call`."""
+        """The hash field for the call's error, which also identifies the call.
+
+        See `chronosd.handlers.durable.step_errors.Call`.
+        """
         self.began_at = time.monotonic()
         self._working, self._on_error, self._on_end = working, on_error, on_end
         self._previous = _current_work.get()
         self.outer = enclosing_work(working)
-        """The step whose function has started it."""
+        """The enclosing step, whose function has made this call; None if the call is not nested."""
         self.parked = 0
-        """How many waits within it are parked."""
+        """The number of parked waits within this call, including the call itself."""
         self.is_cut_short = False
-        """The attempt has ended within it, so what it returns or raises does not count."""
+        """Whether the attempt has ended within this call, so that its result or error does not count."""
         self.is_unfinished = False
-        """It is no mere replay, and has begun before the worker has stopped the attempt."""
+        """Whether the call is more than a replay, and began before the worker interrupted the attempt."""
         self.is_wait = False
         self.branch: Branch | None = None
-        """The branch that awaits it, if it is unfinished."""
+        """The branch that awaits this call; None in a thread, or until `Ledger.reach` has set it."""
 
     @property
     def name(self) -> str:
@@ -90,12 +102,12 @@ class Work:
         if kind is not None:
             self._on_error()
         self._working.discard(self)
-        if kind is not GeneratorExit:  # the garbage collector closes a coroutine in any context
+        if kind is not GeneratorExit:  # the garbage collector may close a coroutine in any context
             _current_work.set(self._previous)
             self._on_end()
 
     def lineage(self) -> Iterator[Work]:
-        """Itself, and the steps around it."""
+        """Yields this call, and then the steps that enclose it, innermost first."""
         work: Work | None = self
         while work is not None:
             yield work
@@ -106,7 +118,11 @@ _current_work: ContextVar[Work | None] = ContextVar("chronosd_work", default=Non
 
 
 def enclosing_work(working: set[Work]) -> Work | None:
-    """The step or wait of an attempt within which this code runs. An inline child has its own attempt."""
+    """Returns the step or wait within which the current code runs; None if there is none.
+
+    Only calls of the attempt that owns ``working`` count, because a child that runs inline has its own
+    attempt.
+    """
     work = _current_work.get()
     return work if work is not None and work._working is working else None
 
@@ -121,11 +137,12 @@ class Attempt(Protocol):
 
 
 class Parking:
-    """The parked waits of one attempt, in one event loop.
+    """Holds an attempt's parked waits in one event loop, and ends the attempt when all branches are idle.
 
     Args:
         working: the steps and waits that have begun and not ended.
-        freeze: makes the attempt end with these sleeps, unless it is ending already. Returns its exception.
+        freeze: freezes the attempt with these sleeps, unless it is already frozen. Returns the exception that
+            ends the attempt.
     """
 
     def __init__(
@@ -138,14 +155,14 @@ class Parking:
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
-        """The branches that are to end with the handler, and how often each had been cancelled before."""
+        """The branches that are to end with the handler, each with its earlier number of cancel requests."""
         self._stopped: set[Branch] = set()
         self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
         self._progressed_at = self._poll_at = time.monotonic()
         self._poll_s = POLL_S[0]
         self.has_cut_off = False
-        """The sleep has ended a branch that might have gone on."""
+        """Whether ending the attempt has cancelled a branch that might have continued."""
 
     @property
     def branches(self) -> list[Branch]:
@@ -154,27 +171,30 @@ class Parking:
 
     @property
     def unwinding(self) -> list[Branch]:
-        """The branches that are to end with the handler, and have not ended yet."""
+        """The branches that were cancelled together with the handler, and have not ended yet."""
         return [branch for branch in self._stopped if not branch.done()]
 
     @property
     def errors(self) -> list[BaseException]:
-        """The exceptions, other than a cancellation, with which such branches have ended."""
+        """The exceptions, except cancellations, of the branches that were cancelled with the handler."""
         ended = (branch for branch in self._stopped if branch.done() and not branch.cancelled())
         return [error for branch in ended if (error := branch.exception()) is not None]
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has stopped the handler."""
+        """Whether this object has frozen the attempt and stopped its handler."""
         return self._ending is not None
 
     @property
     def sleeps(self) -> list[Sleep]:
-        """What the parked waits wait for."""
+        """The `Sleep` of each wait that is still parked, which describes the event or time that it awaits."""
         return [sleep for future, sleep in list(self._parked.values()) if not future.done()]
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Returns when the wait is to poll again. If the attempt ends first, raises what ends it."""
+        """Suspends the current branch in a wait, until the wait is to poll for its event again.
+
+        If the attempt ends first, raises the exception that ends it.
+        """
         branch = asyncio.current_task()
         assert branch is not None
         future: asyncio.Future[None] = self.loop.create_future()
@@ -195,7 +215,7 @@ class Parking:
                 member.parked -= 1
 
     def note_progress(self) -> None:
-        """A step or wait has ended. From any thread."""
+        """Restarts the grace period for busy branches, because a step or wait has ended. Thread-safe."""
         self._progressed_at = time.monotonic()
         self._poll_s = POLL_S[0]
         if self._parked and not self.loop.is_closed():
@@ -215,11 +235,15 @@ class Parking:
             callback(*args)
 
     def _check(self, earlier: Snapshot | None = None) -> None:
-        """Ends the attempt if it is idle in two equal snapshots, or if the grace period is over."""
+        """Ends the attempt if no branch can continue, and otherwise schedules another check.
+
+        The attempt ends if it is idle in two equal snapshots, or if the grace period for busy branches is
+        over.
+        """
         if not self._parked or self._is_closed:
             return
         now = time.monotonic()
-        if len(self.sleeps) < len(self._parked):  # one is about to go on, or was cancelled
+        if len(self.sleeps) < len(self._parked):  # a wait is about to resume, or was cancelled
             self._check_soon()
         elif any(not work.parked for work in list(self._working)):
             self._wait_for_others(now, self._poll_at - now)
@@ -243,16 +267,16 @@ class Parking:
             self.poll_again()
 
     def poll_again(self) -> None:
-        """Lets the parked waits go on."""
+        """Resumes the parked waits, so that they poll for their events again."""
         for future, _ in self._parked.values():
             if not future.done():
                 future.set_result(None)
 
     def _grace_s(self, snapshot: Snapshot) -> float:
-        """How long the other branches get after the last step or wait has ended."""
+        """Returns how many seconds the unparked branches may run after the last step or wait ended."""
         grace_s = GRACE_S if snapshot.busy() else 0.0
         if self._wakes.awake_s > grace_s and (cut_off := snapshot.cut_off()):
-            # an event or a queue of the handler's own is most likely served by a parked branch
+            # The handler's own event or queue is most likely served by a parked branch.
             is_idle = not grace_s and not any(map(snapshot.waits_for_lock, cut_off))
             grace_s = min(self._wakes.awake_s, GRACE_S) if is_idle else self._wakes.awake_s
         return within_timeout(grace_s, self._task, self._progressed_at)
@@ -282,7 +306,10 @@ class Parking:
                 )
 
     def _end(self, snapshot: Snapshot) -> None:
-        """Freezes the attempt and stops its handler. Tasks that libraries have started are left alone."""
+        """Freezes the attempt and stops its handler, or cancels the handler of a task that has to clean up.
+
+        The asyncio tasks that libraries have started keep running.
+        """
         clean_up = self._attempt.clean_up
         if clean_up.is_due and self._attempt.refusal is None:
             self._cancel(snapshot)
@@ -309,7 +336,7 @@ class Parking:
             branch.add_done_callback(retrieve_exception)
 
     def _cancel(self, snapshot: Snapshot) -> None:
-        """Gives the handler the cancellation of its task. The attempt goes on."""
+        """Cancels the handler of a cancelled task without freezing the attempt, so that it cleans up."""
         clean_up = self._attempt.clean_up
         clean_up.is_due, clean_up.branches = False, snapshot.owned()
         self._own(snapshot.owned() if self._root is not None else self.branches)
@@ -323,12 +350,16 @@ class Parking:
         self._check_soon()
 
     def expect_clean_up(self, branch: Branch) -> None:
-        """Has `finish_clean_up` wait for a branch that gets the cancellation on its own."""
+        """Makes `finish_clean_up` also wait for a branch that is cancelled separately from the handler."""
         if self._root is not None and branch is not self._root:
             self._stopped.add(branch)
 
     async def finish_clean_up(self) -> None:
-        """Waits for the cancelled branches. One that has swallowed its cancellation may wait forever."""
+        """Waits for the cancelled branches to finish their clean-up, and cancels any that remain.
+
+        The wait ends once no step has run for `GRACE_S`, because a branch that has swallowed its cancellation
+        may wait forever.
+        """
         self._progressed_at = time.monotonic()
         while self.unwinding:
             left_s = GRACE_S if self._working else self._progressed_at + GRACE_S - time.monotonic()
@@ -343,7 +374,7 @@ class Parking:
             self._parked[branch][0].set_exception(self._freeze([]))
 
     def _cancel_others(self) -> None:
-        if _LOG_SHIELDED is not None:  # a sleep is no error
+        if _LOG_SHIELDED is not None:  # a sleep must not be logged as an error
             for branch in self._owned:
                 branch.remove_done_callback(_LOG_SHIELDED)
         self._cancel_owned("sleep")
@@ -351,18 +382,18 @@ class Parking:
             future.cancel()
 
     def _cancel_owned(self, reason: str) -> None:
-        """Ends the branches that the handler's cancellation has not reached, as under ``asyncio.wait``."""
+        """Cancels the handler's branches that its own cancellation has missed, as under ``asyncio.wait``."""
         owned, self._owned = self._owned, {}
         for branch, requests in owned.items():
             if branch.cancelling() == requests:
                 branch.cancel(reason)
 
     def close(self) -> None:
-        """The handler has ended: so do the waits that it has left behind. From any thread."""
+        """Cancels the waits and branches that the handler has left behind when it ended. Thread-safe."""
         self._is_closed = True
         if self._has_cancelled and self._root is not None:
             self._has_cancelled = False
-            self._root.uncancel()  # it may be the task of a test, which goes on
+            self._root.uncancel()  # the root may be a test's asyncio task, which continues
         if (self._parked or self._owned) and not self.loop.is_closed():
             self.loop.call_soon_threadsafe(self._cancel_others, context=Context())
 
@@ -374,7 +405,10 @@ def reschedule(
     callback: Callable[..., None],
     *args: object,
 ) -> asyncio.Handle:
-    """Replaces a scheduled call. The new one runs outside the context of any attempt."""
+    """Cancels ``handle``, if any, and schedules ``callback`` instead. Returns the new handle.
+
+    The callback runs outside the context of any attempt.
+    """
     if handle is not None:
         handle.cancel()
     if delay_s:
@@ -383,13 +417,16 @@ def reschedule(
 
 
 def within_timeout(delay_s: float, task: Task[Any] | None, since: float) -> float:
-    """The delay, but at most half of what was left of the attempt's timeout at this monotonic time."""
+    """Limits a delay to half of the time that remained of the attempt's timeout at ``since``.
+
+    ``since`` is a monotonic time.
+    """
     if task is None or task.deadline_at is None:
         return delay_s
     return min(delay_s, (task.deadline_at - time.time() + time.monotonic() - since) / 2)
 
 
 def retrieve_exception(branch: Branch) -> None:
-    """Keeps asyncio from logging the sleep as an exception that was never retrieved."""
+    """Retrieves a finished branch's exception, so that asyncio does not log a `Sleep` as never retrieved."""
     if not branch.cancelled():
         branch.exception()

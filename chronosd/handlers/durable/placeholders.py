@@ -1,4 +1,4 @@
-"""Placeholders for the objects and long strings that a stored error has lost."""
+"""Placeholders for the objects and long strings that could not be stored with a step's error."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ from typing import Any, Final, NoReturn
 
 DYNAMIC: Final = "__getattr__"
 TEXT: Final = "__str__"
-"""Among the names of a placeholder's other attributes, where version 0.5 ignores them: its class makes up
-attributes, and it is text."""
+"""Flags that are stored among the names of a placeholder's missing attributes.
+
+`DYNAMIC` means that the object's class has dynamic attributes, and `TEXT` that the object is a string or
+bytes. Version 0.5 ignores the flags in that position.
+"""
 
 
 class Placeholder:
-    """Stands for an object of a stored error, with its public attributes that are numbers or short strings.
+    """A substitute for an object that was attached to a step's error, and could not be stored.
 
-    It does not answer for what it lacks.
+    It has only the object's public attributes that are numbers or short strings, and never makes up the rest.
 
     Args:
-        others: the names of its other public attributes.
-        missing: is called when one of those or its content is used, with a description of that.
+        others: the names of the object's other public attributes, separated by spaces.
+        missing: called with a description when one of those attributes, or the object's content, is used.
     """
 
     def __init__(
@@ -50,7 +53,7 @@ class Placeholder:
         return other is self
 
     def __hash__(self) -> int:
-        with suppress(AttributeError):  # while the error is rebuilt, it may become a key
+        with suppress(AttributeError):  # it may become a dict's key while the error is rebuilt
             self._use()
         return id(self)
 
@@ -62,7 +65,10 @@ class Placeholder:
 
 
 class LostText(Placeholder):
-    """Stands for a string that was too long to store. Even printing it counts as using it."""
+    """A placeholder for a string of an error that was too long to store.
+
+    Even printing it counts as using its missing content.
+    """
 
     def __repr__(self) -> str:
         self._use()

@@ -1,4 +1,4 @@
-"""Encodes a progress report. A report never ends a task, so what cannot be stored is left out."""
+"""Encodes a progress report. A report never fails a task, so a part that cannot be stored is left out."""
 
 from __future__ import annotations
 
@@ -13,14 +13,21 @@ from chronosd.handlers.outcome import describe, safe_str
 from chronosd.values.payload import encode_json
 
 MAX_TEXT: Final = 200
-"""Longest text of a report, in characters."""
+"""The maximum length of a progress report's text, in characters."""
 
 MAX_DATA: Final = 8 * 1024
-"""Most bytes of a report's data: listings read it for every active task."""
+"""The maximum size of a progress report's data, in bytes.
+
+It is small because listings read the data of every active task.
+"""
 
 
 def encode_progress(done: Any, total: Any, text: Any, data: Any) -> tuple[bytes, str]:
-    """The value of `Field.PROGRESS`, and what is wrong with the arguments; empty if nothing is."""
+    """Encodes a progress report as the value of the hash field `Field.PROGRESS`.
+
+    Returns that value, and a description of any problems with the arguments, which is empty if there are
+    none.
+    """
     problems = []
     if isinstance(done, Mapping) and data is None:
         problems.append("expected a number first, got a dict, which is reported as data; pass it as data=")
@@ -43,7 +50,7 @@ def _number(value: Any) -> float | None:
     if type(value) is int and abs(value) < 2**63:
         return value
     try:
-        number = float(value)  # a Decimal, say
+        number = float(value)  # for example, a Decimal
     except (TypeError, ValueError, OverflowError):
         return None
     return number if math.isfinite(number) else None

@@ -1,18 +1,20 @@
 """Gives an async handler the results and errors of concurrent calls in the same order in every attempt.
 
-Branches may share state, such as a list to which they append. So the outcome of a concurrent call gets a
-number, its *turn*, which is stored with it. The handler receives outcomes by their turns, and each only once
-the event loop has passed the previous one on. Calls in sequence have no turns.
+Branches may share state, such as a list to which they append. The outcome of a concurrent call therefore gets
+a number, its *turn*, which is stored with it. The handler receives the outcomes in the order of their turns,
+and each only after the event loop has passed on the previous one. Sequential calls have no turns.
 
-A replay may not reach a turn, because the code has changed or a retry takes another path. Once no branch can
-go on, or after a grace period, a new outcome goes ahead, since the missing call may follow it. If there is
-none, the turn is passed over. A warning says so if it is reached later.
+A turn is *missing* while the replay has not reached its call. The replay may never reach it, because the code
+has changed or a retry takes another path. Once no branch can continue, or after a grace period, a new outcome
+is delivered first, since the missing call may follow it. If there is no new outcome, the turn is skipped. If
+its call is reached later, a warning is logged.
 
-A wait whose child was running has a turn too. Otherwise a failure could cancel its branch before the replay
+A wait whose child was running also has a turn. Otherwise a failure could cancel its branch before the replay
 has reached that wait, and nothing would stop the child.
 
-The handler's time limits keep running while an outcome waits for a missing turn. If one cancels the call, the
-handler must not take that for the outcome: the attempt ends, and later ones wait for no missing turn.
+The handler's time limits keep running while an outcome waits for a missing turn. If a limit cancels the call,
+the handler must not mistake that for the call's outcome. The attempt therefore ends, and later attempts do
+not wait for missing turns.
 """
 
 from __future__ import annotations
@@ -36,22 +38,31 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 _GAP: Final = 8
-"""Iterations of the event loop between two outcomes. Each ``gather`` or ``TaskGroup`` takes two."""
+"""The number of event loop iterations between the deliveries of two outcomes to the handler.
+
+Each ``gather`` or ``TaskGroup`` needs two iterations to pass an outcome on.
+"""
 
 _SHARE_OF_TIMEOUT: Final = 0.1
-"""The part of its timeout that an attempt may spend waiting for missing turns."""
+"""The fraction of its timeout that an attempt may spend waiting for turns that it has not reached."""
 
 _SHARE_OF_WAIT: Final = 0.5
-"""The same for the timeout of an ``asyncio.wait`` around a call, which cancels nothing when it runs out."""
+"""The fraction of an ``asyncio.wait`` timeout that a replay may spend waiting for unreached turns.
+
+This applies to an ``asyncio.wait`` around a step, whose timeout cancels nothing when it expires.
+"""
 
 _NO_WAITING: Final = note_field("hurry")
 
 Past = Literal["none", "open", "ended", "repeated", "cancelled"]
-"""What earlier attempts have stored of a call. A repeated one has an error that cannot be replayed."""
+"""The state in which earlier attempts have left a call of a step or wait.
+
+``repeated`` means that the call has an error that cannot be replayed, so that it is made again.
+"""
 
 
 class StoredTurn(NamedTuple):
-    """The turn of an outcome of an earlier attempt."""
+    """The stored turn of a result or error of an earlier attempt, with the call that it belongs to."""
 
     number: int
     call: Call
@@ -59,7 +70,10 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The position of one call in the order. As a context manager, it surrounds that call."""
+    """The position of one awaited step or wait in the order of outcomes.
+
+    As a context manager, it surrounds that call.
+    """
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
 
@@ -68,13 +82,16 @@ class Turn:
     ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
         self.overlaps = overlaps
-        """How many calls of other branches had ended when it began."""
+        """The number of calls outside the handler's own branch that had ended when this call began."""
         self.number = 0
-        """0 if it has none."""
+        """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
-        """See `gather_of`; None for an error, which ends a ``gather`` at once."""
+        """An object that identifies the ``gather`` that directly receives the call's result, if any.
+
+        See `gather_of`. It is None for an error, because an error ends a ``gather`` at once.
+        """
         self.future: asyncio.Future[None] | None = None
-        """Set while its outcome waits."""
+        """The future on which the call waits for its turn; None if it has not had to wait."""
 
     def __enter__(self) -> Turn:
         return self
@@ -84,13 +101,16 @@ class Turn:
 
 
 class ReplayOrder:
-    """The turns of one attempt. They apply in one event loop; the calls of threads have none.
+    """Delivers the outcomes of an attempt's concurrent steps and waits in the order of their turns.
+
+    Turns apply in only one event loop, and calls in threads have none.
 
     Args:
-        last: the highest number that the task has used, also for an outcome that it has dropped.
-        children: the waits whose children may still run, and whether the last outcome may cancel each.
-        notes: the names of the task's fields that are notes.
-        store: stores fields soon.
+        last: the highest turn that the task has used, even for an outcome that it has dropped since.
+        children: for the name of each wait whose child may still run, whether the last stored outcome may
+            cancel that wait.
+        notes: the names of the task's hash fields that are notes.
+        store: writes hash fields without waiting.
     """
 
     def __init__(
@@ -109,37 +129,42 @@ class ReplayOrder:
         for turn in self._stored.values():
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
         self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
-        """By number, the outcomes that the handler has yet to get; None until the call has its outcome."""
+        """The outcomes that the handler has yet to receive, keyed by turn.
+
+        A value is None until the call has its outcome.
+        """
         self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
-        """The waits for children that have yet to begin again. They precede all new outcomes, and also a
-        stored one that may cancel them."""
+        """The turns of the waits for children that the replay has not reached yet, keyed by name.
+
+        These fractional turns precede all new outcomes, and also a stored outcome that may cancel the wait.
+        """
         self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
-        """A heap of the numbers in `_pending`; it may contain numbers that have left it."""
+        """A heap of the turns in `_pending`. It may also contain turns that were removed from `_pending`."""
         self._waiting: set[Turn] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
-        """Calls outside the handler's own branch."""
+        """The numbers of steps and waits that have begun and ended outside the handler's own branch."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: Task[Any] | None = None
         self._handle: asyncio.Handle | None = None
         self._previous: Turn | None = None
-        """The last outcome, until the gap after it is over."""
+        """The call whose outcome was delivered last; None once `_GAP` loop iterations have passed."""
         self._highest = 0
         self._ahead: set[int] = set()
-        """The numbers of the outcomes without which no earlier turn could be reached."""
+        """The turns that were delivered early, because no branch could otherwise reach an earlier turn."""
         self.waited_s = 0.0
-        """How long outcomes have waited for missing turns."""
+        """The total seconds for which outcomes have waited for turns that the replay had not reached."""
         self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
         self._grace_s = GRACE_S
-        """What is left of the grace period for turns that are then passed over."""
+        """The seconds that remain of the grace period for unreached turns, after which they are skipped."""
         self._shares_lock = self._has_warned = False
 
     def enter(self, call: Call, past: Past) -> Turn:
-        """An awaited call begins."""
+        """Registers an awaited step or wait that is beginning. Returns its `Turn`, with any stored number."""
         if not self._applies_in(asyncio.get_running_loop()):
             return Turn(self, call, past, None, 0)
         turn = self._unfinished[call.name] = Turn(self, call, past, asyncio.current_task(), self._ended)
@@ -149,9 +174,9 @@ class ReplayOrder:
             self._advance()
         if self._stored:
             stored = self._stored.get(_key(call, True)) or self._stored.get(_key(call, False))
-            if past in ("ended", "cancelled"):  # the steps within it are not called
+            if past in ("ended", "cancelled"):  # the steps nested in it are not called
                 self._drop_within((stored.call if stored else call).field)
-            if stored and past == "cancelled":  # after its result was stored
+            if stored and past == "cancelled":  # it was cancelled after its result was stored
                 self._pending.pop(stored.number, None)
             elif stored:
                 turn.number = stored.number
@@ -174,7 +199,7 @@ class ReplayOrder:
             self._drop_within(inner.call.field)
 
     def number(self, turn: Turn) -> int:
-        """The number to store with a call's new outcome; 0 if the call is not concurrent."""
+        """Assigns a turn to a call's new outcome, and returns the turn; 0 if the call is not concurrent."""
         if not turn.number and self._is_concurrent(turn):
             turn.number = self._last = self._last + 1
         if turn.number:
@@ -182,11 +207,11 @@ class ReplayOrder:
         return turn.number
 
     def unfinished(self, name: str) -> Turn | None:
-        """The call of this name, if it was awaited and the handler has not got its outcome."""
+        """Returns the `Turn` of the awaited call with this name; None once the call has its outcome."""
         return self._unfinished.get(name)
 
     def _is_concurrent(self, turn: Turn) -> bool:
-        if turn.branch is None or turn.past in ("ended", "repeated"):  # those keep their sequential order
+        if turn.branch is None or turn.past in ("ended", "repeated"):  # these keep their sequential order
             return False
         if turn.past == "open" and self._pending:  # the other branches may have yet to begin
             return True
@@ -198,11 +223,11 @@ class ReplayOrder:
         self._pending[turn.number] = turn
 
     async def wait(self, turn: Turn, *, has_failed: bool = False) -> None:
-        """Returns when the handler may get the outcome of a call."""
+        """Waits for a call's turn, after which the handler may receive the call's result or error."""
         self._unfinished.pop(turn.call.name, None)
         if not turn.number or turn.branch is None or self._suspension.is_over:
             return
-        # a step within another step's function returns to that function
+        # A nested step returns to the outer step's function, and not directly to a `gather`.
         is_bare = not has_failed and not scope_of(turn.call.field)
         turn.gather = gather_of(turn.branch) if is_bare else None
         self._add(turn)
@@ -226,14 +251,17 @@ class ReplayOrder:
         self._advance()
 
     def _repeat_without_waiting(self, turn: Turn) -> None:
-        """Ends the attempt if the handler has cancelled a call that only a missing turn has held up."""
+        """Ends the attempt, because the handler has cancelled a call that only waited for an unreached turn.
+
+        The attempt is repeated, and later attempts do not wait for such turns.
+        """
         if self._suspension.is_live and _NO_WAITING not in self._notes:
             self._store({_NO_WAITING: FORGOTTEN})
             reason = f"step {turn.call.name!r} was cancelled while the replay waited for another branch"
             self._suspension.postpone(turn.call.name, RetryIn(0, reason, charge=False))
 
     def leave(self, turn: Turn) -> None:
-        """A call has ended, perhaps without an outcome."""
+        """Removes a call that has ended, with or without an outcome, so that later turns can proceed."""
         if turn.branch is None:
             return
         self._ended += turn.branch is not self._suspension.root
@@ -250,12 +278,19 @@ class ReplayOrder:
         return self._pending.get(self._first()) is None
 
     def _follows_at_once(self, turn: Turn) -> bool:
-        """Whether no gap is needed: the previous result went to the same ``gather``, which hides it."""
+        """Whether a call's outcome may be delivered at once, without waiting for more loop iterations.
+
+        That is so if the event loop has passed on the previous outcome, or if both results go to the same
+        ``gather``, which hides their order.
+        """
         previous = self._previous
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
 
     def _advance(self) -> None:
-        """Resumes the next outcome if it may go on, and watches the branches if its call is missing."""
+        """Resumes the call whose turn is next, if it may continue.
+
+        If the replay has not reached that call yet, starts watching the branches instead.
+        """
         if not self._waiting or self._loop is None or self._loop.is_closed():
             return
         turn = self._pending.get(self._first())
@@ -277,7 +312,11 @@ class ReplayOrder:
         self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
 
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
-        """Passes over the next turn once no branch can reach it. ``before_s`` is the earlier `waited_s`."""
+        """Polls the branches while the replay has not reached the next turn, and skips that turn if needed.
+
+        The turn is skipped once no branch can reach it, or after a time limit. ``before_s`` is the value of
+        `waited_s` when this polling began.
+        """
         self._handle = None
         if not self._waiting or not self._is_next_missing():
             return
@@ -286,10 +325,10 @@ class ReplayOrder:
         if self._suspension.is_over or self.waited_s >= self._max_wait_s:
             self._pass_over(is_overdue=True)
             return
-        # a running step may hold the lock that the missing call needs
+        # A running step may hold the lock that the missing call needs.
         is_working = self._suspension.count_running() > len(self._waiting)
         if late_s >= (GRACE_S if is_working else self._grace_s):
-            self._grace_s = 0.0  # or a heartbeat would delay each missing turn
+            self._grace_s = 0.0  # otherwise a heartbeat would delay each missing turn
             if is_working:  # and so would a long step
                 self._max_wait_s = 0.0
             self._pass_over(is_overdue=True)
@@ -304,21 +343,26 @@ class ReplayOrder:
         if any(self.waited_s >= _SHARE_OF_WAIT * timeout_s for timeout_s in snapshot.wait_timeouts()):
             self._pass_over(is_overdue=True)
         elif is_idle and earlier and earlier.awaited == snapshot.awaited and not self._may_get_lock(snapshot):
-            self._grace_s -= time.monotonic() - earlier.taken_at  # thousands of branches make that slow
+            # snapshots of thousands of branches are slow
+            self._grace_s -= time.monotonic() - earlier.taken_at
             self._pass_over(is_overdue=False)
         else:
             poll_s = min(2 * poll_s, POLL_S[1])
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
-        """Whether a branch waits for a lock or semaphore that another task may release."""
+        """Whether a branch waits for a lock or semaphore that code outside the attempt may release."""
         locks = snapshot.locks()
         if locks and not self._shares_lock:
             self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)
         return bool(locks) and self._shares_lock
 
     def _pass_over(self, *, is_overdue: bool) -> None:
-        """Lets a new outcome go ahead, and does the same in later attempts. Otherwise drops missing turns."""
+        """Stops waiting for a turn that the replay has not reached.
+
+        If a new outcome is waiting, it is delivered first, also in later attempts. Otherwise the unreached
+        turns are dropped.
+        """
         if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())
             for name in [name for name, number in self._wait_turns.items() if number < before]:
@@ -336,7 +380,7 @@ class ReplayOrder:
             self._advance()
             return
         turn = min(ahead, key=lambda turn: turn.number)
-        if not is_overdue:  # else the missing call may just be slow, which deserves the warning
+        if not is_overdue:  # otherwise the missing call may just be slow, which deserves the warning
             self._ahead.add(turn.number)
         if _ahead_field(turn.call) not in self._notes:
             self._store({_ahead_field(turn.call): FORGOTTEN})
@@ -357,7 +401,10 @@ class ReplayOrder:
 
 
 def _key(call: Call, is_error: bool) -> str:
-    """Each call has its own error, but any call of a name gets the result."""
+    """Returns the key of a stored turn: the call's hash field for an error, or its name for a result.
+
+    Each call has its own error, but all calls of one name share the result.
+    """
     return call.field if is_error else call.name
 
 

@@ -1,11 +1,15 @@
 """Remembers which calls of steps have raised or were cancelled, so that a replay takes the same path.
 
 An error is stored for each call, because a loop may call a step again. When an attempt fails, the errors that
-may have caused that are forgotten, and the retry calls their steps again. An error is *handled* once its
-branch has gone on to another step or wait. It is then final, unless the attempt fails with this very error,
-or with one that comes from no step. An error is *acted on* if a step or child has begun in its ``except`` or
-``finally`` block. Other handled errors are *collected*: if the handler raises one, all of the same loop
-are retried. The others stay, since the handler may have reacted to them outside that block.
+may have caused the failure are *forgotten*, so that the retry calls their steps again. Which errors are kept
+depends on what the handler has done with them:
+
+- An error is *handled* once its branch has continued to another step or wait. It is then final, unless the
+  attempt fails with this very error, or with an error that comes from no step.
+- An error is *acted on* if a step or child has begun in its ``except`` or ``finally`` block.
+- Other handled errors are *collected*. If the handler raises one of them, all collected errors of the same
+  loop are forgotten. The other errors are kept, since the handler may have reacted to them outside that
+  block.
 """
 
 from __future__ import annotations
@@ -39,21 +43,34 @@ _log = logging.getLogger("chronosd.worker")
 MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_ERRORS_BYTES: Final = 2 * 1024 * 1024
 MAX_ERRORS: Final = 1000
-"""Limits for one error, and for all of a task. They do not count towards the limit for results."""
+"""The maximum size of one stored step error, and the maximum total size and number for a task.
+
+Errors do not count towards the limit for results.
+"""
 
 _BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
 _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""Beyond these totals, errors lose their long bodies, and then stacks and long strings, so that more fit."""
+"""The total sizes of a task's stored errors beyond which new errors are stored with less detail.
+
+Beyond `_BODIES_BYTES`, an error loses its long HTTP body. Beyond `_DETAILS_BYTES`, it also loses its stack
+and long strings. More errors then fit.
+"""
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""Like `FORGOTTEN`, for an error that the handler has or may have acted on."""
+"""The value that replaces a stored error to which the handler may have reacted with another step.
+
+As with `FORGOTTEN`, the next attempt calls the step again, but it logs a warning.
+"""
 
 _MAX_LINKS: Final = 5000
-"""Causes and members of groups that are searched for the errors of steps."""
+"""The maximum number of causes and exception group members that are searched for the errors of steps."""
 
 _MAX_LINES: Final = 6
-"""Callers that tell call sites apart, since an application may make all its steps through one helper."""
+"""The maximum number of stack frames that identify a step's call site.
+
+One frame is not enough, because an application may call all its steps through one helper.
+"""
 
 
 class Call(NamedTuple):
@@ -61,7 +78,7 @@ class Call(NamedTuple):
 
     name: str
     field: str
-    """Where its error is stored."""
+    """The hash field in which the call's error is stored. It is unique to the call."""
 
 
 _Origin = Literal["error", "cancellation", "child"]
@@ -69,28 +86,37 @@ _Origin = Literal["error", "cancellation", "child"]
 
 @dataclass(slots=True, eq=False)
 class _Raised:
-    """An exception that a step or wait has raised in this attempt, also in a replay."""
+    """The record of an exception that a step or wait has raised or replayed in this attempt."""
 
     field: str
     source: object
-    """The `Call`, or the failure of a child. Other errors are not kept, because their frames may be large."""
+    """The `Call` that has raised the error, or the exception itself if a child has failed.
+
+    Other exceptions are not kept, because their frames may be large.
+    """
     origin: _Origin
     branch: weakref.ref[object]
     call_site: Hashable
-    """The `call_site_of` its step."""
+    """The place in the application's code that has called the step, as returned by `call_site_of`."""
     number: int
-    """How many exceptions this attempt had noted before it."""
+    """The number of exceptions that this attempt had recorded before this one."""
     is_replayed: bool = False
     is_handled: bool = False
     is_acted_on: bool = False
 
 
 _failed_child: ContextVar[_Raised | None] = ContextVar("chronosd_failed_child", default=None)
-"""The latest failure of a child in this branch. Branches that it starts afterwards inherit the value."""
+"""The latest failure of a child task in the current branch.
+
+Branches that this branch starts afterwards inherit the value.
+"""
 
 
 class StepErrors:
-    """The errors of the steps of one task. ``fields`` is what earlier attempts have stored."""
+    """Stores and replays the errors of one task's steps, and decides which of them a retry forgets.
+
+    ``fields`` are the hash fields that earlier attempts have stored.
+    """
 
     def __init__(self, fields: Mapping[str, bytes]) -> None:
         own = {name: raw for name, raw in fields.items() if is_error_field(name) and not is_note_field(name)}
@@ -99,51 +125,72 @@ class StepErrors:
         self._size = sum(map(len, self._stored.values()))
         self._counts: Counter[tuple[str, str]] = Counter()
         self._raised: dict[int, _Raised] = {}
-        """By the id of its source."""
+        """The exceptions of this attempt's steps and waits, keyed by the `id` of their `source`."""
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
-        """This error is recognised even if the handler drops its traceback."""
+        """The latest error of a step, and its call.
+
+        It is kept so that the error is recognised even if the handler drops its traceback.
+        """
         self._begun: dict[Hashable, int] = {}
-        """By `call_site_of`, how many exceptions were noted when its latest step began. None is a child."""
+        """For each call site, the number of exceptions that had been recorded when its latest step began.
+
+        The key is a result of `call_site_of`, or None for a child.
+        """
         self._is_full = False
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
         self._reached: set[str] = set()
-        """The calls with stored errors that this attempt has made."""
+        """The hash fields of the stored errors whose calls this attempt has reached."""
         self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
-        """`SubtaskFailed.reopened`, shared by all failed children: ``gather`` raises only one error."""
+        """The hash fields that let a rerun wait again for the children whose failures are not handled.
+
+        All `SubtaskFailed` errors of the attempt share this dict as their ``reopened``, because ``gather``
+        raises only one of them.
+        """
 
     def begin(self, name: str, outer_field: str) -> Call:
-        """Counts a call. Those within another step count apart, because a replay may pass over that step."""
+        """Counts a call of a step or wait, and returns its `Call`, whose hash field includes the count.
+
+        ``outer_field`` identifies the enclosing step, if any. Nested calls are counted separately, because a
+        replay may skip the enclosing step's function.
+        """
         scope = scope_within(outer_field)
         self._counts[scope, name] += 1
         return Call(name, error_field(f"{scope}{self._counts[scope, name]}", name))
 
     def turns(self) -> Iterator[tuple[int, Call]]:
-        """The numbers of the stored errors of concurrent calls: see
-        `chronosd.handlers.durable.replay_order`."""
+        """Yields the turn and the call of each stored error that has a turn.
+
+        Only concurrent calls have turns: see `chronosd.handlers.durable.replay_order`.
+        """
         for field, raw in list(self._stored.items()):
             if number := orjson.loads(raw).get("turn"):
                 yield number, Call(field.partition(" ")[2], field)
 
     def past(self, call: Call) -> Literal["ended", "repeated", "cancelled"] | None:
-        """How the stored error of a call affects its turn; None if it has no stored error."""
+        """Returns how a call with a stored error is replayed; None if it has no stored error.
+
+        ``ended`` means that the error is raised again, ``cancelled`` that the handler had cancelled the call,
+        and ``repeated`` that the step is called again because its error cannot be replayed.
+        """
         if not (form := self._form(call.field)):
             return None
         return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
 
     def cancelled_after(self, call: Call) -> float | None:
-        """For how many seconds the call had run when an earlier attempt cancelled it; None if none has."""
+        """Returns the seconds after which an earlier attempt cancelled this call; None if none did."""
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
     def replay(self, call: Call, call_site: Hashable, repeat: Callable[[Call, bytes], NoReturn]) -> None:
-        """Raises the error that an earlier attempt got from this call, if there is one.
+        """Raises the error that an earlier attempt got from this call, if it is stored and can be rebuilt.
 
         Args:
-            call_site: the `call_site_of` the step.
-            repeat: ends the attempt so that the next one calls the step again. It gets the value to store.
+            call_site: the step's call site, from `call_site_of`.
+            repeat: called if the handler later uses a part of the error that is not stored. It gets the value
+                to store, and ends the attempt so that the next one calls the step again.
         """
         form = self._form(call.field)
         if form:
@@ -180,7 +227,10 @@ class StepErrors:
         )
 
     def warn_if_acted_on(self, call: Call) -> dict[str, bytes]:
-        """For a step that is about to be called. Warns once per task, and returns the fields to store."""
+        """Warns if a step is about to be called again, although the handler may have reacted to its error.
+
+        Warns only once per task, and returns the hash fields to store for that.
+        """
         if self._has_warned or call.field not in self._acted_on:
             return {}
         self._has_warned = True
@@ -194,9 +244,11 @@ class StepErrors:
         return {_WARNED: FORGOTTEN}
 
     def has_left_path(self, call: Call) -> bool:
-        """For a call that has succeeded: whether it replaces an error that the handler has acted on.
+        """Whether the success of a repeated call makes the replay diverge from an earlier attempt.
 
-        A handler that makes the same call again after such an error polls, and only gets its result sooner.
+        That is so if the handler had acted on the call's earlier error, by beginning a step or child in its
+        ``except`` or ``finally`` block. A handler that makes the same call again after such an error is
+        polling. It only gets its result sooner, and does not diverge.
         """
         form = self._form(call.field) if call.field in self._repeated else {}
         if not form.get("acted"):
@@ -216,12 +268,12 @@ class StepErrors:
     def record(
         self, call: Call, error: Exception, call_site: Hashable, turn: int, called: int
     ) -> bytes | None:
-        """Notes what a step has raised, and returns the value to store for it, if any.
+        """Records the error that a step has raised, and returns the value to store for it, if any.
 
         Args:
-            call_site: the `call_site_of` the step.
-            turn: its number among concurrent outcomes, or 0.
-            called: the `fingerprint` of the call.
+            call_site: the step's call site, from `call_site_of`.
+            turn: the error's turn among concurrent outcomes, or 0.
+            called: the `fingerprint` of the step's function and arguments.
         """
         self._note(call.field, call, "error", call_site)
         self._latest = error, call
@@ -238,7 +290,7 @@ class StepErrors:
         return self._admitted(call, raw)
 
     def _with_error(self, form: dict[str, Any], error: Exception) -> bytes:
-        """The value to store, with as much of the error as there is room for."""
+        """Encodes an error for storing: ``form``, plus as much of the exception as the limits allow."""
         for with_bodies, limit in ((True, _BODIES_BYTES), (False, _DETAILS_BYTES)):
             raw = _encoded(form | {"raised": encode_error(error, with_details=True, with_bodies=with_bodies)})
             if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= limit:
@@ -246,18 +298,25 @@ class StepErrors:
         return _encoded(form | {"raised": encode_error(error, with_details=False, with_bodies=False)})
 
     def record_cancellation(self, call: Call, after_s: float) -> bytes | None:
-        """Like `record`, for a step or wait that the handler has cancelled."""
+        """Records that the handler has cancelled a step or wait after ``after_s`` seconds.
+
+        Returns the value to store for the call, if any.
+        """
         self._note(call.field, call, "cancellation")
         if self.cancelled_after(call) is not None:
             return None
         return self._admitted(call, _encoded({"error": "cancelled", "cancelled_after": round(after_s, 3)}))
 
     def note_abandoned(self, name: str) -> None:
-        """The handler has gone on without the child of this cancelled wait."""
+        """Records that the handler has continued without the child of this cancelled wait."""
         self._abandoned.add(name)
 
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
-        """Notes the failure of a child, which its wait stores. A rerun waits again unless it is handled."""
+        """Records the failure of a child task, which the child's wait stores itself.
+
+        Unless the handler handles the failure, a rerun waits for the child again. ``reopened`` is the value
+        of ``field`` for that rerun.
+        """
         self.reopened[field] = reopened
         self._note(field, error, "child")
         _failed_child.set(self._raised.get(id(error)))
@@ -272,7 +331,7 @@ class StepErrors:
         is_replayed: bool = False,
     ) -> None:
         if len(self._raised) < 2 * MAX_ERRORS:
-            self._raised.pop(id(source), None)  # an error that was cancelled before its turn
+            self._raised.pop(id(source), None)  # drops the error of a call that was cancelled before its turn
             branch = weakref.ref(_current_branch())
             raised = _Raised(field, source, origin, branch, call_site, len(self._raised), is_replayed)
             self._raised[id(source)] = raised
@@ -293,13 +352,17 @@ class StepErrors:
         return None
 
     def discard(self, call: Call) -> bool:
-        """Drops what is stored for a call that has succeeded after all; False if nothing is."""
+        """Drops a call's stored error from memory, as after its success. Returns whether there was one."""
         raw = self._stored.pop(call.field, b"")
         self._size -= len(raw)
         return bool(raw)
 
     def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
-        """A step or child begins. Returns the fields that mark the errors in hand as acted on."""
+        """Marks the step errors that are being handled as acted on, because a step or child is beginning.
+
+        These are the errors of the current ``except`` and ``finally`` blocks. Returns the hash fields to
+        store.
+        """
         if not self._raised:
             return {}
         self._begun[call_site] = len(self._raised)
@@ -316,9 +379,10 @@ class StepErrors:
         return fields
 
     def note_progress(self, root: object) -> None:
-        """The current branch has finished a step or reached a wait, so it has handled its errors.
+        """Marks the current branch's step errors as handled, after a finished step or at a wait.
 
-        The handler's own branch, ``root``, has also got those of finished branches, as from ``gather``.
+        The handler's own branch, ``root``, also handles the errors of finished branches, which it has
+        received from ``gather`` or the like.
         """
         if not self._unhandled:
             return
@@ -335,12 +399,15 @@ class StepErrors:
         self.reopened.pop(raised.field, None)
 
     def _in_hand(self) -> set[_Raised]:
-        """The errors that are being handled in an ``except`` or ``finally`` block."""
+        """Returns the step and wait errors that the open ``except`` or ``finally`` blocks are handling."""
         errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
         return {raised for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
-        """The steps and waits that have raised an exception. Their frames in its traceback have the calls."""
+        """Returns the records of the steps and waits that have raised an exception.
+
+        The calls are found through the local variable ``call`` of their frames in the traceback.
+        """
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         sources = [frame.f_locals.get("call") for frame in frames if is_of_handlers(frame)]
         latest = self._latest
@@ -351,17 +418,24 @@ class StepErrors:
         return [raised for raised in self._origins(error) if raised.origin != "cancellation"]
 
     def failures_behind(self, error: BaseException) -> list[BaseException]:
-        """The errors of steps and children that have led to an exception, since the latest cancellation."""
+        """Returns the errors of steps and children that have led to an exception.
+
+        The search through the exception's causes stops at a cancellation.
+        """
         causes = _linked(error, lambda cause: is_cancellation(cause) or bool(self._failures(cause)))
         return [cause for cause in causes if self._failures(cause)] if self._raised else []
 
     def steps_of(self, failures: Iterable[BaseException]) -> set[str]:
-        """The names of the calls that have raised these results of `failures_behind`."""
+        """Returns the names of the steps and waits that have raised these errors from `failures_behind`."""
         origins = (raised for failure in failures for raised in self._failures(failure))
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether the result of `forget` for this error includes an error that the handler has acted on."""
+        """Whether the retry after ``error`` would repeat a step whose error the handler has acted on.
+
+        The handler has acted on an error if it has begun a step or child in reaction to it. ``forgotten`` is
+        the result of `forget` for ``error``.
+        """
         if any(self._form(field).get("acted") for field in forgotten):
             return True
         # A branch that an ``except`` block has started does not see the block's error in `note_reaction`.
@@ -370,7 +444,11 @@ class StepErrors:
         return any(raised.field in forgotten and self._is_followed(raised) for raised in origins)
 
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
-        """The fields to store for an attempt that fails with ``error``; None if it has timed out."""
+        """Returns the hash fields that erase the step errors which may have caused an attempt's failure.
+
+        The retry then calls those steps again. ``error`` is the exception with which the attempt has failed;
+        None if it has timed out.
+        """
         all_raised = list(self._raised.values())
         causes = _linked(error, lambda error: bool(self._failures(error)))
         fatal = {raised for cause in causes for raised in self._failures(cause)}
@@ -381,7 +459,7 @@ class StepErrors:
         has_kept = has_forgotten = False
         for raised in all_raised:
             is_kept = raised.is_handled and keeps_handled and raised not in fatal
-            if raised.origin == "cancellation":  # it recurs only if its reason does
+            if raised.origin == "cancellation":  # a cancellation recurs only if its cause does
                 is_abandoned = keeps_handled and raised.field.partition(" ")[2] in self._abandoned
                 is_kept = not has_forgotten and (is_kept or has_kept or is_abandoned)
             else:
@@ -397,14 +475,21 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """The collected errors that have the call site of a collected one among ``fatal``."""
+        """Returns the errors that the handler has collected in the same loop as one of the ``fatal`` errors.
+
+        An error is collected if the handler has caught it and continued, without a step or child in its
+        ``except`` block. Errors of one loop have the same call site.
+        """
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
         call_sites = {raised.call_site for raised in fatal & collected}
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether a child or a step at another call site has begun since, which may have been a reaction."""
+        """Whether a child, or a step at another call site, has begun since this error was raised.
+
+        That call may have been a reaction to the error.
+        """
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
@@ -417,18 +502,27 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """The tag in the field names of the calls that are nested in this call; empty outside steps."""
+    """Returns the tag that the hash fields of calls nested in the step ``outer_field`` have in their names.
+
+    The tag is empty if ``outer_field`` is empty, that is, for calls outside steps.
+    """
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
 def scope_of(field: str) -> str:
-    """The `scope_within` in which the call with this field was made."""
+    """Returns the tag of the enclosing step from a call's hash field; empty if the call is not nested.
+
+    See `scope_within`.
+    """
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
 
 
 def call_site_of(frame: FrameType | None) -> Hashable:
-    """The call site of a step: the lines of the application on its stack. Equal within one loop."""
+    """Returns a step's call site: the innermost lines of the application's code on the stack.
+
+    The call site is the same in all iterations of a loop.
+    """
     lines: list[tuple[int, int]] = []
     while frame is not None and len(lines) < _MAX_LINES:
         if not str(frame.f_globals.get("__name__")).startswith(("chronosd.", "asyncio.")):
@@ -440,11 +534,14 @@ def call_site_of(frame: FrameType | None) -> Hashable:
 
 
 def fingerprint(func: object, args: Any, kwargs: Any) -> int:
-    """Equal for two calls of a plain function with equal JSON arguments; 0 if that is not known."""
+    """Returns a checksum that is equal for two calls of a plain function with equal JSON arguments.
+
+    Returns 0 for any other callable, such as a closure or a method, or if the arguments are not JSON.
+    """
     if type(func) is not FunctionType or func.__closure__ or "<" in func.__qualname__:
         return 0
     try:
-        # not `encode_args`: it would read a file or generator to its end, and evaluate a lazy query
+        # Not `encode_args`, which would consume a file or a generator, and evaluate a lazy query.
         return zlib.crc32(orjson.dumps([func.__module__, func.__qualname__, args, kwargs]))
     except orjson.JSONEncodeError:
         return 0
@@ -455,7 +552,10 @@ def _encoded(form: dict[str, Any]) -> bytes:
 
 
 def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool]) -> Iterator[BaseException]:
-    """An exception, what it was raised from or with, and members of groups; not past one that ``is_last``."""
+    """Yields an exception and, recursively, its cause or context, group members and exception arguments.
+
+    The search does not continue past an exception for which ``is_last`` returns True.
+    """
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _MAX_LINKS:
         current = waiting.pop()
@@ -470,7 +570,7 @@ def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool
 
 
 def frames_outside_steps(errors: Iterable[BaseException]) -> Iterator[FrameType]:
-    """The frames that these errors have passed outside the functions of steps."""
+    """Yields the frames in these errors' tracebacks that are outside the functions of steps."""
     for error in errors:
         yield from takewhile(_is_outside_steps, (frame for frame, _ in walk_tb(error.__traceback__)))
 
@@ -480,7 +580,7 @@ def _is_outside_steps(frame: FrameType) -> bool:
 
 
 def _current_branch() -> object:
-    """The asyncio task that runs, or else the thread."""
+    """Returns the current asyncio task, or the current thread if no event loop is running."""
     try:
         return asyncio.current_task()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""Reports a name that a deployment has given to another type of step."""
+"""Reports a step whose type has changed since an earlier attempt stored it, as after a deployment."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from chronosd.errors import SkipRetry
 _log = logging.getLogger("chronosd.worker")
 
 StepType = Literal["step", "sleep", "run", "wait_for", "first"]
-"""The method of `chronosd.Task` that makes a step."""
+"""The type of a step: the name of the `chronosd.Task` method that has created it."""
 
 
 def is_usable(name: str, step_type: StepType, stored: bytes | Wait) -> bool:
-    """Whether a call can go on from what an earlier attempt has stored under its name.
+    """Whether a step or wait can use the result or open wait that an earlier attempt stored under its name.
 
     Raises:
-        SkipRetry: the handler would get a wrong value, or would never wake.
+        SkipRetry: the step's type has changed so that the handler would get a wrong value, or would never
+            wake.
     """
     earlier = _type_of(stored)
     if earlier is None or earlier == step_type:

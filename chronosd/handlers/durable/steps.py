@@ -1,7 +1,7 @@
-"""What handlers store with their tasks: results of steps, a cursor, progress. See `chronosd.Task`.
+"""Implements the steps, the cursor and the progress reports of `chronosd.Task`.
 
-The result of a step is stored before the handler gets it. What the handler gets is always read from the
-stored JSON, also the first time: otherwise a tuple would become a list only after a crash.
+A step's result is stored before the handler gets it. The handler's value is always read from the stored JSON,
+even the first time, because otherwise a tuple would become a list only after a crash.
 """
 
 from __future__ import annotations
@@ -49,7 +49,11 @@ _log = logging.getLogger("chronosd.worker")
 
 CURSOR_S = 0.02
 PROGRESS_S = 1.0
-"""A crash loses no more than this much of a cursor, and of a progress. Loops set them for every row."""
+"""The maximum delay before a new cursor, or a progress report, is written to Redis, in seconds.
+
+A crash loses only the updates of that period. The writes are delayed because loops set these values for every
+row.
+"""
 
 
 class _Step(NamedTuple):
@@ -60,17 +64,17 @@ class _Step(NamedTuple):
     args: Any
     kwargs: Any
     call_site: Hashable
-    """See `call_site_of`."""
+    """The place in the application's code that has called the step, as returned by `call_site_of`."""
     result_type: Any
     read: Callable[[bytes], Any]
 
 
 class Steps:
-    """The steps, cursor and progress of one attempt, including what earlier attempts have stored.
+    """The steps, cursor and progress of one attempt, including the data that earlier attempts have stored.
 
     Args:
-        fields: what earlier attempts have stored, by field of the task's hash.
-        store: stores more; None keeps it in memory, for tests.
+        fields: the fields of the task's hash that earlier attempts have stored.
+        store: writes new fields; None keeps them only in memory, for tests.
     """
 
     def __init__(self, fields: Mapping[str, bytes], store: Store | None = None) -> None:
@@ -78,18 +82,21 @@ class Steps:
         self.waits = Waits(self.ledger)
         self._fields, self._store = self.ledger.fields, store
         self.max_payload = 0
-        """If it is larger than `MAX_RESULT_BYTES`, it is the limit for a result, as for that of a child."""
+        """The setting ``max_payload``, in bytes.
+
+        If it exceeds `MAX_RESULT_BYTES`, it is the limit for a step's result, as it is for a child's result.
+        """
         self._has_warned_of_progress = False
         self._type_problems: set[str] = set()
-        """Why steps were not called. An attempt warns of each reason once."""
+        """The problems with the return types of steps that this attempt has already warned of."""
 
     def open(self) -> Steps:
-        """Returns this object, as a `chronosd.task.StepsSource` must."""
+        """Returns this object, to satisfy the protocol `chronosd.task.StepsSource`."""
         return self
 
     @property
     def results(self) -> dict[str, Any]:
-        """The results that are stored, by the names of their steps."""
+        """The stored results as plain JSON values, keyed by the names of their steps."""
         return {
             name.removeprefix(Field.STEP): decode_args(result_of(raw))
             for name, raw in self._fields.items()
@@ -97,7 +104,10 @@ class Steps:
         }
 
     def step(self, name: str, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """See `chronosd.Task.step`."""
+        """Implements `chronosd.Task.step`: calls ``func`` and stores its result, or replays the step.
+
+        In an async handler, returns an awaitable.
+        """
         ledger, call_site = self.ledger, call_site_of(sys._getframe(1))
         call = ledger.begin(name, "step", call_site)
         try:
@@ -131,7 +141,10 @@ class Steps:
             return self._result(call, step, raw, refusal)
 
     def _not_called(self, name: str, problem: str) -> SkipRetry:
-        """The error for a step whose return type is unusable. It is logged, since handlers may catch it."""
+        """Returns the error for a step that is not called because its function's return type is unusable.
+
+        The error is also logged, once per problem, because the handler may catch it.
+        """
         text = (
             f"step {name!r} was not called: {problem}; call the function from one that returns JSON data or"
             " nothing, as in `lambda: requests.post(url).status_code`"
@@ -142,7 +155,7 @@ class Steps:
         return SkipRetry(text)
 
     def _call_sync(self, call: Call, step: _Step) -> Any:
-        """Calls the function of a step. Its error is stored before the handler gets it."""
+        """Calls a step's function in a sync handler. If it raises, stores the error and raises it again."""
         try:
             with spans.of_step(step.name):
                 return self.call(step.name, step.func, step.args, step.kwargs)
@@ -169,7 +182,11 @@ class Steps:
                 raise
 
     async def _outcome_in_turn(self, step: _Step, work: Work, turn: Turn) -> tuple[bytes, str]:
-        """Returns as `_encoded` does, or raises the step's error, once the handler may get that."""
+        """Runs or replays an awaited step, and waits until it is the turn of the step's outcome.
+
+        Then raises the step's error, or returns the JSON of its result and a reason to archive the task,
+        which is usually empty (see `_encoded`).
+        """
         ledger, call, field, store = self.ledger, turn.call, Field.STEP + step.name, self._store
         try:
             await ledger.begin_async(call)
@@ -212,11 +229,18 @@ class Steps:
         return func(*args, **kwargs)
 
     def _must_verify(self, store: Store, call: Call) -> bool:
-        """Whether Redis is asked first: for ownership before a call, for a confirmation before a replay."""
+        """Whether the attempt must write to Redis before it calls or replays a step.
+
+        Before a step's function is called, the write verifies that the attempt still owns the task. Before a
+        replay, it confirms the stored results (``redis.confirm``).
+        """
         return not (store.may_replay if Field.STEP + call.name in self._fields else store.is_verified)
 
     def _encoded_error(self, call: Call, error: Exception, step: _Step, turn: Turn | None) -> bytes | None:
-        """What to store of a step's error. The failure of a child is stored by its wait."""
+        """Records a step's error, and returns the value to store for it, if any.
+
+        Nothing is recorded while the attempt is ending. The failure of a child is stored by its wait instead.
+        """
         if not self.ledger.is_live or isinstance(error, SubtaskFailed):
             return None
         number = 0 if turn is None else self.ledger.order.number(turn)
@@ -241,12 +265,13 @@ class Steps:
             ledger.refuse(step.name, error)
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
-        """The JSON of a result, and an error if encoding has turned its keys into strings.
+        """Encodes a step's result. Returns its JSON, and an error message that is usually empty.
 
-        Such a result is stored all the same, as is one that its type rejects: running the dead letter again
-        must not repeat the step. A result without JSON archives the task too.
+        The message is set if encoding has turned the result's keys into strings, which archives the task.
+        Such a result is still stored, as is a result that its type rejects, because a rerun of the dead
+        letter must not repeat the step. A result that cannot be encoded also archives the task.
         """
-        if work.is_cut_short:  # the function has swallowed the end of the attempt
+        if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()
         name, refusal, max_bytes = step.name, "", max(self.max_payload, MAX_RESULT_BYTES)
         try:
@@ -263,17 +288,17 @@ class Steps:
         return raw, refusal
 
     def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
-        """See `chronosd.Task.sleep`, which calls it."""
+        """Implements `chronosd.Task.sleep`, which must be the direct caller: makes the task sleep."""
         return self.waits.sleep(name, delay, caller=sys._getframe(2))
 
     @property
     def cursor(self) -> Any:
-        """See `chronosd.Task.cursor`."""
+        """The position that the handler has stored as `chronosd.Task.cursor`; None at first."""
         return read_cursor(self._fields)
 
     @cursor.setter
     def cursor(self, value: Any) -> None:
-        self.ledger.check_running()  # or the next attempt would skip the round that sleeps
+        self.ledger.check_running()  # otherwise the next attempt would skip the iteration that sleeps
         fields = cursor_fields(value, MAX_VALUE, had_types=Field.CURSOR_TYPES in self._fields)
         self._fields.update(fields)
         if self._store is not None:
@@ -282,7 +307,7 @@ class Steps:
             self._store.store_soon(fields, CURSOR_S)
 
     def progress(self, done: float, total: float | None, text: str, data: Any) -> None:
-        """See `chronosd.Task.progress`."""
+        """Implements `chronosd.Task.progress`: stores a progress report within `PROGRESS_S` seconds."""
         raw, problem = encode_progress(done, total, text, data)
         if problem and not self._has_warned_of_progress:
             self._has_warned_of_progress = True
@@ -295,9 +320,9 @@ class Steps:
         """Checks that a handler that has returned has done all its work.
 
         Raises:
-            Sleep: it swallowed a sleep, or did not await one.
-            SkipRetry: it did not await a step, which was thus never called.
-            Interrupted: it was woken only to clean up.
+            Sleep: the handler has swallowed a sleep, or has not awaited one.
+            SkipRetry: the handler has not awaited a step, which was therefore never called.
+            Interrupted: the task was woken only to clean up.
         """
         self.ledger.suspension.check()
         if self.ledger.clean_up.is_cancelled and not self.ledger.clean_up.is_in_place:
@@ -308,38 +333,48 @@ class Steps:
         self.ledger.suspension.close()
 
     def time_out(self) -> None:
-        """The retry calls the steps again whose errors are not handled yet. From any thread."""
+        """Forgets the unhandled step errors after a timeout, so that the retry calls their steps again.
+
+        Thread-safe.
+        """
         self.ledger.store_soon(self.ledger.errors.forget(None))
 
     def end(self, error: BaseException) -> Outcome | None:
-        """The handler has raised: see `chronosd.handlers.durable.endings.end`."""
+        """Ends the attempt after its handler has raised ``error``.
+
+        Returns the attempt's outcome, or None if the steps do not affect it: see
+        `chronosd.handlers.durable.endings.end`.
+        """
         return endings.end(self.ledger, error)
 
 
 def outcome_of_error(task: Task[Any], error: BaseException) -> Outcome:
-    """The outcome of a handler that has raised: see `Steps.end`."""
+    """Ends the attempt of a handler that has raised ``error``, and returns the attempt's outcome."""
     return (task.stored.end(error) if isinstance(task.stored, Steps) else None) or from_exception(error)
 
 
 def cause_of(task: Task[Any], error: BaseException) -> BaseException:
-    """The error to report for a handler that has raised: see `chronosd.handlers.durable.endings.cause`."""
+    """Returns the error to report for a handler that has raised ``error``.
+
+    With steps, ``error`` may only have unwound the handler: see `chronosd.handlers.durable.endings.cause`.
+    """
     return endings.cause(task.stored.ledger, error) if isinstance(task.stored, Steps) else error
 
 
 def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes]:
-    """The hash fields for these results of steps and this cursor. For the test clients."""
+    """Returns the hash fields that store these step results and this cursor, for the test clients."""
     fields = {Field.STEP + name: encode_unchecked(value) for name, value in results.items()}
     return fields if cursor is None else fields | cursor_fields(cursor, MAX_VALUE)
 
 
 def _reader(name: str, func: Callable[..., Any], args: Any) -> tuple[Any, Callable[[bytes], Any]]:
-    """The return type of a step's function, and a function that reads a stored result as that type.
+    """Returns the return type of a step's function, and a function that reads a stored result as that type.
 
-    Raises HandlerError or InvalidPayload if no result can be read as that.
+    Raises HandlerError or InvalidPayload if no result can be read as that type.
     """
     called = args[0] if func is asyncio.to_thread and args else func
     result_type = return_type(called)
-    if result_type is type(None) and isinstance(called, type):  # the annotation of its ``__init__``
+    if result_type is type(None) and isinstance(called, type):  # None is the annotation of its ``__init__``
         result_type = called
     read = result_reader(result_type, f"the result of step {name!r}")
 

@@ -1,7 +1,7 @@
-"""Stores the headers and the response of a step's HTTP error, and gives them to the replayed error.
+"""Stores the headers and the response of a step's HTTP error, and restores them in the replayed error.
 
 They are recognised by their names, ``error.headers`` and ``error.response``, whatever the library. A body is
-stored only if it is in memory: no stream is read.
+stored only if it is already in memory, so that no stream is read.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ import orjson
 from chronosd.handlers.durable.placeholders import DYNAMIC, Placeholder
 
 _KEPT_HEADER: Final = re.compile(r"retry-after|content-type|rate-?limit|request-id")
-"""Other headers may hold credentials, so only their names are stored."""
+"""The pattern of the HTTP header names whose values are stored with an error.
+
+Other headers may contain credentials, so only their names are stored.
+"""
 
 _MAX_HEADERS_BYTES: Final = 8192
 
@@ -36,12 +39,14 @@ _RebuildError = Callable[[_Form], BaseException]
 def encode_http(
     error: BaseException, attributes: Mapping[str, Any], longest_body: int, encode_error: _EncodeError
 ) -> _Form:
-    """The keys "headers" and "response" of an error's form, as far as the error has these parts.
+    """Encodes an HTTP error's headers and response, as the keys "headers" and "response" of its JSON form.
+
+    A part that the error does not have, or that cannot be encoded, is left out.
 
     Args:
-        attributes: those of the error, by name.
-        longest_body: in bytes. A longer body is left out.
-        encode_error: for the error that ``response.json()`` raises.
+        attributes: the error's attributes, keyed by name.
+        longest_body: the maximum size of the response's body, in bytes. A longer body is left out.
+        encode_error: encodes the error that ``response.json()`` raises.
     """
     encoders: dict[str, Callable[[Any], _Form]] = {
         "headers": _encode_headers,
@@ -49,7 +54,7 @@ def encode_http(
     }
     form = {}
     for part, encode in encoders.items():
-        with suppress(Exception):  # it is the library's code, or has nothing to do with HTTP
+        with suppress(Exception):  # the library's code may fail, or the attribute may be unrelated to HTTP
             is_property = isinstance(getattr(type(error), part, None), property)  # as in urllib
             value = getattr(error, part) if is_property else attributes.get(part)
             names = [name for name, attribute in attributes.items() if attribute is value]
@@ -60,8 +65,11 @@ def encode_http(
 
 
 def _encode_headers(headers: Any) -> _Form:
-    """The allowed values, and how the class looks a name up. Raises any `Exception`."""
-    if isinstance(headers, _Headers):  # a replayed error has left an enclosing step
+    """Encodes HTTP headers: their names, the values that are safe to store, and how lookups behave.
+
+    May raise any `Exception`.
+    """
+    if isinstance(headers, _Headers):  # a replayed error has propagated out of an enclosing step
         return headers._form
     names = [*headers.keys()]
     values = {name.lower(): _kept_value(headers, name) for name in names}
@@ -82,9 +90,9 @@ def _kept_value(headers: Any, name: str) -> str | None:
 
 
 def _encode_response(response: Any, longest_body: int, encode_error: _EncodeError) -> _Form:
-    """Its headers, and as much about its body as fits. Raises any `Exception`."""
+    """Encodes an HTTP response's headers, and its body if that fits. May raise any `Exception`."""
     form = _encode_headers(response.headers)
-    with suppress(Exception):  # the headers are of use without the body
+    with suppress(Exception):  # the headers are useful even without the body
         body = response._body if isinstance(response, _Response) else _encode_body(response, longest_body)
         if len(orjson.dumps(body)) <= longest_body:
             form |= body
@@ -99,7 +107,7 @@ def _encode_body(response: Any, longest: int) -> _Form:
     parts = {name: own[name] for name in _BODY_ATTRIBUTES if type(own.get(name)) in (str, bytes, dict, list)}
     content = own.get("_content")
     if type(content) is bytes and len(content) <= longest:
-        text = copy(response).text  # httpx refuses a new encoding once the text has been read
+        text = copy(response).text  # a copy, because httpx rejects a new encoding once the text has been read
         has_json = callable(getattr(type(response), "json", None))
         if type(text) is str and text.encode() == content and has_json:
             return {"text": text}
@@ -113,13 +121,16 @@ def _encode_body(response: Any, longest: int) -> _Form:
 
 
 def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> _Form:
-    """What ``response.json()`` does with the stored text. Each library has its own error for invalid JSON."""
+    """Encodes whether ``response.json()`` can decode the stored body, or which error it raises.
+
+    The error is stored because each library has its own error for invalid JSON.
+    """
     if type(vars(response).get("_content")) is not bytes or (text := _text_of(body)) is None:
         return {}
     try:
         decoded = copy(response).json()
     except ValueError as error:
-        vars(error).pop("doc", None)  # the text once more
+        vars(error).pop("doc", None)  # another copy of the body's text
         return {"json_error": encode_error(error)}
     return {"is_json": decoded == json.loads(text)}
 
@@ -140,7 +151,7 @@ def _encode_part(part: Any) -> list[str]:
 
 
 def _serves_items(response: Any, data: Any) -> bool:
-    """Whether ``response[key]`` and ``response.get(key)`` are the items of its decoded body."""
+    """Whether ``response[key]`` and ``response.get(key)`` return the items of the decoded body ``data``."""
     if type(data) is not dict or not all(hasattr(type(response), name) for name in ("__getitem__", "get")):
         return False
     return all(response[key] is item and response.get(key) is item for key, item in data.items())
@@ -149,7 +160,11 @@ def _serves_items(response: Any, data: Any) -> bool:
 def rebuild_http(
     form: _Form, attributes: Mapping[str, Any], rebuild_error: _RebuildError
 ) -> dict[str, Placeholder]:
-    """The replacements for those of an error's rebuilt attributes that `encode_http` has described."""
+    """Rebuilds the headers and the response that `encode_http` has stored in an error's JSON form.
+
+    Returns them keyed by attribute name. They replace the plain placeholders among the error's rebuilt
+    ``attributes``.
+    """
     rebuilt: dict[str, Placeholder] = {}
     classes: dict[str, Callable[[Placeholder, _Form], Placeholder]] = {
         "headers": _Headers,
@@ -164,19 +179,19 @@ def rebuild_http(
 
 
 class _Headers(Placeholder):
-    """A placeholder for headers that can look up their names, and the values that are stored."""
+    """A placeholder for an error's HTTP headers, which knows all their names, and the stored values."""
 
     def __init__(self, placeholder: Placeholder, form: _Form) -> None:
         vars(self).update(vars(placeholder))
         keys = ("headers", "exact_names", "absent_is_none")
         self._form: _Form = {key: form[key] for key in keys if key in form}
 
-    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # it can answer
+    def __contains__(self, name: str) -> bool:  # type: ignore[override]  # this subclass can answer
         if "exact_names" in self._form:
             return name in self._form["exact_names"]
         return name.lower() in self._form["headers"]
 
-    def __getitem__(self, name: str) -> str | None:  # type: ignore[override]  # it can answer
+    def __getitem__(self, name: str) -> str | None:  # type: ignore[override]  # this subclass can answer
         if name not in self:
             if self._form.get("absent_is_none"):
                 return None
@@ -187,12 +202,12 @@ class _Headers(Placeholder):
         return value
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Like that of a dict."""
+        """Returns a header's value, or ``default`` if there is no such header."""
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
 
 class _Response(Placeholder):
-    """A placeholder for a response that has its headers, and its body if that is stored."""
+    """A placeholder for an error's HTTP response, with its headers, and its body if that was stored."""
 
     def __init__(self, placeholder: Placeholder, form: _Form, rebuild_error: _RebuildError) -> None:
         vars(self).update(vars(placeholder))
@@ -208,14 +223,14 @@ class _Response(Placeholder):
             error = rebuild_error(form["json_error"])
             vars(error)["doc"] = self.text
             self.json: Callable[..., Any] = partial(_raise, error)
-        elif form.get("is_json", text is not None):  # version 0.6 does not store that
+        elif form.get("is_json", text is not None):  # version 0.6 does not store "is_json"
             with suppress(ValueError, RecursionError):
                 json.loads(self.text)
                 self.json = partial(json.loads, self.text)
         if form.get("serves_items"):
-            self.get = lambda key, default=None: self[key]  # an absent key is not answered
+            self.get = lambda key, default=None: self[key]  # an absent key counts as not stored
 
-    def __getitem__(self, key: Any) -> Any:  # type: ignore[override]  # it can answer
+    def __getitem__(self, key: Any) -> Any:  # type: ignore[override]  # this subclass can answer
         if not (self._body.get("serves_items") and key in self.data):
             self._use()
         return self.data[key]

@@ -1,7 +1,7 @@
-"""Stores the stack of a step's error, and gives it to the replayed error as a traceback.
+"""Stores the stack of a step's error, and restores it as the traceback of the replayed error.
 
-A call is stored with the name of its module, not with a path, so that nothing in Redis can make a worker read
-another file. The rebuilt frames have no variables, and run no code.
+A frame is stored with the name of its module, not with a path, so that nothing in Redis can make a worker
+read another file. The rebuilt frames have no variables, and run no code.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _MAX_CALLS: Final = 20
 
 
 def encode_stack(error: BaseException) -> list[tuple[str, int, str]]:
-    """Module, line and function of each call within the step. A deep stack loses its middle."""
+    """Returns the module, line and function of each frame that an error has passed within its step.
+
+    The middle of a deep stack is left out.
+    """
     calls = [
         (str(frame.f_globals.get("__name__")), line or 0, frame.f_code.co_name)
         for frame, line in walk_tb(error.__traceback__)
@@ -29,7 +32,7 @@ def encode_stack(error: BaseException) -> list[tuple[str, int, str]]:
 
 
 def rebuild_stack(calls: Sequence[Sequence[Any]]) -> TracebackType | None:
-    """The traceback for a result of `encode_stack`."""
+    """Builds a traceback from the module, line and function of each frame, as `encode_stack` returns them."""
     traceback = None
     for module, line, function in reversed(calls):
         traceback = TracebackType(traceback, _frame(module, line, function), -1, line)
@@ -46,5 +49,5 @@ def _frame(module: str, line: int, function: str) -> FrameType:
 
 
 def _template() -> Iterator[None]:
-    """A generator has a frame before it runs."""
+    """The generator whose code is copied for each rebuilt frame, because it has a frame before it runs."""
     yield

@@ -1,8 +1,11 @@
 """Ends an attempt at a wait, and keeps its handler from having any effect after that.
 
-A wait that blocked would not run the ``finally`` blocks around it. They do run here, so the attempt is
-frozen: each later step, wait and cursor raises, and what the handler returns or raises is ignored.
-The same holds from the first step after a stop that the task outlives, and after the handler has raised.
+A wait that blocked would not run the ``finally`` blocks around it. Here they do run, so the attempt is
+frozen: each later step, wait and assignment to the cursor raises, and the handler's return value or exception
+is ignored.
+
+An attempt is also frozen after its handler has raised, and at the first step after the worker has stopped it,
+if another attempt will continue the task.
 """
 
 from __future__ import annotations
@@ -39,7 +42,10 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 _UNWIND_S: Final = 0.5
-"""How long a sleep waits for branches to end. One that takes longer is assumed to have a clean-up."""
+"""How long an attempt that ends in a sleep waits for its branches to end, in seconds.
+
+A branch that takes longer is assumed to have a clean-up.
+"""
 
 
 class Stoppable(Protocol):
@@ -53,7 +59,7 @@ class Stoppable(Protocol):
 
 
 class Suspension:
-    """Whether one attempt has ended at a wait, and how."""
+    """Freezes one attempt when a wait or an interruption ends it, and records how it has ended."""
 
     def __init__(self, wakes: EarlyWakes, clean_up: CleanUp) -> None:
         self.wakes, self.clean_up = wakes, clean_up
@@ -64,22 +70,22 @@ class Suspension:
         """Whether another attempt would follow a timeout of this one."""
         self._working: set[Work] = set()
         self.outcome: Outcome | None = None
-        """The outcome of a frozen attempt, unless the worker has stopped it."""
+        """The outcome of a frozen attempt; None before the freeze, or if an interruption has frozen it."""
         self.is_over = False
-        """The handler has returned or raised. Branches that it has left behind may still run."""
+        """Whether the handler has returned or raised. Branches that it has left behind may still run."""
         self.refusal: SkipRetry | None = None
-        """Why the attempt is frozen, if that is a result which the handler must not get."""
+        """The error that archives the task, if the attempt is frozen because a step's result is unusable."""
         self.branch_errors: list[BaseException] = []
-        """After `wind_up`: the errors with which cancelled branches have ended their clean-up."""
+        """The errors with which cancelled branches have ended their clean-up. `wind_up` sets them."""
         self.was_stopped = False
-        """The worker had stopped the attempt before it was frozen."""
+        """Whether the worker had already interrupted the attempt when the attempt was frozen."""
         self._ending: BaseException | None = None
         self._parking: Parking | None = None
         self._lingering: dict[Work, Sleep] = {}
         self._first_wait = Wait()
         self._is_provisional = self._has_noted_stop = self._has_warned_of_stop = False
         self._around: set[str] = set()
-        """The steps within whose functions the attempt was frozen."""
+        """The names of the steps within whose functions the attempt was frozen."""
 
     @property
     def is_frozen(self) -> bool:
@@ -87,7 +93,7 @@ class Suspension:
 
     @property
     def is_live(self) -> bool:
-        """Whether nothing has ended the attempt, so that a cancellation is the handler's own."""
+        """Whether nothing has ended the attempt, so that any cancellation comes from the handler itself."""
         return not (self.is_frozen or self.is_over or self._stopped_by)
 
     @property
@@ -96,32 +102,36 @@ class Suspension:
 
     @property
     def _is_lost(self) -> bool:
-        """Unlike `_stopped_by`, this also holds for a pool thread, which the worker cannot stop."""
+        """Whether another worker has taken over the task.
+
+        Unlike `_stopped_by`, this is also set for a handler in a pool thread, which the worker cannot stop.
+        """
         return self.store is not None and self.store.is_lost
 
     @property
     def task_goes_on(self) -> bool:
-        """Whether the worker has stopped the attempt, and another one will continue the task."""
+        """Whether the worker has interrupted the attempt, and another attempt will continue the task."""
         if self._is_lost or self._stopped_by in ("drain", "lost"):
             return True
         return self._stopped_by == "timeout" and self.retries_timeout
 
     def check(self) -> None:
-        """Raises what has ended the attempt, if anything has."""
+        """Raises the exception that ends the attempt, if the attempt is frozen."""
         if self._ending is not None:
             raise self._freeze([])
 
     def suspend(self, sleep: Sleep) -> NoReturn:
-        """Ends the attempt at once, for code that cannot be parked."""
+        """Freezes the attempt at once and raises its `Sleep`, for a wait that cannot be parked."""
         parked = self._parking.sleeps if self._parking else []
         if not self.is_frozen:  # parked branches may unwind after the attempt has ended
             self.clean_up.is_needed |= bool(parked) or names_cancellation(_calling_frames())
         raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
-        """Holds the wait of a thread while other threads may go on, and returns when it is to poll again.
+        """Blocks a wait in a thread while the handler's other threads may still make progress.
 
-        Otherwise it ends the attempt.
+        Returns when the wait is to poll for its event again. If no other thread can continue, ends the
+        attempt with ``sleep`` instead.
         """
         poll_at = time.monotonic() + min(EVENT_POLL_S, sleep.delay_s)
         self._lingering[work] = sleep
@@ -147,11 +157,15 @@ class Suspension:
         )
 
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
-        """Ends the attempt so that it is repeated. The handler cannot take that for an error of the wait."""
+        """Freezes and ends the attempt at the call ``name``, so that it is repeated as ``retry`` says.
+
+        A `Sleep` is raised instead of ``retry``, so that the handler cannot mistake it for an error of that
+        call.
+        """
         self.interrupt_if_waiting()
         if self._ending is None:
             self._begin_ending(Sleep(name, 0.0), from_exception(retry))
-            if self.task_goes_on or not self.was_stopped:  # it may be cancelled before its next attempt
+            if self.task_goes_on or not self.was_stopped:  # the task may be cancelled before its next attempt
                 working = list(self._working)
                 is_in_wait = any(work.is_wait and work.is_unfinished for work in working)
                 self.clean_up.note_postponement(self._around, is_in_wait=is_in_wait)
@@ -159,16 +173,21 @@ class Suspension:
         raise self._freeze([])
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
-        """Ends the attempt so that the task is archived. The handler cannot take that for a step's error."""
+        """Freezes and ends the attempt at the step ``name``, so that the task is archived with ``refusal``.
+
+        A `Sleep` is raised instead of ``refusal``, so that the handler cannot mistake it for the step's
+        error.
+        """
         if self._ending is None:
             self.refusal = refusal
             self._begin_ending(Sleep(name, 0.0), from_exception(refusal))
         raise self._freeze([])
 
     async def hold_refused(self, work: Work, ending: Sleep) -> None:
-        """Parks a branch after a refusal, which ``gather`` might otherwise return to the handler as a value.
+        """Parks the current branch if the attempt is ending because a step's result is unusable.
 
-        The running steps of other branches finish, and then the handler is cancelled.
+        Otherwise ``gather`` might return the exception ``ending`` to the handler as a value. The running
+        steps of other branches finish, and then the handler is cancelled.
         """
         root, loop = self.root, asyncio.get_running_loop()
         if (
@@ -181,18 +200,22 @@ class Suspension:
                 await self._parking_of(loop).park(work, ending)
 
     def interrupt(self, error: BaseException) -> None:
-        """The worker has stopped the handler within a wait, which the next attempt continues."""
+        """Freezes the attempt with a copy of ``error``, with which the worker has interrupted the handler.
+
+        The next attempt continues an interrupted wait.
+        """
         if self._ending is None:
             self._begin_ending(type(error)(*error.args), None)
 
     def stop(self, reason: str) -> None:
-        """Freezes the attempt with a cancellation, unless it is frozen."""
+        """Freezes the attempt, unless it is already frozen, so that later steps raise a cancellation."""
         self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(reason))
 
     def refuse_if_stopped(self, name: str) -> None:
-        """Before a step or wait, which may be a clean-up: freezes a stopped attempt if its task goes on.
+        """Freezes an attempt that the worker has interrupted, if another attempt will continue the task.
 
-        That is not done at the stop itself, so that the handler can still set its cursor, or return.
+        This is called before each step or wait, which might belong to a clean-up. The attempt is not frozen
+        at the interruption itself, so that the handler can still set its cursor, or return.
         """
         self.interrupt_if_waiting()
         if not self.task_goes_on or self.outcome is not None:
@@ -212,7 +235,10 @@ class Suspension:
             )
 
     def _note_stop(self) -> None:
-        """Tells `clean_up` which calls the stop has found, before a call begins or the stop ends one."""
+        """Tells `clean_up`, once, which steps and waits were running when the worker interrupted the attempt.
+
+        This is called before that set changes: before a call begins, and before an exception ends one.
+        """
         if self._has_noted_stop or not self._stopped_by:
             return
         self._has_noted_stop, working = True, list(self._working)
@@ -220,7 +246,10 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """The handler calls a step or wait: see `CleanUp.is_named`."""
+        """Sets `CleanUp.is_named` if the code that is calling a step or wait names the cancellation.
+
+        Code names the cancellation by referring to its exception class, as in ``except CancelledError``.
+        """
         if self.clean_up.is_named:
             return
         frames, root = _calling_frames(), self.root
@@ -230,7 +259,10 @@ class Suspension:
             self.clean_up.is_named = True
 
     async def inspect_open_blocks(self) -> None:
-        """Notes a clean-up in an ``__aexit__`` method. Only a suspended branch shows its open blocks."""
+        """Records whether the ``__aexit__`` method of an open ``async with`` block contains a clean-up.
+
+        This yields to the event loop, because only a suspended branch shows its open blocks.
+        """
         branches = filter(None, [asyncio.current_task()])
 
         def inspect_blocks() -> None:
@@ -240,14 +272,15 @@ class Suspension:
         await asyncio.sleep(0)
 
     def note_stop_before(self, name: str) -> None:
-        """See `CleanUp.note_stop_before`."""
+        """Records that a step or wait in a thread raises the task's cancellation instead of beginning."""
         outer = enclosing_work(self._working)
         self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
 
     def interrupt_if_waiting(self) -> None:
-        """Freezes an attempt that the worker has stopped where no clean-up may begin.
+        """Freezes an attempt that the worker has interrupted at a point where no clean-up may begin.
 
-        That is in a wait or in a replay if the task is cancelled, and otherwise on the way to a clean-up.
+        If the task was cancelled, that point is a wait or a replay. Any interruption also freezes an attempt
+        that is still replaying on its way to a clean-up.
         """
         if self.is_frozen or not (stopped_by := self._stopped_by):
             return
@@ -260,24 +293,32 @@ class Suspension:
         self._predict_clean_up(unfinished)
 
     def _predict_clean_up(self, working: Iterable[Work]) -> None:
-        """Notes a clean-up that the frozen handler may not show by calling its steps."""
-        # other branches may unwind after the attempt has ended
+        """Records that the frozen handler may have a clean-up, even if it calls none of the
+        clean-up's steps.
+        """
+        # Other branches may unwind after the attempt has ended.
         has_branches = self.root is not None and any(work.branch is not self.root for work in working)
         self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
 
     def begin_clean_up(self) -> None:
-        """The clean-up begins although not all branches are parked. Those that are get the cancellation."""
+        """Begins the clean-up without waiting until all branches are parked.
+
+        The branches that are already parked are resumed, so that they get the cancellation.
+        """
         was_due, self.clean_up.is_due = self.clean_up.is_due, False
         if was_due and (parking := self._parking) is not None and not parking.loop.is_closed():
             parking.loop.call_soon_threadsafe(parking.poll_again, context=Context())
 
     def expect_clean_up(self, branch: Branch | None) -> None:
-        """See `Parking.expect_clean_up`."""
+        """Makes the attempt wait for the clean-up of a branch that is cancelled apart from the handler."""
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
     def expect_cancelled_branches(self) -> list[Branch]:
-        """`expect_clean_up` for each branch that the worker's cancellation has reached. Returns them."""
+        """Makes the attempt wait for the clean-up of each branch that the worker's cancellation has reached.
+
+        Returns those branches.
+        """
         branches = self.snapshot(running_task.get(), ()).awaited
         cancelled = [branch for branch in branches if branch.cancelling() and branch is not self.root]
         for branch in cancelled:
@@ -285,10 +326,11 @@ class Suspension:
         return cancelled
 
     async def wind_up(self) -> None:
-        """Lets the branches of a handler that has ended finish their clean-up, or show that they have one.
+        """Waits for the branches of a handler that has ended to finish their clean-up, or to reveal one.
 
-        A cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels none. After a stop
-        that the task outlives, nothing cleans up, and the process may be about to exit.
+        This is needed because a cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels
+        no branch. If the worker has interrupted the attempt and another attempt will continue the task,
+        nothing cleans up, and the process may be about to exit.
         """
         if isinstance(sys.exception(), GeneratorExit):
             return
@@ -297,7 +339,9 @@ class Suspension:
             self.clean_up.wind_up(self.expect_cancelled_branches())
         if (parking := self._parking) is None:
             return
-        with suppress(asyncio.CancelledError):  # the worker has its reason, or one of them has gone to sleep
+        # The cancellation comes from the worker, which has recorded its reason, or from a branch that has
+        # ended the attempt with a sleep.
+        with suppress(asyncio.CancelledError):
             if may_clean_up:
                 await parking.finish_clean_up()
         with suppress(asyncio.CancelledError):
@@ -307,13 +351,16 @@ class Suspension:
         self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """See `Parking.park`."""
+        """Suspends the current branch in a wait, until the wait is to poll for its event again.
+
+        If the attempt ends first, raises the exception that ends it.
+        """
         self.check()
         if self.is_over:
             raise asyncio.CancelledError
         loop = asyncio.get_running_loop()
         parking = self._parking_of(loop)
-        if parking.loop is not loop:  # the handler runs another one in a thread
+        if parking.loop is not loop:  # the handler runs another event loop in a thread
             self.suspend(sleep)
         await parking.park(work, sleep)
 
@@ -323,7 +370,10 @@ class Suspension:
         return self._parking
 
     def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
-        """The branches in the running loop. ``held`` count as parked too."""
+        """Returns a `Snapshot` of the attempt's branches in the running loop.
+
+        The branches in ``held`` count as parked too.
+        """
         parking = self._parking
         is_own = parking is not None and parking.loop is asyncio.get_running_loop()
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
@@ -334,17 +384,17 @@ class Suspension:
             self._parking.poll_again()
 
     def work(self, field: str) -> Work:
-        """Surrounds a step or wait."""
+        """Returns a context in which the step or wait with this hash field counts as running."""
         self._note_stop()
         return Work(field, self._working, self._note_stop, self._work_ended)
 
     def count_running(self) -> int:
-        """How many steps and waits have begun and are not parked, without the steps around others."""
+        """Counts the running steps and waits, except parked ones and steps that enclose another call."""
         working = list(self._working)
         return len({work for work in working if not work.parked} - {work.outer for work in working})
 
     def enclosing_field(self) -> str:
-        """`Work.field` of the step within which this code runs; empty outside steps."""
+        """Returns the `Work.field` of the step within which the current code runs; empty outside steps."""
         work = enclosing_work(self._working)
         return "" if work is None else work.field
 
@@ -353,35 +403,42 @@ class Suspension:
             parking.note_progress()
 
     def close(self) -> None:
-        """The handler has ended."""
+        """Records that the handler has ended, and cancels the waits that it has left behind."""
         self.is_over = True
-        parking, self._parking = self._parking, None  # they would keep each other and the task alive
+        parking, self._parking = self._parking, None  # breaks a cycle that would keep the task alive
         if parking is not None:
             self._is_provisional |= parking.has_cut_off
             parking.close()
 
     def shorten(self) -> dict[str, bytes]:
-        """After `close`: completes a sleep, and ends a provisional one early. Returns the fields for that."""
+        """Adds the clean-up note to the attempt's sleep, and shortens the sleep if it is provisional.
+
+        A sleep is provisional if another branch or thread may have had more to do. Returns the hash fields
+        that track the early wakes. Call this after `close`.
+        """
         if not isinstance(self.outcome, Sleeping):
             return {}
         wait = self._first_wait if self._is_provisional else None
         sleep, fields = self.wakes.shortened(self.outcome, wait)
         notes = self.clean_up.sleep_note(sleep.name if sleep.wait is None else "", self._around)
-        # a wait in the clean-up of a task that was stopped in new work is not a point to resume from
+        # If the attempt was stopped during new work, a wait in its clean-up is not a point to resume from.
         self.outcome = sleep if self.was_stopped else replace(sleep, notes=notes)
         return fields
 
     def _freeze(self, sleeps: list[Sleep]) -> BaseException:
-        """Returns a new exception for each caller, because one that is raised collects a traceback."""
+        """Freezes the attempt with ``sleeps``, unless it is already frozen. Returns the exception to raise.
+
+        Each caller gets a new exception, because a raised exception accumulates a traceback.
+        """
         if self._ending is None:
             sleep, self._first_wait = _combined([*sleeps, *list(self._lingering.values())])
             self._begin_ending(sleep, from_exception(sleep))
         if self.wakes.awake_until and not self._is_in_own_thread():
-            self._is_provisional = True  # the handler's threads have waited, or were stopped
+            self._is_provisional = True  # one of the handler's threads has waited, or was stopped
         if (work := enclosing_work(self._working)) is not None:
             for member in work.lineage():
                 member.is_cut_short = True
-        with suppress(RuntimeError):  # in a thread
+        with suppress(RuntimeError):  # there is no event loop in a thread
             if (branch := asyncio.current_task()) is not None and branch is not self.root:
                 branch.add_done_callback(retrieve_exception)
         ending = self._ending
@@ -393,7 +450,7 @@ class Suspension:
         return type(ending)(*ending.args)
 
     def _is_in_own_thread(self) -> bool:
-        """Whether this is the thread in which the worker has called the handler."""
+        """Whether the current thread is the thread in which the worker has called the handler."""
         if self.root is None:
             modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
             return any(module.startswith("chronosd.worker.") for module in modules)
@@ -411,7 +468,7 @@ class Suspension:
 
 
 def _calling_frames() -> Iterator[FrameType]:
-    """The frames of this thread or branch, up to the code that has called the handler."""
+    """Yields the frames of the current thread or branch, up to the code that has called the handler."""
     callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
     frame = sys._getframe().f_back  # every step calls this, and `walk_stack` would compute line numbers
     while frame is not None and not str(frame.f_globals.get("__name__")).startswith(callers):
@@ -420,10 +477,12 @@ def _calling_frames() -> Iterator[FrameType]:
 
 
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
-    """One sleep that ends with the first of these, and the open wait after which it is named.
+    """Combines sleeps into one `Sleep` that ends with the earliest of them.
 
-    Of timers alone, the earliest is stored as done, so that an operator can end it early. Otherwise a child
-    comes first: earlier versions wake a task for one event only, and a signal may depend on the child.
+    Returns that `Sleep`, and the open `Wait` of the step after which it is named. If all sleeps are timers,
+    that step is the earliest timer, which is stored as done, so that an operator can end it early. Otherwise
+    a wait for a child is preferred, because earlier versions wake a task for only one event, and a signal may
+    depend on the child.
     """
     sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
     events = [sleep for sleep in sleeps if sleep.wait.has_event]

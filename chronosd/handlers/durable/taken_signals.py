@@ -1,4 +1,4 @@
-"""Knows which values of signals the steps of a task have taken, so that each value goes to one step."""
+"""Tracks which values of signals the steps of a task have taken, so that each value goes to one step."""
 
 from __future__ import annotations
 
@@ -10,21 +10,22 @@ from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 
 
 class TakenSignals:
-    """The values that earlier attempts have taken, and those that the branches of this attempt have claimed.
+    """The values of signals that earlier attempts have taken, or that this attempt's branches have claimed.
 
     Args:
-        results: the results of steps, by field. Later results appear in it.
-        waits: the open waits, by field.
+        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
+            it.
+        waits: the open waits, keyed by hash field.
     """
 
     def __init__(self, results: Mapping[str, bytes], waits: Mapping[str, Wait]) -> None:
         self._results = results
         self._owners: dict[tuple[str, int], str] = {}
-        """By signal and position, the field of the step that has the value."""
+        """The hash field of the step that has taken each signal value, keyed by signal and position."""
         self._lowest: dict[str, int] = {}
-        """By signal, a position before which every value is taken."""
+        """For each signal, a position before which all its values are taken."""
         self.releases = 0
-        """How often a value has become free again."""
+        """The number of times that a claimed value of a signal has been released again."""
         for field, raw in list(results.items()):
             if signal_result := SignalResult.of(raw):
                 self._owners[signal_result.signal, signal_result.position] = field
@@ -33,7 +34,7 @@ class TakenSignals:
                 self._owners[wait.signal, wait.position] = field
 
     def first_free(self, signal: str, position: int = 1) -> int:
-        """The first position from this one on whose value no step has taken."""
+        """Returns the position of a signal's first value, from ``position`` on, that no step has taken."""
         lowest = self._lowest.get(signal, 1)
         free = max(position, lowest)
         while self._is_taken(signal, free):
@@ -43,12 +44,15 @@ class TakenSignals:
         return free
 
     def claim(self, signal: str, position: int, step: str) -> bool:
-        """Gives a value to a step; False if another branch was faster. From any thread."""
+        """Assigns a signal's value to a step. Returns False if another step already has it. Thread-safe."""
         field = Field.STEP + step
         return self._owners.setdefault((signal, position), field) == field
 
     def release(self, step: str) -> bool:
-        """Frees the value that a step has claimed but not returned; False if it has none."""
+        """Frees the signal's value that a step has claimed but not returned.
+
+        Returns whether there was one.
+        """
         claimed = [value for value, field in list(self._owners.items()) if field == Field.STEP + step]
         for value in claimed:
             del self._owners[value]
@@ -59,6 +63,6 @@ class TakenSignals:
     def _is_taken(self, signal: str, position: int) -> bool:
         if (signal, position) in self._owners:
             return True
-        # `wait_for(NAME)` has the first value, and stores no `SignalResult`
+        # `wait_for(NAME)` takes the first value of the signal NAME, and stores no `SignalResult`.
         named = self._results.get(Field.STEP + signal, b"") if position == 1 else b""
         return named.endswith(SIGNAL_MARK) and not SignalResult.of(named)

@@ -10,11 +10,11 @@ from chronosd.task import running_task
 _log = logging.getLogger("chronosd.worker")
 
 _reported_kinds: set[str] = set()
-"""A process warns of each once."""
+"""The task kinds for which this process has already warned of a wait within a transaction."""
 
 
 def warn_if_in_transaction(name: str) -> None:
-    """For a wait that is about to end the attempt."""
+    """Warns, once per kind, if a wait is about to end the attempt within a database transaction."""
     project, task = framework.current(), running_task.get()
     kind = "" if task is None else task.kind
     if project is not None and kind not in _reported_kinds and project.is_in_transaction():

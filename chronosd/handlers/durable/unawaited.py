@@ -1,4 +1,4 @@
-"""Notices steps and waits that an async handler has called without ``await``."""
+"""Detects steps and waits that an async handler has called without ``await``."""
 
 from __future__ import annotations
 
@@ -17,18 +17,22 @@ _CACHE, _POP_TOP = dis.opmap["CACHE"], dis.opmap["POP_TOP"]
 
 
 def discards_result(caller: FrameType) -> bool:
-    """Whether the call that a frame is making is a statement of its own."""
+    """Whether a frame discards the result of the call that it is making, as in a bare statement."""
     following = caller.f_code.co_code[caller.f_lasti + 2 :: 2]
     return next((opcode for opcode in following if opcode != _CACHE), None) == _POP_TOP
 
 
 class Unawaited:
-    """The coroutines of steps and waits that have not begun."""
+    """Tracks the coroutines of an attempt's steps and waits that have been created but not yet awaited."""
 
     def __init__(self) -> None:
         self._coroutines: dict[str, Coroutine[Any, Any, Any]] = {}
         self.sleeps: dict[str, tuple[Sleep | None, object]] = {}
-        """For each such `chronosd.Task.sleep`: its remaining time, and the asyncio task that called it."""
+        """The calls of `chronosd.Task.sleep` that have not been awaited yet, keyed by name.
+
+        Each value is the remaining `Sleep` (None if the timer has expired), and the asyncio task that has
+        made the call.
+        """
 
     def add(self, name: str, coroutine: C) -> C:
         self._coroutines[name] = coroutine
@@ -39,11 +43,14 @@ class Unawaited:
         self.sleeps.pop(name, None)
 
     async def own_sleep(self) -> Sleep | None:
-        """A sleep that this branch has called and passed, without handing it to another one."""
+        """Returns a sleep that the current branch has called, but neither awaited nor passed on.
+
+        Returns None if there is none.
+        """
         branch = asyncio.current_task()
         if self._first_sleep(branch) is None:
             return None
-        await asyncio.sleep(0)  # a task that was created for it begins now
+        await asyncio.sleep(0)  # lets an asyncio task that was created for the sleep begin
         return self._first_sleep(branch)
 
     def _first_sleep(self, branch: object = None) -> Sleep | None:
@@ -53,14 +60,19 @@ class Unawaited:
         return None
 
     def _is_waiting(self, name: str) -> bool:
-        """One that was cancelled before it began is closed."""
+        """Whether the coroutine of a step or wait has yet to start.
+
+        A coroutine that was cancelled before it started is closed, and does not count.
+        """
         return inspect.getcoroutinestate(self._coroutines[name]) == inspect.CORO_CREATED
 
     def check(self) -> Sleep | None:
-        """For a handler that has returned: a sleep that is still to be slept.
+        """Checks for missing ``await`` after the handler has returned, and closes the unstarted coroutines.
+
+        Returns a sleep that was not awaited and has not expired yet, if there is one.
 
         Raises:
-            SkipRetry: a step was not awaited, and thus never called.
+            SkipRetry: a step was not awaited, and was therefore never called.
         """
         sleep = self._first_sleep()
         forgotten = [name for name in self._coroutines if name not in self.sleeps and self._is_waiting(name)]
@@ -71,7 +83,7 @@ class Unawaited:
         return sleep
 
     def close(self) -> None:
-        """Closes them, or Python would warn of each."""
+        """Closes the coroutines that were never awaited, so that Python does not warn of them."""
         self.sleeps.clear()
         while self._coroutines:
             self._coroutines.popitem()[1].close()

@@ -1,8 +1,8 @@
-"""Steps that may take several attempts: `Task.sleep`, and what all waits for events have in common.
+"""Steps that may take several attempts: `Task.sleep`, and the code that all waits for events share.
 
-A wait checks whether it has ended. If not, a branch of an async handler is parked, and a sync handler's
-attempt ends as soon as no other thread runs a step. What `Task.run`, `Task.wait_for` and `Task.first` poll
-for is in :mod:`chronosd.client.waits.waiter`.
+A wait polls whether it has ended. If it has not, a branch of an async handler is parked, and a sync handler's
+attempt ends as soon as no other thread runs a step. The polling of `Task.run`, `Task.wait_for` and
+`Task.first` is in :mod:`chronosd.client.waits.waiter`.
 """
 
 from __future__ import annotations
@@ -44,54 +44,75 @@ from chronosd.handlers.durable.unawaited import discards_result
 T = TypeVar("T")
 
 _BROKER_RETRY_S = 5
-"""If Redis is down or full, a wait is repeated after this time. As with a step, that uses up no retry."""
+"""The delay after which an attempt is repeated if Redis is down or full during a wait, in seconds.
+
+As with a step, this uses up no retry.
+"""
 
 
 _Poll = Callable[[Turn | None], Calls[None]]
-"""Stores the result of a wait that has ended, together with its turn. Otherwise raises `Sleep`."""
+"""A function that polls a wait once, and raises `Sleep` if the wait has not ended.
+
+Otherwise it stores the wait's result, together with its turn.
+"""
 
 
 class Waiting(NamedTuple):
     """The functions that implement a wait for a child, a signal or a race."""
 
     poll: Callable[[Wait | None], Calls[bytes]]
-    """Gets what is stored of the wait. Returns the JSON of the result, or raises `Sleep`."""
+    """Polls for the wait's event, given the wait's stored state, if any.
+
+    Returns the JSON of the result, or raises `Sleep` if the event has not occurred.
+    """
     read: Callable[[bytes], Any]
-    """Converts the JSON of the result to the value that the handler gets."""
+    """Converts the JSON of the wait's result to the value that the handler gets."""
     verify: Callable[[bytes], Calls[None]] | None = None
-    """Checks the JSON that an earlier attempt has stored."""
+    """Checks the JSON of a result that an earlier attempt has stored, before it is replayed."""
     clean_up: Callable[[], Calls[None]] | None = None
-    """Runs once the result is stored, in every attempt."""
+    """A function that runs after the wait's result is stored, and again in every replay of the wait."""
     unbegun: Wait | None = None
-    """For a wait on a signal: the open wait that replaces its result if it returns the value unused."""
+    """The initial state of a wait that can take a signal's value; None for other waits.
+
+    It replaces the stored result if the handler cancels the wait, which gives the signal's value back.
+    """
     stop: Stop | None = None
-    """Cancels its children; None if it cannot have any."""
+    """Cancels the wait's child tasks; None if the wait cannot have any."""
 
 
 class Waits:
-    """The waits of one attempt."""
+    """Runs and replays the waits of one attempt, and ends the attempt at a wait that cannot finish."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         ledger.suspension.store = ledger.store
         self._abandoned = AbandonedChildren()
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
-        """By topic, what is to be done once the handler has returned."""
+        """The checks for unread signal values, to run after the handler has returned, keyed by signal."""
 
     def run_last_checks(self) -> None:
-        """For a sync handler that has returned. Its success does not depend on them."""
+        """Runs the `last_checks`, such as for unread signals, after a sync handler has returned.
+
+        Errors of Redis are ignored, because the task's success does not depend on these checks.
+        """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
                 drive(check())
 
     async def run_last_checks_async(self) -> None:
-        """`run_last_checks` for an async handler."""
+        """Runs the `last_checks`, such as for unread signals, after an async handler has returned.
+
+        Errors of Redis are ignored.
+        """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
                 await drive_async(check())
 
     def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
-        """See `chronosd.Task.sleep`. It also sleeps if ``caller`` does not await it."""
+        """Implements `chronosd.Task.sleep`: ends the attempt, unless the timer ``name`` has expired.
+
+        The task also sleeps if ``caller``, the frame that has called `Task.sleep`, does not await the result.
+        """
         ledger = self._ledger
         try:
             delay_s = parse_duration(delay)
@@ -135,7 +156,10 @@ class Waits:
             ledger.store_soon({field: raw, **ledger.turn_fields(turn)})
 
     def _left_to_sleep(self, name: str, delay_s: float) -> Sleep | None:
-        """None once a timer has run out. A new one has not, however short it is."""
+        """Returns the `Sleep` for a timer's remaining time, or None if the timer has expired.
+
+        A new timer has not expired, however short it is.
+        """
         ledger, field, now = self._ledger, Field.STEP + name, time.time()
         if field in ledger.fields:
             return None
@@ -145,7 +169,10 @@ class Waits:
         return Sleep(name, timer.until - now, timer) if now < timer.until else None
 
     def wait(self, name: str, step_type: StepType, waiting: Waiting) -> Any:
-        """Waits for an event, and returns the handler's value; an awaitable in async handlers."""
+        """Runs or replays a wait for a child, a signal or a race, and returns the value for the handler.
+
+        In an async handler, returns an awaitable.
+        """
         ledger = self._ledger
         call = ledger.begin(name, step_type)
         poll = partial(self._poll, name, waiting)
@@ -161,7 +188,11 @@ class Waits:
         return read()
 
     def admit(self, call: Call, work: Work) -> None:
-        """Returns once a call may begin that is not awaited, or raises the task's cancellation."""
+        """Prepares a sync step or wait, and returns once it may begin.
+
+        Unless the call is only replayed, this raises the task's cancellation, if any, stops the children of
+        cancelled waits, and stores the clean-up notes.
+        """
         ledger = self._ledger
         if not ledger.reach(call, work):
             return
@@ -172,7 +203,11 @@ class Waits:
         drive(self._begin_work(work))
 
     async def admit_async(self, call: Call, work: Work) -> None:
-        """`admit` for an awaited call."""
+        """Prepares an awaited step or wait, and returns once it may begin.
+
+        Unless the call is only replayed, this raises the task's cancellation, if any, stops the children of
+        cancelled waits, and stores the clean-up notes.
+        """
         ledger = self._ledger
         if not ledger.reach(call, work):
             return
@@ -186,7 +221,10 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        """Stores the notes that must be in Redis before a call has any effect, in case of a crash."""
+        """Stores the clean-up notes that must be in Redis before a call has any effect.
+
+        They tell the next attempt what to do if the worker crashes.
+        """
         ledger, clean_up = self._ledger, self._ledger.clean_up
         notes = clean_up.begin_step()
         if ledger.stopped_by == "timeout" and not ledger.suspension.task_goes_on:
@@ -201,7 +239,8 @@ class Waits:
             ledger.check_running(work.name)  # the reply may have brought a thread's cancellation
         else:
             yield from self._end_replay()
-        ledger.suspension.refuse_if_stopped(work.name)  # it may have waited for Redis
+        # the attempt may have been stopped while it waited for Redis
+        ledger.suspension.refuse_if_stopped(work.name)
         ledger.suspension.check()
 
     def _storing_notes(self, notes: dict[str, bytes]) -> Calls[None]:
@@ -209,7 +248,11 @@ class Waits:
         yield from self._storing(Field.STEPS, b"1")
 
     def _end_replay(self) -> Calls[None]:
-        """Tells Redis that new work follows. A cancellation that has arrived before this prevents it."""
+        """Empties the last sleep's clean-up note in Redis, because the replay is over and new work follows.
+
+        If the task was cancelled before this write, the cancellation is raised instead, and the work does not
+        begin.
+        """
         if self._ledger.clean_up.is_replaying:
             yield from self._storing(ASLEEP_NOTE, self._ledger.clean_up.work_note()[ASLEEP_NOTE])
             self._ledger.clean_up.is_replaying = False
@@ -269,12 +312,15 @@ class Waits:
             await self.admit_async(call, work)
             ledger.note_progress()
             await self._end_in_turn(poll, work, turn)
-        except BrokerError:  # it postpones the attempt
+        except BrokerError:  # this error postpones the attempt
             await ledger.suspension.inspect_open_blocks()
             raise
 
     async def _end_in_turn(self, poll: _Poll, work: Work, turn: Turn) -> None:
-        """Returns, or raises the failure of a child, once the wait has ended and the handler may know."""
+        """Polls an awaited wait, parked in between, until it has ended and it is the turn of its outcome.
+
+        Raises `SubtaskFailed` if the wait's child has failed.
+        """
         ledger = self._ledger
         while True:
             try:
@@ -290,12 +336,15 @@ class Waits:
             await ledger.suspension.park(work, sleep)
 
     def _keep_open(self, sleep: Sleep) -> None:
-        """Keeps the waits of a sleep open, so that the next check continues them."""
+        """Records the state of the waits in a `Sleep`, so that their next poll continues from that state."""
         self._ledger.suspension.check()
         self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
 
     def _give_back(self, name: str, unbegun: Wait) -> None:
-        """A wait that the handler cancels takes no value, even if its result is already being stored."""
+        """Releases the signal's value that a cancelled wait has claimed, and resets the wait to ``unbegun``.
+
+        A wait that the handler cancels takes no value, even if its result is already being stored.
+        """
         ledger, field = self._ledger, Field.STEP + name
         if ledger.taken.release(name):
             ledger.fields.pop(field, None)
@@ -305,7 +354,10 @@ class Waits:
 
     @contextmanager
     def _ending_attempt(self, name: str) -> Iterator[None]:
-        """A wait that the worker or Redis interrupts goes on in the next attempt, so nothing cleans up."""
+        """Returns a context that freezes the attempt if Redis fails, or the worker interrupts the handler.
+
+        The interrupted wait continues in the next attempt, so no step of a clean-up may run.
+        """
         try:
             yield
         except BrokerError as error:
@@ -335,7 +387,7 @@ class Waits:
             yield from waiting.clean_up()
 
     def store_wait(self, name: str, wait: Wait) -> Calls[None]:
-        """Stores how far a wait has come."""
+        """Stores the current state of an unfinished wait in the task's hash."""
         raw = wait.encode()
         self._ledger.count(name, raw)
         yield from self._storing(Field.STEP + name, raw)
@@ -357,7 +409,7 @@ class Waits:
 
 
 class _Done:
-    """Awaited in async handlers, and ignored in others."""
+    """An awaitable that is already done. Async handlers may await it, and sync handlers ignore it."""
 
     def __await__(self) -> Generator[None, None, None]:
         return
