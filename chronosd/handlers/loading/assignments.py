@@ -14,16 +14,16 @@ _KEY = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_G
 
 
 def assigns_global(receiver: object) -> bool:
-    """Whether it assigns a global variable, or an attribute or item of one.
+    """Whether the function ``receiver`` assigns a global variable, or an attribute or item of one.
 
-    The application's functions that it names count too. Their lazy initializations do not, because those are
-    repeated wherever the value is needed.
+    The application's functions that it refers to count too. Their lazy initializations do not count, because
+    they are repeated wherever the value is needed.
     """
     first = _function_of(receiver)
     if first is None:
         return False
     functions = [first]
-    for function in functions:  # which grows
+    for function in functions:  # the list grows during the loop
         code = [step for step in dis.get_instructions(function) if step.opname != "EXTENDED_ARG"]
         if _assigns(code, counts_lazy=function is first):
             return True
@@ -34,7 +34,7 @@ def assigns_global(receiver: object) -> bool:
 
 
 def _function_of(value: object) -> FunctionType | None:
-    # not isinstance, which would evaluate a lazy object
+    # Not isinstance, which would evaluate a lazy object.
     if type(value) is partial:
         value = value.func
     if type(value) is MethodType:
@@ -60,7 +60,7 @@ def _assigns(code: list[dis.Instruction], *, counts_lazy: bool) -> bool:
 
 
 def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Iterator[FunctionType]:
-    """The functions that it names as ``load`` or ``module.load``."""
+    """Yields the functions to which a function's bytecode refers, as in ``load`` or ``module.load``."""
     value: object = None
     for step in code:
         if step.opname == "LOAD_GLOBAL":
@@ -74,7 +74,7 @@ def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Ite
 
 
 def _is_beside(function: FunctionType, receiver: FunctionType) -> bool:
-    """Whether it is in the receiver's package, or else in no library."""
+    """Whether a function is application code: in the same package as ``receiver``, or in no library."""
     package = str(function.__module__).partition(".")[0]
     if package == str(receiver.__module__).partition(".")[0]:
         return True

@@ -1,4 +1,4 @@
-"""Imports ``redis.credential_provider``. It is code of the application, which the supervisor never runs."""
+"""Imports ``redis.credential_provider``, which is application code, so the supervisor never runs it."""
 
 from __future__ import annotations
 
@@ -15,18 +15,27 @@ if TYPE_CHECKING:
 
 
 def provider_of(config: Config) -> Password:
-    """The provider, imported at its first use; None if there is none."""
+    """Returns a function that imports and returns the credential provider; None if none is configured.
+
+    The import happens at the function's first use.
+    """
     path = config.redis.credential_provider
     return None if path is None else partial(_provider, path, tuple(config.pythonpath))
 
 
 def password_of(config: Config) -> Password:
-    """What connections log in with: the provider or the password file. Raises ConfigError."""
+    """Returns the source of the Redis password: the credential provider, or a reader of the password file.
+
+    Returns None if neither is configured. Raises ConfigError.
+    """
     return provider_of(config) or (None if config.redis.password() is None else config.redis.password)
 
 
 def check_credentials(config: Config) -> None:
-    """Reads the password file, or imports the provider without calling it. Raises ConfigError."""
+    """Checks that the password file can be read, or that the credential provider can be imported.
+
+    The provider is not called. Raises ConfigError.
+    """
     password = password_of(config)
     if callable(password):
         password()
@@ -34,7 +43,7 @@ def check_credentials(config: Config) -> None:
 
 @cache
 def _provider(path: str, pythonpath: tuple[str, ...]) -> Any:
-    # appended, because a program that uses `Client.from_config` has an order of its own
+    # Appended, because a program that uses `Client.from_config` has its own order of `sys.path`.
     sys.path += [folder for folder in pythonpath if folder not in sys.path]
     importer = Importer(pythonpath)
     try:

@@ -1,8 +1,8 @@
-"""Finds out whether gevent or eventlet has patched this process, and whether tasks can still run.
+"""Detects whether gevent or eventlet has patched this process, and whether tasks can still run.
 
-A green thread runs only while its library's event loop does, and a worker runs uvloop instead. Sync handlers,
-which need threads, would therefore hang. A patch that leaves threads alone gets a warning, because its
-sockets fail once threads share them, as in any pool of connections.
+A green thread runs only while its library's event loop runs, but a worker runs uvloop instead. Sync handlers,
+which need threads, would therefore hang. A patch that does not replace threads causes a warning, because its
+sockets fail once threads share them, as in any connection pool.
 
 A pool with ``greenlets`` is patched on purpose: see `chronosd.worker.execution.greenlets`.
 """
@@ -25,7 +25,7 @@ _REMEDY = "move the monkey patch from the modules that workers import to the ent
 
 
 def patching_library() -> str | None:
-    """``gevent`` or ``eventlet`` if it has patched threads. Imports neither."""
+    """Returns ``gevent`` or ``eventlet`` if that library has patched threads. Imports neither."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if "threading" in getattr(gevent, "saved", ()):  # another thread may still be importing the module
         return "gevent"
@@ -37,7 +37,10 @@ def _is_green(config: Config) -> bool:
 
 
 def patch_if_green(config: Config) -> bool:
-    """Patches as ``celery worker -P gevent`` does, if all pools have ``greenlets``. Raises ConfigError."""
+    """Applies gevent's monkey patch, as ``celery worker -P gevent`` does, if all pools have ``greenlets``.
+
+    Returns whether it has patched. Raises ConfigError if gevent cannot be imported.
+    """
     if not _is_green(config):
         return False
     try:
@@ -49,18 +52,20 @@ def patch_if_green(config: Config) -> bool:
 
 
 def explain(library: str, consequence: str, remedy: str = _REMEDY) -> str:
-    """The cause, what follows from it, and the remedy."""
+    """Formats the message that a library has replaced threads, with the consequence and the remedy."""
     return f"{library} has replaced threads with greenlets, so {consequence}; {remedy}"
 
 
 def check_threads(config: Config, handlers: Iterable[Handler], *, has_started: bool = False) -> list[str]:
-    """Returns a warning if only sockets are green, or if the handlers do without threads.
+    """Checks whether tasks can run after gevent or eventlet has patched this process. Returns warnings.
+
+    There is a warning if only sockets are patched, or if threads are patched but the handlers need none.
 
     Args:
-        has_started: the worker's event loop is running already.
+        has_started: whether the worker's event loop is already running.
 
     Raises:
-        ConfigError: threads are green, and tasks cannot run.
+        ConfigError: threads are patched, and tasks cannot run.
     """
     threads, sockets = patching_library(), socket.socket.__module__.partition(".")[0]
     library = threads or sockets
@@ -75,7 +80,7 @@ def check_threads(config: Config, handlers: Iterable[Handler], *, has_started: b
     if sync := next((handler for handler in handlers if not handler.is_async), None):
         consequence = f"sync handlers such as {sync.source} cannot run"
         raise ConfigError([f"{location}: {explain(library, consequence, remedy)}"])
-    # gevent renumbers the main thread, and uvloop then refuses to install signal handlers in it
+    # gevent changes the main thread's id, and uvloop then refuses to install signal handlers in it.
     needs_signals = not has_started and not all(pool.uses_main_thread for pool in pools_of(config).values())
     if library == "gevent" and needs_signals:
         raise ConfigError([f"{location}: {explain(library, 'a worker cannot start', remedy)}"])

@@ -1,6 +1,7 @@
 """Warns of a logging set-up that the application skips because ``hasHandlers()`` finds the daemon's handler.
 
-Such a set-up may mask secrets. Hiding the handler instead would double the lines of other applications.
+Such a set-up may mask secrets. Hiding the daemon's handler instead would duplicate the log lines of other
+applications.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ _REMOVAL = re.compile(
 
 
 class HandlerTests:
-    """The calls of ``Logger.hasHandlers`` that have found only the handler of the daemon's log."""
+    """Records the calls of ``Logger.hasHandlers`` that find only the logging handler of the daemon's log."""
 
     def __init__(self) -> None:
         self._calls: list[tuple[str, int, logging.Logger]] = []
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Records the calls within the block. Their results do not change."""
+        """Returns a context that records calls of ``Logger.hasHandlers``, with unchanged results."""
         original = logging.Logger.hasHandlers
 
         def has_handlers(logger: logging.Logger) -> bool:
@@ -46,8 +47,11 @@ class HandlerTests:
             logging.Logger.hasHandlers = original  # type: ignore[method-assign]
 
     def warnings(self) -> tuple[str, ...]:
-        """One for each line of the application's own code. The handlers must be loaded."""
-        from chronosd.tracebacks import is_application_file  # producers do without it
+        """Returns a warning for each line of the application whose ``hasHandlers()`` test may skip a set-up.
+
+        Call this after the task handlers are loaded.
+        """
+        from chronosd.tracebacks import is_application_file  # producers do not need it
 
         found = (
             f"{file}:{line}: in a worker, hasHandlers() finds the handler of the daemon's log, so a set-up"
@@ -66,7 +70,10 @@ def _reaches_only_our_log(logger: logging.Logger) -> bool:
 
 
 def _has_replaced_our_log(logger: logging.Logger) -> bool:
-    """As code does that tests for handlers in order to remove them."""
+    """Whether a logger's records reach only logging handlers other than the daemon's.
+
+    That is the result of code that tests for handlers in order to remove them.
+    """
     handlers = set(log.handlers_of(logger.name))
     return bool(handlers) and handlers.isdisjoint(log.own_handlers())
 
@@ -87,14 +94,20 @@ def _is_removal(statement: ast.stmt) -> bool:
 
 
 def _remedy(logger: logging.Logger) -> str:
-    """Adding a handler is not enough: the daemon's log would still get the records, without the mask."""
+    """Returns the advice on how to keep a logger's set-up from being skipped in a worker.
+
+    Adding a handler is not enough, because the daemon's log would still get the records, without the mask.
+    """
     if logger is logging.getLogger():
         return "remove the test, and call logging.basicConfig(handlers=[...], force=True)"
     return "set the logger's `propagate` to False before the test"
 
 
 class _StandIn(log.StdlibHandler):
-    """Prints only what Python prints in a process without handlers."""
+    """A substitute for the daemon's logging handler during ``chronosd check``.
+
+    It prints only the records that Python prints in a process without handlers.
+    """
 
     def handle(self, record: logging.LogRecord) -> bool:
         is_alone = list(log.handlers_of(record.name)) == [self]
@@ -102,7 +115,7 @@ class _StandIn(log.StdlibHandler):
 
 
 def imitate_worker() -> None:
-    """Lets the imports of ``chronosd check`` find the root logger as they do in a worker."""
+    """Gives the root logger a handler, so that the imports of ``chronosd check`` find it as in a worker."""
     handler = _StandIn(2)
     handler.setLevel(logging.WARNING)
     logging.getLogger().addHandler(handler)

@@ -1,7 +1,7 @@
-"""Warns of settings that lapse when a function has two kinds, as after it was renamed.
+"""Warns of settings that stop applying when a function has two kinds, as after it was renamed.
 
 chronos.yaml keeps the old kind with an entry ``old: module:function``. The function's timeout and retry
-policy apply to both kinds, but whatever the file sets for a kind applies only to that kind.
+policy apply to both kinds, but the file's settings for a kind apply only to that kind.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from chronosd.handlers.loading.load import Registry
 
 
 def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """The key path and the warning for each setting that reaches only some tasks of its function."""
+    """Yields the key path and a warning for each setting that applies to only one of a function's kinds.
+
+    A function has two kinds if chronos.yaml keeps its old name after a rename.
+    """
     for old, handler in registry.handlers.items():
         declaration = handler.declaration
         if declaration is None or (new := declaration.kind.name) == old:
@@ -48,7 +51,11 @@ def _overridden(config: Config, kind: str) -> set[str]:
 def _daemon_tasks(
     config: Config, registry: Registry, old: str, declaration: Declaration
 ) -> Iterator[tuple[str, str]]:
-    """Schedules and ``on_dead_letter``, which find declared options and schedules in code by name."""
+    """Yields the key path and a warning for each schedule or ``on_dead_letter`` that uses an old kind.
+
+    These entries find a function's declared options, and the schedules in code, by name, so the old name
+    misses them.
+    """
     new = declaration.kind.name
     in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]
     options = sorted(name for name in declaration.kind.options if not name.startswith(("queue", "debounce")))

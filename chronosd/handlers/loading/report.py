@@ -1,6 +1,6 @@
-"""What the supervisor must know of the application's code, which it never imports.
+"""Builds the report on the application's code that the supervisor needs, since it never imports it.
 
-Each worker sends it with its ``ready`` message; see `chronosd.broker.tasks.options.Declared`.
+Each worker sends the report with its ``ready`` message; see `chronosd.broker.tasks.options.Declared`.
 """
 
 from __future__ import annotations
@@ -23,13 +23,21 @@ if TYPE_CHECKING:
     from chronosd.handlers.handler import Handler
 
 MAX_REPORT_BYTES = 128 * 1024
-"""The message is one packet, which Linux limits to about 200 KiB. It also has kinds and their options."""
+"""The maximum size of a worker's report on the application's code, in bytes.
+
+The ``ready`` message is one packet, which Linux limits to about 200 KiB, and also contains the kinds and
+their options.
+"""
 
 
 def supervisor_report(
     config: Config, handlers: Mapping[str, Handler], schedules: Sequence[Schedule]
 ) -> dict[str, dict[str, Any]]:
-    """By kind: schedules in code, renamings, and settings that differ from the top level of chronos.yaml."""
+    """Returns the facts about the application's code that the supervisor needs, keyed by kind.
+
+    These are the schedules in code, the keys and hashes of schedules, renamed kinds, and settings that differ
+    from the top level of chronos.yaml.
+    """
     report: dict[str, dict[str, Any]] = defaultdict(dict)
     for schedule in (*schedules, *schedules_of(config)):
         if schedule.kind in handlers and (key := _key(schedule, handlers[schedule.kind])):
@@ -53,7 +61,10 @@ def supervisor_report(
 
 
 def _key(schedule: Schedule, handler: Handler) -> str | None:
-    """The key of a schedule's tasks, if their kind computes it from the arguments. Raises InvalidTask."""
+    """Returns the key that a kind's key function computes for a schedule's tasks; None if there is none.
+
+    Raises InvalidTask if the function raises or returns an invalid key.
+    """
     function = handler.declaration.kind.key if handler.declaration else None
     if not callable(function) or schedule.configured.key is not None:
         return None
@@ -72,13 +83,16 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
         return TypeAdapter(TaskKey).validate_python(key_text(key), strict=True)
     except ValidationError as error:
         problem = f"returned an invalid key: {error.errors()[0]['msg']}"
-    except Exception as error:  # the application's code
+    except Exception as error:  # the key function may raise anything
         problem = f"raised {type(error).__name__}: {error}"
     raise InvalidTask(f"schedule {schedule.name}: the key function of kind {schedule.kind} {problem}")
 
 
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
-    """The ``digest`` and ``fingerprint`` of a call with the same arguments, unless the payload gives them."""
+    """Returns the ``digest`` and ``fingerprint`` that a function call with a schedule's arguments has.
+
+    Each is included only if it differs from the value that the schedule's own payload gives.
+    """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
     if declaration is None:
         return {}
@@ -87,7 +101,9 @@ def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
             values = arguments.parameters.bind((), handler.validate(schedule.payload))
             payload = arguments.encode(values)
             if payload != arguments.encode(values):
-                return {}  # no call is equal to encrypted arguments, and each daemon would have its own lock
+                # Encrypted arguments differ each time, so no call equals them, and each daemon would have its
+                # own lock.
+                return {}
             hashed = canonical_fields(values, payload)
         except (ChronosError, SkipRetry):
             return {}  # the check warns of arguments that do not fit
