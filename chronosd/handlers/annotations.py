@@ -1,8 +1,8 @@
 """Reads the signatures of the application's functions, whose annotations may not be evaluable.
 
 Python 3.14 evaluates annotations when they are first read, so they may name a class that is defined further
-down, or imported only under ``TYPE_CHECKING``. `inspect.signature` then raises NameError. Here such a
-function has string annotations, as with ``from __future__ import annotations``. No other module calls
+down, or imported only under ``TYPE_CHECKING``. `inspect.signature` then raises NameError. This module gives
+such a function string annotations, as ``from __future__ import annotations`` does. No other module calls
 `inspect.signature` on the application's code.
 """
 
@@ -18,22 +18,26 @@ _RETURN = "return"  # a keyword, so no parameter has this name
 
 
 class LazyAnnotation(str):
-    """The text of an annotation that was read too early, or beside one that cannot be evaluated."""
+    """An annotation as a string, in a signature whose annotations could not all be evaluated."""
 
     read: Callable[[], Any]
-    """Its present value, with a `typing.ForwardRef` for each name that is still undefined. Evaluating the
-    text instead would lose lambdas, conditions and the names of enclosing functions."""
+    """Evaluates the annotation, with a `typing.ForwardRef` for each name that is still undefined.
+
+    Evaluating the annotation's string instead would lose lambdas, conditions and the names of enclosing
+    functions.
+    """
 
 
 def signature_of(func: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """`inspect.signature`, which raises ValueError or TypeError only if ``func`` has no signature.
+    """Returns a function's signature, even if its annotations cannot be evaluated.
 
-    Get the type of an annotation from `chronosd.handlers.signature.evaluate`.
+    Raises ValueError or TypeError only if ``func`` has no signature. Use
+    `chronosd.handlers.signature.evaluate` to get the type of an annotation.
     """
     read = partial(inspect.signature, func, follow_wrapped=follow_wrapped)
     try:
         return read()
-    except Exception:  # an annotation is any expression; a circular import causes AttributeError
+    except Exception:  # an annotation may raise anything; a circular import causes AttributeError
         if sys.version_info < (3, 14):
             raise
     return _with_lazy_annotations(read)

@@ -22,11 +22,12 @@ _EFFECTS = {
 def constant_key_warnings(
     options: Mapping[str, Any], names: Collection[str], *, access: str = ""
 ) -> list[str]:
-    """One line for each such option.
+    """Returns a warning for each key option that is a constant, but seems to refer to an argument.
 
     Args:
-        names: those of the arguments.
-        access: for a `Kind`, how a function of ``args`` reads one, such as ``args.{}``. Empty for a function.
+        names: the names of the task's arguments.
+        access: for a `Kind`, a format string for the expression that reads one argument from ``args``, such
+            as ``args.{}``. Empty for a ``@handler`` function.
     """
     lines = []
     for option in KEY_OPTIONS:
@@ -40,7 +41,7 @@ def constant_key_warnings(
 
 
 def log_warnings(source: str, lines: Iterable[str]) -> None:
-    """Logs each warning once: ``using`` may be called for every task."""
+    """Logs each warning only once for its ``source``, because ``using`` may be called for every task."""
     for line in lines:
         _log_once(source, line)
 

@@ -13,7 +13,10 @@ _KEYS = frozenset(("id", "kind", "queue", "error", "retried", "crashes", "died_a
 
 
 def letter_without(payload: bytes, names: Collection[object]) -> bytes | None:
-    """The description of a dead letter without these keys; None for any other payload."""
+    """Removes the keys ``names`` from the JSON payload of an ``on_dead_letter`` task.
+
+    Returns the shorter payload, or None if the payload does not describe a dead letter.
+    """
     try:
         letter = orjson.loads(payload) if b'"died_at"' in payload else None
         if not isinstance(letter, dict) or letter.keys() - {"args", "reason"} != _KEYS:

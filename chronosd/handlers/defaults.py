@@ -1,11 +1,13 @@
-"""Marks the arguments that a caller did not pass, so that a worker with other code can do without them.
+"""Marks the arguments that a caller did not pass, so that a worker with other code can ignore them.
 
 A payload includes the producer's defaults, so that equal calls have equal hashes. The field ``defaults`` of
-the task's hash has a mark for each, separated by spaces. The mark of a single task is the parameter's name.
+the task's hash has a *mark* for each such argument, separated by spaces. In a single task, the mark is the
+parameter's name.
 
-All tasks of a workflow share the field, like the headers, because a successor is stored from the message and
-the context of the task before it. There a mark is ``name=checksum``, of the kind and the value: it applies
-neither to another function nor to a call that has passed another value.
+All tasks of a workflow share the field, as they share the headers, because a successor is stored from the
+message and the context of the previous task. In a workflow, a mark is therefore ``name=checksum``. The
+checksum covers the kind and the value, so the mark applies neither to another function nor to a call that has
+passed another value.
 """
 
 from __future__ import annotations
@@ -17,19 +19,25 @@ from typing import Any
 
 
 def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
-    """The marks of a single task, in the form that they have in a workflow."""
+    """Converts a task's marks of defaulted arguments to the ``name=checksum`` form for workflows.
+
+    ``marks`` has the names of the arguments that the caller did not pass, separated by spaces.
+    """
     arguments = json.loads(payload) if marks else {}
     names = arguments.keys() & marks.split()
     return frozenset(_workflow_mark(kind, name, arguments[name]) for name in names)
 
 
 def joined(marks: Iterable[frozenset[str]]) -> str:
-    """The field for a workflow whose tasks have these marks."""
+    """Joins the marks of all tasks of a workflow into the value of the hash field ``defaults``."""
     return " ".join(sorted(frozenset().union(*marks)))
 
 
 def without_marked(kind: str, payload: bytes, marks: str, names: Collection[str]) -> bytes | None:
-    """The payload without the arguments among ``names`` that are marked; None if there are none."""
+    """Drops the arguments in ``names`` from a payload, if ``marks`` shows that they came from defaults.
+
+    Returns the shorter payload, or None if nothing was dropped.
+    """
     try:
         arguments = dict(json.loads(payload))
     except (ValueError, TypeError, RecursionError):  # any program may write to Redis

@@ -1,14 +1,15 @@
 """Gives every worker of a release the application's modules as the first worker imported them.
 
-So a worker can be replaced while the files on disk are broken, or belong to the next deployment. An import
-hook copies each module's source into the release's folder, and later workers import the copy. Libraries are
-not copied: their Python files have to match their native code and data.
+A worker can therefore be replaced while the files on disk are broken, or belong to the next deployment. An
+import hook copies each module's source into the release's folder, and later workers import this *source
+copy*. Libraries are not copied, because their Python files have to match their native code and data.
 
 An import searches as Python does, and then gets the copy of the file that it has found. A copied file that
 has been deleted is still found, at its position on the search path.
 
-The folder has an entry for each file, under a digest of its path, and one for each search of the disk. The
-first file of each module name is also under that name. An entry is complete or absent, and never changes.
+The folder has an entry for each file, named by a digest of its path, and an entry for each search of the
+disk. The first file of each module name is also stored under that name. An entry is either complete or
+absent, and never changes.
 
 This module must keep its path, because the ``multiprocessing`` children of a worker of an earlier release
 import it after an upgrade (see ``pool_children.py``).
@@ -41,7 +42,7 @@ _get_code_from_disk = SourceFileLoader.get_code
 class _Module(NamedTuple):
     path: str
     is_from_hook: bool
-    """Whether it was found outside the search path, as for some editable installs."""
+    """Whether the module was found outside the search path, as with some editable installs."""
     source: bytes
 
 
@@ -53,31 +54,41 @@ def serve(
     *,
     is_loading: bool = True,
 ) -> None:
-    """Imports the application from ``folder`` from now on, and adds the modules that it lacks.
+    """Installs the hook that imports the application from the source copy in ``folder``.
+
+    The hook also adds the modules that the copy does not have yet.
 
     Args:
         began_at: when the release was deployed, in Unix seconds.
-        pythonpath, packages: folders and top-level names of the application, even if pip installed there.
+        pythonpath, packages: the folders and top-level names that belong to the application, even if pip has
+            installed there.
         is_loading: false for a process that will not call `finish_loading`.
     """
     global _finder
-    with suppress(OSError):  # another worker was first, or storing reports it
+    with suppress(OSError):  # another worker has created it, or `store` will report the error
         os.mkdir(folder, 0o700)
     _finder = _Finder(folder, began_at, pythonpath, packages, is_loading)
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _finder)
     SourceFileLoader.get_code = _get_code  # type: ignore[method-assign,assignment]
-    # linecache asks a loader only if the file is missing, and filling it in advance would cost memory
+    # linecache asks a loader only if the file is missing, and filling the cache in advance would cost memory.
     linecache.updatecache = partial(_cache_lines, linecache.updatecache)
 
 
 def finish_loading() -> None:
-    """To be called when the application has loaded: whatever this worker found belongs to the release."""
+    """Completes the release's source copy, once the application has loaded successfully.
+
+    Everything that this worker has imported belongs to the release, even files that were written after it
+    began. The modules that it has not found are recorded as missing.
+    """
     if _finder is not None:
         _finder.finish_loading()
 
 
 def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
-    """The results of the release's first complete ``search`` of the disk: strings, or tuples of them."""
+    """Yields the results of a ``search`` of the disk, as the release's first complete search found them.
+
+    The results are stored under ``name`` in the source copy, and must be strings or tuples of strings.
+    """
     if _finder is not None and (stored := _read(_finder.folder, f"-{name}")) is not None:
         yield from stored
         return
@@ -90,7 +101,10 @@ def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
 
 
 def source_of(path: str, folder: str = "") -> bytes | None:
-    """The copied source of a file, if any. ``folder`` defaults to the folder that this process serves."""
+    """Returns a file's content from the source copy; None if the file was not copied.
+
+    ``folder`` defaults to the source copy of this process.
+    """
     folder = folder or (_finder.folder if _finder else "")
     stored = _read(folder, _digest(path)) if folder else None
     return None if stored is None else _Module(*stored).source
@@ -101,7 +115,7 @@ def _cache_lines(from_disk: Callable[..., list[str]], filename: str, module_glob
     if source is None:
         return from_disk(filename, module_globals)
     lines = io.StringIO(decode_source(source).removesuffix("\n") + "\n").readlines()
-    linecache.cache[filename] = (len(source), None, lines, filename)  # without a time it never expires
+    linecache.cache[filename] = (len(source), None, lines, filename)  # without an mtime it never expires
     return lines
 
 
@@ -114,13 +128,19 @@ class _Finder:
     is_loading: bool = True
     _has_warned: bool = False
     _parents: set[str] = field(default_factory=lambda: {""})
-    """The packages whose modules may belong to the application."""
+    """The names of the packages whose submodules may belong to the application."""
     _searching: set[str] = field(default_factory=set)
     _imported: set[tuple[str, str]] = field(default_factory=set)
-    """Names and paths. A second import of a file is meant to see an edit."""
+    """The name and path of each module that this process has imported through the source copy.
+
+    A second import of a file reads it from disk, because it is meant to see an edit.
+    """
     _missing: set[str] = field(default_factory=set)
     _newer: list[tuple[str, _Module]] = field(default_factory=list)
-    """Modules that were written after the release began. They are copied only if the application loads."""
+    """The imported modules whose files were written after the release began, with their names.
+
+    They are copied only if the application loads successfully.
+    """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if name.rpartition(".")[0] not in self._parents or name in self._searching or target is not None:
@@ -135,7 +155,7 @@ class _Finder:
             return self._without_file(name, spec)
         if found and isinstance(spec.loader, SourceFileLoader) and self._is_application(name, found):
             if self.is_loading and not copied_path and name in (_read(self.folder, "-missing") or ()):
-                # such as a new admin.py, which Django imports if it exists
+                # An example is a new admin.py, which Django imports if it exists.
                 raise ModuleNotFoundError(f"No module named {name!r} until the next reload", name=name)
             if type(spec.loader) is SourceFileLoader:
                 spec.loader = loader = _Loader(name, found)
@@ -143,7 +163,10 @@ class _Finder:
         return spec
 
     def _find_copied(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
-        """The copied file that Python would find if the disk were unchanged, where it has ``found`` now."""
+        """Returns the path of the copied file that this import would find if the disk were unchanged.
+
+        Returns None if there is no such file. ``found`` is the file that Python has actually found, if any.
+        """
         if not (entry := _read(self.folder, name)):
             return None
         if found and self.is_loading and self._is_newer(found) and source_of(found) is None:
@@ -169,7 +192,10 @@ class _Finder:
             self._searching.discard(name)
 
     def _without_file(self, name: str, spec: ModuleSpec | None) -> ModuleSpec | None:
-        """Handles a missing module, and a namespace package, whose directory may have been deleted."""
+        """Handles the import of a missing module or a namespace package, and returns the spec to use.
+
+        A namespace package is restored from the source copy if its directories have been deleted.
+        """
         self._parents.add(name)
         if spec is not None:
             if self.is_loading:
@@ -193,8 +219,11 @@ class _Finder:
             return True
 
     def serves(self, loader: SourceFileLoader) -> bool:
-        """Whether a loader makes the first import of one of the application's files."""
-        # Import hooks such as typeguard's and beartype's bring a subclass, and may bypass this finder.
+        """Whether a loader is importing one of the application's files for the first time.
+
+        Only such imports use the source copy.
+        """
+        # Import hooks such as typeguard's and beartype's use their own subclass, and may bypass this finder.
         is_import = type(loader) is _Loader or (
             _is_plain_subclass(loader)
             and loader.name in sys.modules
@@ -204,7 +233,10 @@ class _Finder:
         return is_import and (loader.name, loader.path) not in self._imported
 
     def get_code(self, loader: SourceFileLoader) -> CodeType:
-        """Uses the cached bytecode of an unchanged file, and otherwise compiles the copied source."""
+        """Returns a module's code from the source copy, and adds the module to the copy if it is new.
+
+        Uses the cached bytecode if the file on disk is unchanged, and otherwise compiles the copied source.
+        """
         name, path = loader.name, loader.path
         source_copy = source_of(path)
         source = loader.get_data(path) if source_copy is None else source_copy
@@ -226,7 +258,7 @@ class _Finder:
         self.is_loading = False
         while self._newer:
             self._keep(*self._newer.pop())
-        # not a set difference, which would touch every name in sys.modules and so copy shared pages
+        # Not a set difference, which would touch every name in sys.modules, and so copy shared memory pages.
         self.store([name for name in self._missing if name not in sys.modules], "-missing")
 
     def store(self, value: Any, *names: str) -> None:
@@ -251,13 +283,16 @@ class _Finder:
 
 
 class _Loader(SourceFileLoader):
-    """Marks an import. A file that the application loads by its path is read from disk."""
+    """The loader of an import that `_Finder` has found, which is therefore served from the source copy.
+
+    A file that the application loads by its path has a plain loader, and is read from disk.
+    """
 
     is_from_hook = False
 
 
 def _get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
-    """Replaces ``SourceFileLoader.get_code``."""
+    """Replaces ``SourceFileLoader.get_code``, to load the application's modules from the source copy."""
     assert _finder is not None
     if fullname in pool_children.LAUNCHERS:
         pool_children.prepare(_finder.folder, _finder.began_at, _finder.pythonpath, _finder.packages)
@@ -265,7 +300,7 @@ def _get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
 
 
 def _is_plain_subclass(loader: SourceFileLoader) -> bool:
-    """Whether it is of a subclass that reads its file as Python does."""
+    """Whether a loader's class is a subclass of `SourceFileLoader` that reads files as Python does."""
     cls, base = type(loader), SourceFileLoader
     is_plain = cls.get_data is base.get_data and cls.get_filename is base.get_filename
     return cls is not base and is_plain and isinstance(loader.path, str)
@@ -274,7 +309,8 @@ def _is_plain_subclass(loader: SourceFileLoader) -> bool:
 def _code_on_disk(loader: SourceFileLoader, source: bytes) -> CodeType | None:
     with suppress(OSError, SyntaxError, ValueError, EOFError):
         code = _get_code_from_disk(loader, loader.name)
-        if loader.get_data(loader.path) == source:  # afterwards, because it may be replaced at any moment
+        # compared afterwards, because the file may be replaced at any moment
+        if loader.get_data(loader.path) == source:
             return code
     return None
 
@@ -284,20 +320,26 @@ def _folders(search_path: Iterable[Any]) -> Iterator[str]:
 
 
 def _absolute(path: str) -> str:
-    """One spelling for each path. It keeps ``..``, which may follow a link."""
+    """Returns a path in absolute, normalized form, so that its spellings compare equal.
+
+    ``..`` is kept, because it may follow a symlink.
+    """
     with suppress(OSError):  # the working directory has been deleted
         path = path if path.startswith("/") else f"{os.getcwd()}/{path}"
     return "".join(f"/{part}" for part in path.split("/") if part not in ("", "."))
 
 
 def _ancestor(path: str, levels: int) -> str:
-    """The directory that is so many levels above a module or package."""
+    """Returns the directory that is ``levels`` levels above a module's file or a package's directory."""
     return path.removesuffix("/__init__.py").rsplit("/", levels)[0]
 
 
 @cache
 def _has_libraries(folder: str) -> bool:
-    """Whether it is the standard library, or an installer's directory, also of ``pip install --target``."""
+    """Whether a folder is the standard library, or contains installed packages.
+
+    This includes the target of ``pip install --target``.
+    """
     if folder == os.path.dirname(os.__file__) or {"site-packages", "dist-packages"} & {*folder.split("/")}:
         return True
     try:

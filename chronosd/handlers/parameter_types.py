@@ -15,9 +15,9 @@ _MAX_NAME = 200
 
 
 def parameter_types(handler: Handler) -> dict[str, str]:
-    """The type of each annotated parameter, or of each field of the ``T`` in ``Task[T]``.
+    """Returns the type name of each annotated parameter, or of each field of the ``T`` in ``Task[T]``.
 
-    The names omit the metadata of ``Annotated``, which may contain a secret.
+    The type names omit the metadata of ``Annotated``, which may contain a secret.
     """
     hints = _hints(handler)
     return {

@@ -1,4 +1,4 @@
-"""The parameters of an ordinary function that is a handler: their names, and how a call binds to them.
+"""The parameters of a ``@handler`` function: their names, and how a call's arguments bind to them.
 
 Annotations are not evaluated here, because the function's module is still being imported. See ``arguments``.
 """
@@ -19,13 +19,13 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class Parameters:
-    """The parameters that a task has arguments for.
+    """The parameters of a ``@handler`` function for which its tasks store arguments.
 
     Args:
-        supplied: names of parameters that a decorator passes to the function itself.
+        supplied: the names of the parameters that a decorator passes to the function itself.
 
     Raises:
-        SignatureMismatch: a parameter has no name to store its argument under.
+        SignatureMismatch: a parameter has no name under which its argument could be stored.
     """
 
     def __init__(self, func: Callable[..., Any], supplied: Sequence[str] = ()) -> None:
@@ -46,7 +46,7 @@ class Parameters:
         self.rest = next(
             (parameter for parameter in parameters if parameter.kind is parameter.VAR_KEYWORD), None
         )
-        """``**kwargs``, if the function has it."""
+        """The function's ``**kwargs`` parameter; None if it has none."""
         self.defaults = {
             name: parameter.default
             for name, parameter in self.named.items()
@@ -58,15 +58,17 @@ class Parameters:
         self._names = tuple(self.named)
         self._is_wrapped = bool(wrappers)
         self.call = func if all(map(self._takes_keywords, wrappers)) else self._by_position()
-        """Calls the function with keyword arguments."""
+        """A callable that accepts the task's arguments as keywords, and calls the function with them."""
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments by name, in the order of the parameters, with defaults; then other keywords, sorted.
+        """Binds a call's arguments to the parameters, and returns them keyed by name, with the defaults.
 
-        Several times faster than `inspect.Signature.bind`. Raises SignatureMismatch.
+        The result is in the order of the parameters, followed by any other keywords in sorted order. This is
+        several times faster than `inspect.Signature.bind`. Raises SignatureMismatch.
         """
         given = dict(zip(self._positional, args))  # noqa: B905 - there may be fewer, and the keyword costs time
-        if (*given, *kwargs) == self._names and len(args) == len(given):  # all of them, in order
+        # all parameters were passed, in order
+        if (*given, *kwargs) == self._names and len(args) == len(given):
             return {**given, **kwargs} if kwargs else given
         if len(args) > len(self._positional):
             raise SignatureMismatch(f"too many positional arguments for ({', '.join(self._positional)})")
@@ -85,7 +87,7 @@ class Parameters:
         return bound | dict(sorted(given.items())) if given else bound
 
     def omitted(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """The names of the parameters for which `bind` uses the default, separated by spaces."""
+        """Returns the names of the parameters that a call leaves to their defaults, separated by spaces."""
         if not self.defaults:
             return ""
         passed = self._positional[: len(args)]
@@ -99,7 +101,10 @@ class Parameters:
         return True
 
     def _by_position(self) -> Callable[..., Any]:
-        """For wrappers such as ``(*args)`` or ``(key, *args, **kwargs)``."""
+        """Returns a callable that accepts keyword arguments, and passes them to the function by position.
+
+        This is for a function with a wrapper such as ``(*args)`` or ``(key, *args, **kwargs)``.
+        """
 
         @functools.wraps(self.func)
         def call(**arguments: Any) -> Any:
@@ -110,9 +115,10 @@ class Parameters:
 
 
 def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], inspect.Signature]:
-    """The signatures of the wrappers that pass arguments on, and the first one that names them all.
+    """Returns the signatures of a function's variadic wrappers, and the signature that tasks must fit.
 
-    `inspect.signature` would skip a wrapper with parameters of its own, which may differ from the function's.
+    The latter belongs to the outermost layer that names all its parameters. `inspect.signature` would skip a
+    wrapper with its own parameters, which may differ from the function's.
     """
     wrappers = []
 

@@ -1,4 +1,4 @@
-"""The timeout and retry policy of a handler, as code declares it."""
+"""The timeout and retry policy of a handler, as declared in code."""
 
 from __future__ import annotations
 
@@ -15,38 +15,49 @@ ExceptionTypes = tuple[type[BaseException], ...]
 
 
 class Backoff(TypedDict, total=False):
-    """The wait before a retry is ``min(base * 2**failures, cap)``, less a random part."""
+    """The settings for the delay before a retry: ``min(base * 2**failures, cap)``, less a random part."""
 
     base: str | float | timedelta
     cap: str | float | timedelta
     jitter: float
-    """The share of the wait that is random, from 0 (exact delays) to 1."""
+    """The fraction of the delay before a retry that is random, from 0 (exact delays) to 1."""
 
 
 class PolicyOptions(TypedDict, total=False):
-    """Options that workers apply. They are not stored with a task, and an entry under ``handlers`` wins."""
+    """The timeout and retry options of a handler, which workers apply.
+
+    They are not stored with a task, and an entry under ``handlers`` in chronos.yaml overrides them.
+    """
 
     timeout: str | float | timedelta | None
-    """Time limit per attempt, unless the call has its own. None means ``timeout`` of chronos.yaml, which is
-    30 minutes by default."""
+    """The time limit per attempt, unless the enqueue call sets its own.
+
+    None means the ``timeout`` of chronos.yaml, which is 30 minutes by default.
+    """
     retry: Backoff | None
-    """The backoff, such as ``{"base": "1s", "cap": "1m"}``; default: ``retry`` of chronos.yaml."""
+    """The backoff between attempts, such as ``{"base": "1s", "cap": "1m"}``.
+
+    The default is the ``retry`` of chronos.yaml.
+    """
     retry_on: type[BaseException] | ExceptionTypes | None
     """The exceptions that are retried; others archive the task. A timeout counts as TimeoutError."""
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptPolicy:
-    """Validated `PolicyOptions`, in seconds. None where an option is not set."""
+    """A handler's validated timeout and retry options, with durations in seconds.
+
+    An option that is not set is None, or absent from ``retry``.
+    """
 
     timeout: float | None = None
     retry: Mapping[str, float] = field(default_factory=dict, hash=False)
-    """The keys of `Backoff` that are set. The handler inherits the others."""
+    """The `Backoff` settings that are given, keyed by name. The handler inherits the other settings."""
     retry_on: ExceptionTypes | None = None
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> AttemptPolicy:
-        """Raises InvalidTask."""
+        """Builds the policy from the timeout and retry options among ``options``. Raises InvalidTask."""
         retry = {} if options.get("retry") is None else options["retry"]
         if not isinstance(retry, Mapping) or retry.keys() - Backoff.__annotations__:
             hint = "; use max_retry to set the number of retries" if isinstance(retry, int) else ""
@@ -64,21 +75,22 @@ class AttemptPolicy:
         timeout = None if options.get("timeout") is None else time_limit_s("timeout", options["timeout"])
         return cls(timeout, delay, retry_on)
 
-    # Releases offer the following attributes through `Kind.policy`. A new setting needs none.
+    # Published versions offer the following attributes through `Kind.policy`. A new setting needs no such
+    # attribute.
 
     @property
     def retry_base(self) -> float | None:
-        """The key ``base`` of `retry`."""
+        """The initial delay of the backoff, in seconds; None if it is not set."""
         return self.retry.get("base")
 
     @property
     def retry_cap(self) -> float | None:
-        """The key ``cap`` of `retry`."""
+        """The maximum delay of the backoff, in seconds; None if it is not set."""
         return self.retry.get("cap")
 
     @property
     def retry_jitter(self) -> float | None:
-        """The key ``jitter`` of `retry`."""
+        """The fraction of the backoff's delay that is random; None if it is not set."""
         return self.retry.get("jitter")
 
     @property
@@ -89,7 +101,7 @@ class AttemptPolicy:
 
 
 def is_exception_type(value: Any) -> bool:
-    """Whether ``except`` accepts it."""
+    """Whether a value is an exception class, which an ``except`` clause accepts."""
     return isinstance(value, type) and issubclass(value, BaseException)
 
 
@@ -121,4 +133,4 @@ _RETRY_VALIDATORS: Mapping[str, Callable[[str, Any], float]] = {
     "cap": time_limit_s,
     "jitter": _share,
 }
-"""The validator of each key of `Backoff`."""
+"""The validator for each key of `Backoff`."""

@@ -1,7 +1,8 @@
-"""Gives the children of ``multiprocessing`` the source copy of their worker.
+"""Makes the ``multiprocessing`` children of a worker import from the worker's source copy.
 
 With the start methods ``spawn`` and ``forkserver``, which is the default since Python 3.14, a child imports
-the application itself. Before that, it unpickles the data with which its parent prepares it.
+the application itself. Before that, it unpickles its parent's preparation data, to which this module adds an
+object that installs the import hook.
 """
 
 from __future__ import annotations
@@ -11,9 +12,13 @@ from collections.abc import Collection
 from typing import Any
 
 LAUNCHERS = ("multiprocessing.popen_forkserver", "multiprocessing.popen_spawn_posix")
-"""One of these modules is imported before the first such child starts."""
+"""The modules of ``multiprocessing`` that start ``spawn`` and ``forkserver`` children.
 
-# Not a function: the child's chronosd may be any version, or missing. It then imports from disk.
+One of them is imported before the first such child starts.
+"""
+
+# Source code rather than a function, because the child's chronosd may be any version, or missing. If this
+# fails, the child imports from disk.
 _SERVE = """
 import contextlib, sys
 sys.path[:] = path
@@ -32,7 +37,10 @@ class _ServeWhenUnpickled:
 
 
 def prepare(folder: str, began_at: float, pythonpath: Collection[str], packages: Collection[str]) -> None:
-    """Makes later children call `chronosd.handlers.kept_source.serve` with these arguments."""
+    """Makes future ``multiprocessing`` children import the application from the source copy in ``folder``.
+
+    Each child calls `chronosd.handlers.kept_source.serve` with these arguments.
+    """
     from multiprocessing import spawn
 
     get_data = spawn.get_preparation_data

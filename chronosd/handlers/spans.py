@@ -1,6 +1,7 @@
-"""OpenTelemetry spans of handlers and their steps, if the application has configured an SDK.
+"""OpenTelemetry spans for handlers and their steps, if the application has configured an SDK.
 
-With an SDK, each handler is wrapped in a function that makes its spans. Without one, it is called directly.
+With an SDK, each handler is wrapped in a function that creates its spans. Without one, the handler is called
+directly.
 """
 
 from __future__ import annotations
@@ -18,18 +19,24 @@ from chronosd.handlers.outcome import Postponed, Sleeping, from_exception
 from chronosd.task import Task, running_task
 
 REFUSED_S = 0.01
-"""After the sampler has refused a task without a trace, other tasks of its kind get no span for this time.
-Asking the sampler for each would cost a third of what a small task costs."""
+"""How long the sampler is not asked again after it has rejected a task's span, in seconds.
+
+Meanwhile, tasks of that kind without a trace get no span. Asking the sampler for each task would add a third
+to the cost of a small task.
+"""
 
 _EARLY_S = 0.002
-"""How early the timer of a timeout may fire: the event loop counts whole milliseconds."""
+"""The most by which a timeout's timer may fire early, in seconds.
+
+The event loop counts whole milliseconds.
+"""
 
 
 class _CurrentSpan:
-    """Makes a span the current one for a block, and ends it with the outcome of the block.
+    """A context manager that makes a span the current span, and ends it with the block's outcome.
 
-    The exception is not passed to OpenTelemetry's context manager. That would ignore a timeout, take a
-    postponement for a failure, and assign to ``__traceback__``, which raises for a frozen dataclass.
+    The exception is not passed to OpenTelemetry's context manager, which would ignore a timeout, treat a
+    postponement as a failure, and assign to ``__traceback__``, which raises for a frozen dataclass.
     """
 
     __slots__ = ("_span", "_use")
@@ -47,12 +54,12 @@ class _CurrentSpan:
 
 
 def _failure(error: BaseException) -> BaseException | None:
-    """The error to record for an exception of a handler or step; None if the exception is no failure."""
+    """Returns the error to record in the span of a handler or step; None if ``error`` is not a failure."""
     if issubclass(type(error), asyncio.CancelledError | Interrupted):
         reason = next(iter(error.args), None)  # the value of chronosd.worker.execution.run.Cancelled
         if reason in ("drain", "lost", "request") or _is_asleep():
             return None
-        # a library in between may have dropped the reason
+        # A library in between may have dropped the reason, so check the deadline too.
         deadline_at = getattr(running_task.get(None), "deadline_at", None)
         if reason == "timeout" or (deadline_at is not None and time() >= deadline_at - _EARLY_S):
             timeout = TimeoutError("the attempt timed out")
@@ -65,7 +72,10 @@ def _failure(error: BaseException) -> BaseException | None:
 
 
 def _is_asleep() -> bool:
-    """Whether the running attempt has ended at a wait, which cancels a handler that awaits other branches."""
+    """Whether the running attempt has ended at a wait.
+
+    That cancels a handler that is awaiting other branches, and such a cancellation is not a failure.
+    """
     ledger = getattr(getattr(running_task.get(None), "stored", None), "ledger", None)
     return ledger is not None and ledger.suspension.outcome is not None
 
@@ -73,10 +83,10 @@ def _is_asleep() -> bool:
 def around(
     kind: str, func: Callable[[Task[Any]], Any], is_async: bool, tracer: Any
 ) -> Callable[[Task[Any]], Any]:
-    """Wraps a handler so that each call is a span ``process <kind>``, if it is sampled.
+    """Wraps a handler so that each call runs in a span ``process <kind>``, if the span is sampled.
 
-    The span is a child of that of the enqueue call, and linked to it. If that call was not sampled, its tasks
-    are not either, and the sampler is not asked.
+    The span is a child of the enqueue call's span, and is linked to it. If that call was not sampled, its
+    tasks are not sampled either, and the sampler is not asked.
     """
     name = f"process {kind}"
     refused_at = 0.0
@@ -94,7 +104,8 @@ def around(
     def call_in_span(task: Task[Any]) -> Any:
         nonlocal refused_at
         context = task.trace
-        # trace.is_unsampled, written out: the call would take a third of what tasks without a span pay
+        # trace.is_unsampled is inlined, because the call would be a third of the overhead for a task without
+        # a span.
         if context[54] in "02468ace" if context else monotonic() - refused_at < REFUSED_S:
             return func(task)
         facts = {
@@ -103,7 +114,7 @@ def around(
             "chronosd.attempt": task.attempt,
         }
         span = None
-        with suppress(Exception):  # of the application's sampler, say: no task should fail for that
+        with suppress(Exception):  # for example from the application's sampler, which must not fail a task
             span = trace.begin_processing(tracer, name, context, facts)
         if span is not None and span.is_recording():
             return call(task, span)
@@ -114,7 +125,7 @@ def around(
 
 
 def of_step(name: str) -> AbstractContextManager[Any]:
-    """The span ``step <name>``, if the handler runs in a span that is recorded; else nothing."""
+    """Returns a context for the span ``step <name>``, or a no-op if the handler's span is not recorded."""
     api = sys.modules.get("opentelemetry.trace")
     if api is None or not api.get_current_span().is_recording():
         return nullcontext()
@@ -123,7 +134,10 @@ def of_step(name: str) -> AbstractContextManager[Any]:
 
 
 def flush() -> None:
-    """Sends the spans that wait to be sent. A provider from before the fork has no exit hook here."""
+    """Exports the spans that are still buffered, before a worker exits.
+
+    A tracer provider that was created before the fork has no exit hook in this process.
+    """
     provider = sys.modules["opentelemetry.trace"].get_tracer_provider()
-    with suppress(Exception):  # the tasks have ended: whether their spans arrive changes nothing for them
+    with suppress(Exception):  # the tasks have ended, so lost spans do not affect them
         provider.force_flush()

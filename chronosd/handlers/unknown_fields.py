@@ -1,9 +1,9 @@
-"""Warns of a field in a task's arguments that the handler's type does not know, and therefore drops.
+"""Warns of a field in a task's arguments that the handler's type does not declare, and so drops.
 
 The task still runs: a type may declare only some fields, or have lost a field on purpose.
 
-Parsing a payload again costs a small task too much. Most payloads of a kind differ only in their values, so a
-regular expression recognises those that have the same keys as a payload that was checked.
+Parsing every payload a second time would be too slow for small tasks. Most payloads of a kind differ only in
+their values, so a regular expression recognises those that have the same keys as a payload that was checked.
 """
 
 from __future__ import annotations
@@ -28,10 +28,16 @@ if TYPE_CHECKING:
     from chronosd.values.written_form import WrittenForm
 
 MAX_WARNINGS = 20
-"""For each kind. Its tasks are not checked after that."""
+"""The maximum number of warnings about unknown fields for one kind.
+
+After that, the kind's tasks are no longer checked.
+"""
 LONG_BYTES = 16_384
 _LONG_SHARE = 0.03
-"""Checks of a kind's longer payloads get at most this share of the time; the others are not checked."""
+"""The maximum fraction of time that is spent checking a kind's payloads longer than `LONG_BYTES`.
+
+Long payloads beyond that budget are not checked.
+"""
 _MAX_PATTERNS, _MAX_PATTERN_BYTES = 4, 4096
 _MAX_NAME = 100
 
@@ -39,7 +45,10 @@ _log = log.get_logger("chronosd.worker")
 
 
 def with_field_warnings(handler: Handler) -> Handler:
-    """The handler as it is, if the types of its arguments drop no field by default."""
+    """Returns a handler whose validator also warns of unknown fields in a task's arguments.
+
+    The handler is returned unchanged if the types of its arguments drop no field by default.
+    """
     form = handler.args_form
     if form is None or not any(found.ignores_by_default for found in form.classes.values()):
         return handler
@@ -47,18 +56,21 @@ def with_field_warnings(handler: Handler) -> Handler:
 
 
 class _FieldCheck:
-    """Checks the valid payloads of one kind."""
+    """Validates the payloads of one kind, and warns of fields that the handler's type drops."""
 
     def __init__(self, handler: Handler, form: WrittenForm) -> None:
         self._kind, self._validate, self._form = handler.kind, handler.validate, form
         self._warned: set[str] = set()
         self._patterns: list[bytes] = []
-        """Of the first payloads that were parsed; empty for a payload with too many keys."""
+        """The regular expressions that match the keys of the first payloads that were checked.
+
+        A pattern is empty if its payload had too many keys.
+        """
         self._is_checked: Callable[[bytes], object] = lambda _: False
         self._next_long_at = 0.0
 
     def validate(self, payload: bytes) -> Any:
-        """See `Handler.validate`."""
+        """Converts a payload to the handler's arguments, and warns of unknown fields in it."""
         args = self._validate(payload)
         if not self._is_checked(payload):
             self._check_if_affordable(payload)
@@ -66,7 +78,11 @@ class _FieldCheck:
 
     @cached_property
     def _known(self) -> KnownKeys | None:
-        """Built for the kind's first task: building it for all kinds would slow a worker's start."""
+        """The keys that the handler's argument types declare; None if the payloads are not to be checked.
+
+        They are computed for the kind's first task, because doing so for all kinds would slow a worker's
+        start.
+        """
         from chronosd.values.known_keys import known_keys  # it imports pydantic
 
         try:
@@ -86,7 +102,7 @@ class _FieldCheck:
 
     def _check(self, payload: bytes, known: KnownKeys) -> None:
         found: set[str] = set()
-        with suppress(ValueError, RecursionError):  # pydantic reads more than orjson
+        with suppress(ValueError, RecursionError):  # pydantic accepts more JSON than orjson
             data = orjson.loads(payload)
             known.find_unknown(data, found)
             if len(self._patterns) < _MAX_PATTERNS:
