@@ -293,9 +293,7 @@ class Suspension:
         self._predict_clean_up(unfinished)
 
     def _predict_clean_up(self, working: Iterable[Work]) -> None:
-        """Records that the frozen handler may have a clean-up, even if it calls none of the
-        clean-up's steps.
-        """
+        """Records that the frozen handler may have a clean-up, even if it calls none of its steps."""
         # Other branches may unwind after the attempt has ended.
         has_branches = self.root is not None and any(work.branch is not self.root for work in working)
         self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
