@@ -33,6 +33,7 @@ Other packages share the parsers ``durations``, ``rates``, ``cron``, ``timezones
     releases        release directories behind a link such as ``current``
     users           the file of the console's users
     alerts          checks the URLs of the key ``alerts``
+    celery          the defaults and pools that the key ``celery`` brings
     passwords       masks passwords in messages
     command_line    builds the shell commands that chronosd prints
     shell_text      keeps those commands apart from the prose around them

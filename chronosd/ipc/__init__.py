@@ -15,6 +15,7 @@
     companion          the child's end of the link in a process that runs no tasks
     main_thread        how the supervisor signals a worker whose sync handlers have the main thread
     shared_status      the state of the daemon: the supervisor writes it, the web process serves it
+    login_link         the console's one-time login links, which the supervisor signs
     alerts             the input and the report of a pass of ``alerts``
     metrics            names, types and labels of all metrics
     control_client     how commands talk to a running daemon

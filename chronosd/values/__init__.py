@@ -13,6 +13,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     written_form      lets a type read its own JSON if pydantic writes it in another form
     known_keys        finds the keys of JSON that a type drops
     differences       reports where and why two values differ
+    opaque            the argument that carries the original message of a Celery task
     preview           shortens arguments and results for display
     serializers       finds the application's serializers: those that change a field, and those that never run
 """

@@ -12,10 +12,12 @@ From enqueueing to the end of an attempt::
     polling            the lease of the daemon that polls for others
     consume            fetches tasks for a worker
     steps              the step results, cursor and progress that a running handler stores
+    signal_fields      the hash fields that store the values of a task's signals
     cancel             marks an active task as cancelled
     finish             one command for each way in which an attempt can end
     completions        collects finished attempts into batches of those commands
     attempts           the history of a task's unsuccessful attempts
+    task_log           the last log lines of an unsuccessful attempt
 
 After a task has ended::
 
@@ -34,7 +36,8 @@ After a worker has died::
 
 ``limits`` has the concurrency and rate limits of queues, and their pauses. ``index`` maintains the index of a
 queue with keys or priorities. ``once`` makes a resent call idempotent, and ``read`` reads long messages one
-at a time.
+at a time. For Celery's tasks, ``adapted`` has the start marks and revocations, and ``notices`` reports
+cancellations to the adapter.
 
 Reads and actions for operators are in :mod:`chronosd.broker.admin`.
 """
