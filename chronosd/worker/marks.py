@@ -54,7 +54,8 @@ def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
 def take_back_starting(worker: WorkerState) -> None:
     """Returns to the buffer the runs that are waiting for their running marks."""
     runs = worker.marks.take_waiting()
-    # if not fetching, each is requeued at once
+    # Reversed, because each run returns to the buffer's front. A worker that is not fetching requeues each
+    # run at once instead.
     for run in reversed(runs) if worker.mode.is_fetching else runs:
         worker.executor.unreserve(run)
         take_back(worker, run)

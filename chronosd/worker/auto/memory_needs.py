@@ -107,7 +107,7 @@ class MemoryNeed:
     guess: float
     share: float
     steady_s: float
-    """How long the kind's estimates stay unchanged while none of its tasks ends, before they decay."""
+    """How long the kind's estimates are kept from decaying while none of its tasks ends."""
     peak: float = 0.0
     peak_kept: float = _PER_TASK
     """The factor by which the estimate ``peak`` is multiplied for each task that ends."""

@@ -43,15 +43,16 @@ async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]
 
 
 async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
-    """Waits for the other asyncio tasks of a failed async handler with steps to finish their clean-up."""
+    """After an async handler with steps has raised, waits for its other asyncio tasks to clean up."""
     if isinstance(task.stored, Steps):
         await stepped(task.stored.ledger.suspension.wind_up(), cells, run.board_row + 1)
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
-    """Once a sync handler with steps is past its timeout, prepares its stored steps for the retry.
+    """Once a sync handler is past its timeout, forgets the unhandled errors of its steps.
 
-    This cannot wait for the end of the attempt, because a stuck thread is killed without an outcome.
+    The retry then calls those steps again. This cannot wait for the end of the attempt, because a stuck
+    thread is killed without an outcome.
     """
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None

@@ -73,7 +73,7 @@ def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
 
 
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
-    """Returns the outcome of a handler that has raised after a user cancelled its task.
+    """Returns the outcome of a handler that has raised after its task was cancelled.
 
     ``frozen`` is the outcome that the task's steps have decided, if any. A sleep may be returned, which
     lua/retry.lua then cancels.

@@ -14,7 +14,7 @@ from chronosd.worker.execution import django_locals
 
 
 def context_factory(*, is_concurrent: bool = False) -> Callable[[], contextvars.Context]:
-    """Returns a function that creates independent copies of the current ``contextvars`` context.
+    """Returns a function that creates independent copies of the ``contextvars`` context as it is now.
 
     Args:
         is_concurrent: a copy may be in use at the same time as another copy, or as the original.

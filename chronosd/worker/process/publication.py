@@ -17,7 +17,7 @@ _log = get_logger("chronosd.worker")
 
 
 async def keep_published(worker: WorkerState) -> None:
-    """Publishes the worker's kinds in Redis, and renews the publication until it is cancelled.
+    """Publishes the worker's kinds in Redis, and renews the publication until this coroutine is cancelled.
 
     All workers of a daemon have the same handlers, so only one worker does this.
     """

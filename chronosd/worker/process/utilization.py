@@ -20,7 +20,8 @@ class UtilizationMeter:
     def percent(self) -> int:
         """Returns the worker's CPU utilization in percent.
 
-        It is the higher of the use of one core since the last call, and the use of the CPU budget.
+        It is the higher of the use of one core since the last call, and the use of the CPU budget. It is 100
+        while a task runs alone, or while the worker's core is full and a limited task runs: see `crowded`.
         """
         worker, cpu_s, now = self._worker, time.process_time(), time.monotonic()
         of_core = (cpu_s - self._cpu_s) / max(now - self._measured_at, 0.1)  # the first call follows at once
