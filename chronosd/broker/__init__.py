@@ -17,8 +17,8 @@ or a cluster. Each operation is therefore written once::
     connection/    the runners and their connections
     embedded/      a private server
 
-The scripts in ``lua/`` maintain the invariants, and each is named after the function that calls it. Every
+The scripts in ``lua/`` maintain the invariants, and most are named after the function that calls them. Every
 transition out of the active state begins with XACK, and continues only if that returns 1; otherwise the entry
 has already been moved. Recovery gives a task a new entry, so the holder of the old entry cannot finish the
-new attempt. No script parses a message, although the index searches it for the kind if ``per_kind`` is set.
+new attempt. No script parses a message; scripts only search its text for single fields, such as the kind.
 """

@@ -53,7 +53,10 @@ class NextTask:
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec:
-    """A group, and the callback that is enqueued when all its members have succeeded."""
+    """A group, and the callback that is enqueued when all its members have succeeded.
+
+    With ``allow_failures``, members that have failed or were deleted count too.
+    """
 
     id: str
     size: int
@@ -87,7 +90,7 @@ class GroupSpec:
 
 @dataclass(frozen=True, slots=True)
 class MemberDone:
-    """A follow-up that reports a member's success to its group.
+    """A follow-up that reports a member's success to its group, or with ``allow_failures`` also its failure.
 
     The report of the last member enqueues the group's callback.
     """

@@ -106,7 +106,7 @@ def decode(raw: bytes | int) -> Message:
         MessageError: ``raw`` is not a valid message; the error says why, in one line.
     """
     try:
-        fields = orjson.loads(raw)  # type: ignore[arg-type] # refuses a number, as it does what is not JSON
+        fields = orjson.loads(raw)  # type: ignore[arg-type] # a number raises ValueError, like invalid JSON
     except ValueError as exc:
         if isinstance(raw, int):
             limits = f"the limits are {MAX_MESSAGE_BYTES} bytes and {MAX_VALUES} values"

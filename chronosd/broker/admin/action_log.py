@@ -22,11 +22,14 @@ class Action:
     action: str
     """The name of the command that performs the action, such as ``task run-all``."""
     queue: str
-    """The queue that the action affected; empty for a command to a daemon."""
+    """The queue that the action affected; empty for an action on a daemon or on a whole workflow."""
     kind: str = ""
-    """The kind of the affected tasks; empty if they were of several kinds, or for a single task."""
+    """The kind of the tasks that a bulk action affected, or of a task that was enqueued.
+
+    It is empty if the tasks were of several kinds, and for other actions.
+    """
     task: str = ""
-    """The id of the affected task, if the action was on a single task."""
+    """The id of the affected task or workflow, if the action was on a single one."""
     count: int = 1
     """How many tasks or queues were changed."""
     user: str = ""

@@ -1,8 +1,8 @@
 """Publishes and reads the daemons' ``on_dead_letter`` setting, for programs that have no chronos.yaml.
 
-A program that cancels or deletes a member of a group archives the group's callback, and must enqueue the
-``on_dead_letter`` task in the same script. The same applies to any task if cancellations are reported. The
-published entries have no TTL, so this also works while no daemon runs.
+A program that cancels or deletes a member of a group may archive the group's callback, and must then enqueue
+the ``on_dead_letter`` task in the same script. The same applies to any task if cancellations are reported.
+The published entries have no TTL, so this also works while no daemon runs.
 """
 
 from __future__ import annotations

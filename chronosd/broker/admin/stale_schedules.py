@@ -51,7 +51,10 @@ class Deployed:
     """The published kinds, keyed by name; empty if no daemon has published any."""
 
     def defect(self, schedule: Schedule) -> Defect | None:
-        """Returns why a schedule's tasks would fail, judging by the published kinds; None if unknown."""
+        """Returns why a schedule's tasks would fail, judging by the published kinds.
+
+        The result is None if no defect is known.
+        """
         if (kind := self.kinds.get(schedule.kind)) is None:
             return no_handler(schedule.kind) if self.kinds else None
         given = json_object(schedule.payload).keys()

@@ -38,7 +38,10 @@ FIRST_S = 1.0
 """How long to wait for a node's reply before checking it with PING, while the latency is unknown."""
 
 BACKOFF_S = 0.5
-"""How long an unresponsive node is sent no commands, which would also delay those for other nodes."""
+"""How long an unresponsive node is sent no commands.
+
+Waiting for its replies would also delay the commands for other nodes.
+"""
 
 _PAUSE_S = 0.05
 """The pause between the attempts of a call that waits for a stalled node."""

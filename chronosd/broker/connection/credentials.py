@@ -13,7 +13,10 @@ from chronosd.config.passwords import mask
 from chronosd.errors import BrokerUnavailable, ConfigError
 
 _HOLD_S = 2.0
-"""How long new connections reuse a login that a password function has returned."""
+"""How long new connections reuse a cached login.
+
+A login is cached only if its password function is slow, or for the nodes of a cluster.
+"""
 
 _SLOW_S = 0.5
 """The duration above which a password function counts as slow, so that its result is reused.

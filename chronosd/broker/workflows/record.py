@@ -1,7 +1,7 @@
 """The record of a workflow: its shape, which the enqueue script writes once, with the first task. No I/O.
 
 The record is JSON in the field ``shape`` of the hash ``P:{Q}:workflow:<id>``. ``Q`` is the workflow's *home*:
-the queue of its first task or, if it begins with a group, the queue of that group's callback.
+the queue of its first task or, if it begins with a group that has a callback, the queue of that callback.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds the tasks of a workflow that has no record, as chronos-go and versions before 0.4 create them.
+"""Finds the tasks of a workflow without a record, such as one from chronos-go or a version before 0.4.
 
 All ids in a workflow begin with the same UUID. A short queue is searched for that prefix, and in a long queue
 the ids of a chain's links are probed. If a backlog may still hide a task, only a scan of all keys finds it.
