@@ -22,10 +22,7 @@ _LOOP_ITERATIONS: Final = 8
 """The number of event loop iterations that a cancellation gets to reach the branches of nested groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
-"""A function that cancels the child tasks of one wait.
-
-It returns a `Sleep` for each child that has not stopped yet.
-"""
+"""A function that cancels the child tasks of one wait, and returns a `Sleep` for each that still runs."""
 
 
 class AbandonedChildren:
@@ -64,8 +61,7 @@ class AbandonedChildren:
     async def has_any(self) -> bool:
         """Whether any cancelled wait may still have running children.
 
-        First waits for the waits that are being cancelled together with the current branch, so that they
-        count too.
+        This includes the waits that are being cancelled together with the current branch.
         """
         own = asyncio.current_task()
         for _ in range(_LOOP_ITERATIONS if self._waiting and own is not None and own.cancelling() else 0):
@@ -92,10 +88,6 @@ class AbandonedChildren:
         return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
 
     async def stop_async(self) -> Sleep | None:
-        """Cancels the children of all cancelled waits, from a branch of an async handler.
-
-        Returns a `Sleep` that lasts until one of the children ends, or None if all have stopped. Branches do
-        this one at a time, so that they do not repeat each other's requests.
-        """
+        """Runs `stop` for one branch at a time, so that branches do not repeat each other's requests."""
         async with self._locks[asyncio.get_running_loop()]:
             return await drive_async(self.stop())

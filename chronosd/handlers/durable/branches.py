@@ -119,10 +119,7 @@ class Snapshot:
         return (frame for branch in {*self._leading, *self._roots} for frame in frames_of(branch))
 
     def exit_methods(self) -> Iterator[FunctionType]:
-        """Yields the ``__aexit__`` functions of the ``async with`` blocks that are open around the waits.
-
-        These are the open blocks in `frames`.
-        """
+        """Yields the ``__aexit__`` functions of the ``async with`` blocks that are open around the waits."""
         frames = (pair for branch in {*self._leading, *self._roots} for pair in _frames_with_owners(branch))
         managers = (manager for pair in frames for manager in _entered(*pair))
         methods = (getattr(type(manager), "__aexit__", None) for manager in managers)
@@ -351,10 +348,7 @@ def _is_of_asyncio(frame: FrameType) -> bool:
 
 
 def frames_of(branch: Branch) -> Iterator[FrameType]:
-    """Yields the frames of a suspended branch, outermost first.
-
-    For a running branch, yields only the outermost frame.
-    """
+    """Yields the frames of a suspended branch, outermost first; of a running branch, only the outermost."""
     return (frame for frame, _ in _frames_with_owners(branch))
 
 

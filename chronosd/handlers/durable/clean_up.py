@@ -54,8 +54,7 @@ class CleanUp:
 
     Args:
         stored: all hash fields that earlier attempts have stored.
-        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
-            it.
+        results: the results of steps, keyed by hash field. New results appear in this mapping.
     """
 
     def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:
@@ -85,17 +84,11 @@ class CleanUp:
         """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """Whether the replay has reached the clean-up without getting the cancellation.
-
-        This happens, for example, when a polling loop has ended.
-        """
+        """Whether the replay has reached the clean-up without the cancellation, as after a polling loop."""
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
         self._around = set(asleep.get("around", ()))
-        """The names of the steps whose functions contain the open waits.
-
-        A replay has to call these functions.
-        """
+        """The names of the steps whose functions contain the open waits, and which a replay must call."""
         # Version 0.5 may have continued the task without updating the note.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
         self._stored_cancelled_calls = set(cancelled.get("at", ()))
@@ -115,10 +108,7 @@ class CleanUp:
         """The branches of an async handler that have received the task's cancellation."""
         self._is_winding_up = False
         self.is_named = False
-        """Whether a function around any step or wait of this attempt has named the cancellation.
-
-        A function does so by referring to its exception class, as in ``except CancelledError``.
-        """
+        """Whether code around a step or wait of this attempt has named the cancellation's exception class."""
         self._was_named = bool(asleep.get("named"))
         self._failed = set(asleep.get("failed", ()))
         """The names of the steps whose errors ended the previous attempt."""
@@ -145,10 +135,7 @@ class CleanUp:
                 self._called_in_clean_up.add(name)
 
     def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
-        """Records that the handler has a clean-up, if the ``code`` around a wait names the cancellation.
-
-        Code names the cancellation as in ``except CancelledError``.
-        """
+        """Records that there is a clean-up, if `names_cancellation` holds for the code around a wait."""
         if names_cancellation(code):
             self.is_needed = self.is_named = True
 
@@ -248,10 +235,7 @@ class CleanUp:
         return True
 
     def end_running(self, name: str) -> bool:
-        """Records that a step's function has ended.
-
-        Returns whether `work_note` must be stored again, together with the step's outcome.
-        """
+        """Records that a step's function has ended. Returns whether to store `work_note` with its outcome."""
         if name not in self._running:
             return False
         self._running.discard(name)
@@ -260,8 +244,7 @@ class CleanUp:
     def work_note(self) -> dict[str, bytes]:
         """Returns the hash field with the clean-up note for an attempt that is doing new work.
 
-        While a step that `note_running` has recorded is running, the note says that the task has a clean-up.
-        Otherwise the note is empty.
+        The note is empty unless a step that `note_running` has recorded is running.
         """
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
@@ -304,7 +287,7 @@ class CleanUp:
         return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
-        """Returns the names of the steps and waits that seem to belong to the clean-up, but were not called.
+        """Returns the calls that seem to belong to the clean-up, but that the handler did not make.
 
         Call this after the handler has ended.
         """
@@ -330,9 +313,9 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """Returns the step at which a replay was cancelled before it reached the step that had failed.
+        """Returns the step at which a replay was cancelled before it reached the failed step; empty for none.
 
-        This applies to a task that was cancelled while it awaited a retry. The name is empty for none.
+        This applies to a task that was cancelled while it awaited a retry.
         """
         return self._cancelled_call_before(self._failed)
 
@@ -400,9 +383,9 @@ class CleanUp:
     def end(self) -> dict[str, bytes]:
         """Returns the hash field with the clean-up note to store after the handler has raised, if any.
 
-        After an interruption, the note says where the attempt was interrupted, and whether it has a clean-up.
-        A step that has failed after the worker's interruption counts as such a point. Otherwise, the note of
-        any steps that were left running is emptied.
+        After an interruption, the note says where that occurred, and whether there is a clean-up. After
+        `note_failure_after_stop`, a clean-up is assumed. Without an interruption, the note of any steps that
+        were left running is emptied.
         """
         was_running, self._running = bool(self._running), set()
         if self._has_failed_after_stop and not self.is_in_place:

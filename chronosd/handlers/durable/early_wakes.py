@@ -31,15 +31,11 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Counts a task's consecutive provisional sleeps, and decides when the next one ends.
-
-    A sleep is provisional if another branch or thread may have had more to do, so that the task must wake
-    early.
+    """Counts a task's consecutive provisional sleeps, and decides how early the task wakes from the next.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
-        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
-            it.
+        results: the results of steps, keyed by hash field. New results appear in this mapping.
     """
 
     def __init__(self, stored: Mapping[str, bytes], results: Mapping[str, bytes]) -> None:

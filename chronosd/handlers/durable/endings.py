@@ -138,8 +138,8 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
 def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
     """Forgets the step errors that may have caused a failure, so that the retry calls those steps again.
 
-    If the handler has acted on one of those errors and raised `SkipRetry`, the returned outcome marks the
-    dead letter as compensated. None leaves the outcome to the caller.
+    If the handler has acted on one of those errors and raised `SkipRetry`, the returned outcome excludes the
+    dead letter from bulk reruns. None leaves the outcome to the caller.
     """
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)

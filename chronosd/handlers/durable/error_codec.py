@@ -170,10 +170,7 @@ def _secrets_of_error(attributes: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_secret_of_object(value: Any, name: str) -> bool:
-    """Whether an attribute of an object that is attached to an error may be secret, and is not stored.
-
-    This applies to an API key, and to a request's body, which may contain credentials.
-    """
+    """Whether an attribute of an object that is attached to an error may hold credentials, and is omitted."""
     return name == "api_key" or (name == "body" and "method" in dir(value))
 
 
@@ -187,10 +184,7 @@ def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
 
 
 def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
-    """Yields the strings in a secret value: the string itself, or the strings among SQL parameters.
-
-    SQL parameters are one row or a list of rows.
-    """
+    """Yields a secret string itself, or the strings among SQL parameters: one row, or a list of rows."""
     if type(parameters) in (str, bytes):
         yield parameters
     elif levels and isinstance(parameters, Mapping | list | tuple):
@@ -212,10 +206,7 @@ def _is_true(value: Any) -> bool:
 
 
 def _members(value: object) -> Iterator[tuple[str, Any]]:
-    """Yields the name and value of each attribute in ``__slots__`` or in a C type's fields.
-
-    An example is ``OSError.errno``.
-    """
+    """Yields the name and value of each attribute in ``__slots__``, or in a C field like ``errno``."""
     for owner in type(value).__mro__:
         if owner in (BaseException, BaseExceptionGroup):
             continue

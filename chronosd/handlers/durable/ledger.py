@@ -50,7 +50,7 @@ The results that a group's callback receives have the same limit.
 """
 
 MAX_NAMES = 1024 * 1024
-"""The maximum total length of the hash field names of a task's steps and waits.
+"""The maximum total length of the hash field names of a task's steps and waits, in characters.
 
 This limits the number of steps.
 """
@@ -189,9 +189,9 @@ class Ledger:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
 
     def is_orphan(self, child: str) -> bool:
-        """Whether this child was cancelled together with the task, which has been resumed since.
+        """Whether the task has been resumed after it was cancelled in a wait for this child.
 
-        lua/run_task.lua notes the children that the task was waiting for.
+        lua/parts/orphans.lua writes the note.
         """
         return note_field(f"orphan {child}") in self._notes
 
@@ -241,10 +241,8 @@ class Ledger:
     def reach(self, call: Call, work: Work) -> bool:
         """Prepares ``work`` for a step or wait that is about to begin.
 
-        Returns whether the call is unfinished.
-
-        The result is False if the call only replays an outcome, or is an outer step through which the replay
-        reaches the open waits.
+        Returns whether the call is unfinished: False if it only replays an outcome, or is an outer step that
+        leads to the open waits.
         """
         is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
         work.is_unfinished = is_unfinished and not self.stopped_by
@@ -301,7 +299,7 @@ class Ledger:
         """Validates and records the name of a step or wait that the handler is calling. Returns its `Call`.
 
         The name must be new in this attempt, and earlier attempts must not have stored it for an incompatible
-        type of step. Raises if the attempt must not begin another step.
+        type of step. A sync call also raises here if the attempt must not begin another step.
 
         Args:
             call_site: the result of `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
@@ -365,10 +363,7 @@ class Ledger:
             )
 
     def note_cancellation(self, call: Call, work: Work) -> None:
-        """Stores the fact that the handler has cancelled an unfinished step or wait.
-
-        A failing ``TaskGroup`` does this to its other branches.
-        """
+        """Stores that the handler has cancelled an unfinished call, as a failing ``TaskGroup`` does."""
         self.suspension.interrupt_if_waiting()
         if self.clean_up.has_stopped(call.name):
             return

@@ -69,10 +69,7 @@ class Work:
         self, field: str, working: set[Work], on_error: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
         self.field = field
-        """The hash field for the call's error, which also identifies the call.
-
-        See `chronosd.handlers.durable.step_errors.Call`.
-        """
+        """The hash field for the call's error, which also identifies the call."""
         self.began_at = time.monotonic()
         self._working, self._on_error, self._on_end = working, on_error, on_end
         self._previous = _current_work.get()
@@ -162,7 +159,7 @@ class Parking:
         self._progressed_at = self._poll_at = time.monotonic()
         self._poll_s = POLL_S[0]
         self.has_cut_off = False
-        """Whether ending the attempt has cancelled a branch that might have continued."""
+        """Whether the attempt has ended while one of its branches might still have continued."""
 
     @property
     def branches(self) -> list[Branch]:
@@ -171,12 +168,12 @@ class Parking:
 
     @property
     def unwinding(self) -> list[Branch]:
-        """The branches that were cancelled together with the handler, and have not ended yet."""
+        """The cancelled branches that are to end with the handler, and have not ended yet."""
         return [branch for branch in self._stopped if not branch.done()]
 
     @property
     def errors(self) -> list[BaseException]:
-        """The exceptions, except cancellations, of the branches that were cancelled with the handler."""
+        """The exceptions, except cancellations, with which the handler's cancelled branches have ended."""
         ended = (branch for branch in self._stopped if branch.done() and not branch.cancelled())
         return [error for branch in ended if (error := branch.exception()) is not None]
 
@@ -235,10 +232,9 @@ class Parking:
             callback(*args)
 
     def _check(self, earlier: Snapshot | None = None) -> None:
-        """Ends the attempt if no branch can continue, and otherwise schedules another check.
+        """Ends the attempt if it is idle in two equal snapshots, or if the grace period is over.
 
-        The attempt ends if it is idle in two equal snapshots, or if the grace period for busy branches is
-        over.
+        Otherwise schedules another check.
         """
         if not self._parked or self._is_closed:
             return
@@ -389,7 +385,10 @@ class Parking:
                 branch.cancel(reason)
 
     def close(self) -> None:
-        """Cancels the waits and branches that the handler has left behind when it ended. Thread-safe."""
+        """Cancels the parked waits and `_owned` branches that remain after the handler has ended.
+
+        Thread-safe.
+        """
         self._is_closed = True
         if self._has_cancelled and self._root is not None:
             self._has_cancelled = False
@@ -417,10 +416,7 @@ def reschedule(
 
 
 def within_timeout(delay_s: float, task: Task[Any] | None, since: float) -> float:
-    """Limits a delay to half of the time that remained of the attempt's timeout at ``since``.
-
-    ``since`` is a monotonic time.
-    """
+    """Limits a delay to half of what remained of the attempt's timeout at the monotonic time ``since``."""
     if task is None or task.deadline_at is None:
         return delay_s
     return min(delay_s, (task.deadline_at - time.time() + time.monotonic() - since) / 2)

@@ -18,7 +18,7 @@ bytes. Version 0.5 ignores the flags in that position.
 class Placeholder:
     """A substitute for an object that was attached to a step's error, and could not be stored.
 
-    It has only the object's public attributes that are numbers or short strings, and never makes up the rest.
+    It has only the object's public attributes that are numbers or short strings.
 
     Args:
         others: the names of the object's other public attributes, separated by spaces.
@@ -65,7 +65,7 @@ class Placeholder:
 
 
 class LostText(Placeholder):
-    """A placeholder for a string of an error that was too long to store.
+    """A placeholder for a string of an error that was too long to store, or secret.
 
     Even printing it counts as using its missing content.
     """

@@ -23,11 +23,7 @@ It is small because listings read the data of every active task.
 
 
 def encode_progress(done: Any, total: Any, text: Any, data: Any) -> tuple[bytes, str]:
-    """Encodes a progress report as the value of the hash field `Field.PROGRESS`.
-
-    Returns that value, and a description of any problems with the arguments, which is empty if there are
-    none.
-    """
+    """Returns the value of `Field.PROGRESS` for a report, and a description of any invalid arguments."""
     problems = []
     if isinstance(done, Mapping) and data is None:
         problems.append("expected a number first, got a dict, which is reported as data; pass it as data=")

@@ -70,10 +70,7 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The position of one awaited step or wait in the order of outcomes.
-
-    As a context manager, it surrounds that call.
-    """
+    """The position of one awaited step or wait in the order of outcomes, and a context for that call."""
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
 
@@ -86,9 +83,9 @@ class Turn:
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
-        """An object that identifies the ``gather`` that directly receives the call's result, if any.
+        """Identifies the ``gather`` that directly receives the call's result, if any (`gather_of`).
 
-        See `gather_of`. It is None for an error, because an error ends a ``gather`` at once.
+        It is None for an error, which ends a ``gather`` at once.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -129,10 +126,7 @@ class ReplayOrder:
         for turn in self._stored.values():
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
         self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
-        """The outcomes that the handler has yet to receive, keyed by turn.
-
-        A value is None until the call has its outcome.
-        """
+        """The outcomes that the handler has yet to receive, keyed by turn; None until the call has one."""
         self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
@@ -287,10 +281,7 @@ class ReplayOrder:
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
 
     def _advance(self) -> None:
-        """Resumes the call whose turn is next, if it may continue.
-
-        If the replay has not reached that call yet, starts watching the branches instead.
-        """
+        """Resumes the call whose turn is next, or watches the branches if that call is not reached yet."""
         if not self._waiting or self._loop is None or self._loop.is_closed():
             return
         turn = self._pending.get(self._first())
@@ -312,10 +303,9 @@ class ReplayOrder:
         self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
 
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
-        """Polls the branches while the replay has not reached the next turn, and skips that turn if needed.
+        """Polls the branches, and skips the next turn once no branch can reach it, or after a time limit.
 
-        The turn is skipped once no branch can reach it, or after a time limit. ``before_s`` is the value of
-        `waited_s` when this polling began.
+        ``before_s`` is the value of `waited_s` when this polling began.
         """
         self._handle = None
         if not self._waiting or not self._is_next_missing():

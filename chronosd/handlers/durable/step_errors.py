@@ -8,8 +8,8 @@ depends on what the handler has done with them:
   attempt fails with this very error, or with an error that comes from no step.
 - An error is *acted on* if a step or child has begun in its ``except`` or ``finally`` block.
 - Other handled errors are *collected*. If the handler raises one of them, all collected errors of the same
-  loop are forgotten. The other errors are kept, since the handler may have reacted to them outside that
-  block.
+  loop are forgotten. Those of other loops are kept, since the handler may have reacted to them after their
+  ``except`` blocks.
 """
 
 from __future__ import annotations
@@ -106,10 +106,7 @@ class _Raised:
 
 
 _failed_child: ContextVar[_Raised | None] = ContextVar("chronosd_failed_child", default=None)
-"""The latest failure of a child task in the current branch.
-
-Branches that this branch starts afterwards inherit the value.
-"""
+"""The latest failure of a child task in the current branch, which its later branches inherit."""
 
 
 class StepErrors:
@@ -128,10 +125,7 @@ class StepErrors:
         """The exceptions of this attempt's steps and waits, keyed by the `id` of their `source`."""
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
-        """The latest error of a step, and its call.
-
-        It is kept so that the error is recognised even if the handler drops its traceback.
-        """
+        """The latest error of a step and its call, to recognise the error even without its traceback."""
         self._begun: dict[Hashable, int] = {}
         """For each call site, the number of exceptions that had been recorded when its latest step began.
 
@@ -298,9 +292,9 @@ class StepErrors:
         return _encoded(form | {"raised": encode_error(error, with_details=False, with_bodies=False)})
 
     def record_cancellation(self, call: Call, after_s: float) -> bytes | None:
-        """Records that the handler has cancelled a step or wait after ``after_s`` seconds.
+        """Records that the handler has cancelled a step or wait.
 
-        Returns the value to store for the call, if any.
+        Returns the value to store for it, if any.
         """
         self._note(call.field, call, "cancellation")
         if self.cancelled_after(call) is not None:
@@ -431,10 +425,9 @@ class StepErrors:
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether the retry after ``error`` would repeat a step whose error the handler has acted on.
+        """Whether an attempt after ``error`` would repeat a step to whose error the handler has reacted.
 
-        The handler has acted on an error if it has begun a step or child in reaction to it. ``forgotten`` is
-        the result of `forget` for ``error``.
+        ``forgotten`` is the result of `forget` for ``error``.
         """
         if any(self._form(field).get("acted") for field in forgotten):
             return True
@@ -486,10 +479,7 @@ class StepErrors:
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether a child, or a step at another call site, has begun since this error was raised.
-
-        That call may have been a reaction to the error.
-        """
+        """Whether a child, or a step at another call site, has begun since the error, maybe in reaction."""
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
@@ -502,18 +492,12 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """Returns the tag that the hash fields of calls nested in the step ``outer_field`` have in their names.
-
-    The tag is empty if ``outer_field`` is empty, that is, for calls outside steps.
-    """
+    """Returns the tag in the hash fields of calls nested in the step ``outer_field``; empty outside steps."""
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
 def scope_of(field: str) -> str:
-    """Returns the tag of the enclosing step from a call's hash field; empty if the call is not nested.
-
-    See `scope_within`.
-    """
+    """Returns the tag of the enclosing step (`scope_within`) in a call's hash field; empty if not nested."""
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
 
@@ -554,7 +538,7 @@ def _encoded(form: dict[str, Any]) -> bytes:
 def _linked(error: BaseException | None, is_last: Callable[[BaseException], bool]) -> Iterator[BaseException]:
     """Yields an exception and, recursively, its cause or context, group members and exception arguments.
 
-    The search does not continue past an exception for which ``is_last`` returns True.
+    The search stops at each exception that ``is_last``.
     """
     waiting, seen = [error], set[int]()
     while waiting and len(seen) < _MAX_LINKS:

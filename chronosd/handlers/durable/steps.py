@@ -288,7 +288,7 @@ class Steps:
         return raw, refusal
 
     def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
-        """Implements `chronosd.Task.sleep`, which must be the direct caller: makes the task sleep."""
+        """Implements `chronosd.Task.sleep`, which must call it directly."""
         return self.waits.sleep(name, delay, caller=sys._getframe(2))
 
     @property
@@ -333,17 +333,13 @@ class Steps:
         self.ledger.suspension.close()
 
     def time_out(self) -> None:
-        """Forgets the unhandled step errors after a timeout, so that the retry calls their steps again.
-
-        Thread-safe.
-        """
+        """Forgets the unhandled step errors after a timeout, so that their steps are retried. Thread-safe."""
         self.ledger.store_soon(self.ledger.errors.forget(None))
 
     def end(self, error: BaseException) -> Outcome | None:
-        """Ends the attempt after its handler has raised ``error``.
+        """Ends the attempt after its handler has raised.
 
-        Returns the attempt's outcome, or None if the steps do not affect it: see
-        `chronosd.handlers.durable.endings.end`.
+        Returns the outcome, or None if the steps do not affect it.
         """
         return endings.end(self.ledger, error)
 

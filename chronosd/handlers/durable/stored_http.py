@@ -202,7 +202,6 @@ class _Headers(Placeholder):
         return value
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Returns a header's value, or ``default`` if there is no such header."""
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
 

@@ -246,10 +246,7 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """Sets `CleanUp.is_named` if the code that is calling a step or wait names the cancellation.
-
-        Code names the cancellation by referring to its exception class, as in ``except CancelledError``.
-        """
+        """Sets `CleanUp.is_named` if `names_cancellation` holds for the callers of a step or wait."""
         if self.clean_up.is_named:
             return
         frames, root = _calling_frames(), self.root
@@ -313,7 +310,7 @@ class Suspension:
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
     def expect_cancelled_branches(self) -> list[Branch]:
-        """Makes the attempt wait for the clean-up of each branch that the worker's cancellation has reached.
+        """Makes the attempt wait for the clean-up of the branches that the worker has cancelled.
 
         Returns those branches.
         """
@@ -349,10 +346,7 @@ class Suspension:
         self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Suspends the current branch in a wait, until the wait is to poll for its event again.
-
-        If the attempt ends first, raises the exception that ends it.
-        """
+        """Suspends the current branch until its wait is to poll again. Raises if the attempt ends."""
         self.check()
         if self.is_over:
             raise asyncio.CancelledError
@@ -368,10 +362,7 @@ class Suspension:
         return self._parking
 
     def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
-        """Returns a `Snapshot` of the attempt's branches in the running loop.
-
-        The branches in ``held`` count as parked too.
-        """
+        """Returns a `Snapshot` of the attempt's branches in the running loop. ``held`` count as parked."""
         parking = self._parking
         is_own = parking is not None and parking.loop is asyncio.get_running_loop()
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})

@@ -13,8 +13,7 @@ class TakenSignals:
     """The values of signals that earlier attempts have taken, or that this attempt's branches have claimed.
 
     Args:
-        results: the results of steps, keyed by hash field. The mapping is shared, so new results appear in
-            it.
+        results: the results of steps, keyed by hash field. New results appear in this mapping.
         waits: the open waits, keyed by hash field.
     """
 
@@ -49,10 +48,7 @@ class TakenSignals:
         return self._owners.setdefault((signal, position), field) == field
 
     def release(self, step: str) -> bool:
-        """Frees the signal's value that a step has claimed but not returned.
-
-        Returns whether there was one.
-        """
+        """Frees the signal's value that a step has claimed but not returned. Returns False if it has none."""
         claimed = [value for value, field in list(self._owners.items()) if field == Field.STEP + step]
         for value in claimed:
             del self._owners[value]

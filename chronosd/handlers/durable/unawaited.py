@@ -43,10 +43,7 @@ class Unawaited:
         self.sleeps.pop(name, None)
 
     async def own_sleep(self) -> Sleep | None:
-        """Returns a sleep that the current branch has called, but neither awaited nor passed on.
-
-        Returns None if there is none.
-        """
+        """Returns a sleep that the current branch has called, but neither awaited nor passed on, if any."""
         branch = asyncio.current_task()
         if self._first_sleep(branch) is None:
             return None
@@ -60,10 +57,7 @@ class Unawaited:
         return None
 
     def _is_waiting(self, name: str) -> bool:
-        """Whether the coroutine of a step or wait has yet to start.
-
-        A coroutine that was cancelled before it started is closed, and does not count.
-        """
+        """Whether the coroutine of a step or wait has neither started, nor been closed by a cancellation."""
         return inspect.getcoroutinestate(self._coroutines[name]) == inspect.CORO_CREATED
 
     def check(self) -> Sleep | None:

@@ -51,10 +51,7 @@ As with a step, this uses up no retry.
 
 
 _Poll = Callable[[Turn | None], Calls[None]]
-"""A function that polls a wait once, and raises `Sleep` if the wait has not ended.
-
-Otherwise it stores the wait's result, together with its turn.
-"""
+"""A function that polls a wait once, and stores its result with its turn, or else raises `Sleep`."""
 
 
 class Waiting(NamedTuple):
@@ -91,18 +88,18 @@ class Waits:
         """The checks for unread signal values, to run after the handler has returned, keyed by signal."""
 
     def run_last_checks(self) -> None:
-        """Runs the `last_checks`, such as for unread signals, after a sync handler has returned.
+        """Runs the `last_checks` after a sync handler has returned.
 
-        Errors of Redis are ignored, because the task's success does not depend on these checks.
+        An error of Redis does not fail the task.
         """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
                 drive(check())
 
     async def run_last_checks_async(self) -> None:
-        """Runs the `last_checks`, such as for unread signals, after an async handler has returned.
+        """Runs the `last_checks` after an async handler has returned.
 
-        Errors of Redis are ignored.
+        An error of Redis does not fail the task.
         """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
@@ -203,11 +200,7 @@ class Waits:
         drive(self._begin_work(work))
 
     async def admit_async(self, call: Call, work: Work) -> None:
-        """Prepares an awaited step or wait, and returns once it may begin.
-
-        Unless the call is only replayed, this raises the task's cancellation, if any, stops the children of
-        cancelled waits, and stores the clean-up notes.
-        """
+        """Prepares an awaited step or wait as `admit` does, and returns once it may begin."""
         ledger = self._ledger
         if not ledger.reach(call, work):
             return
@@ -221,10 +214,7 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        """Stores the clean-up notes that must be in Redis before a call has any effect.
-
-        They tell the next attempt what to do if the worker crashes.
-        """
+        """Stores the clean-up notes before a call has any effect, so that they survive a crash."""
         ledger, clean_up = self._ledger, self._ledger.clean_up
         notes = clean_up.begin_step()
         if ledger.stopped_by == "timeout" and not ledger.suspension.task_goes_on:
@@ -317,7 +307,7 @@ class Waits:
             raise
 
     async def _end_in_turn(self, poll: _Poll, work: Work, turn: Turn) -> None:
-        """Polls an awaited wait, parked in between, until it has ended and it is the turn of its outcome.
+        """Polls and parks an awaited wait until it has ended, and then waits for the turn of its outcome.
 
         Raises `SubtaskFailed` if the wait's child has failed.
         """
