@@ -15,10 +15,7 @@ if TYPE_CHECKING:
 
 
 def provider_of(config: Config) -> Password:
-    """Returns a function that imports and returns the credential provider; None if none is configured.
-
-    The import happens at the function's first use.
-    """
+    """Returns a function that imports the credential provider at first use; None if none is configured."""
     path = config.redis.credential_provider
     return None if path is None else partial(_provider, path, tuple(config.pythonpath))
 

@@ -70,10 +70,7 @@ def _reaches_only_our_log(logger: logging.Logger) -> bool:
 
 
 def _has_replaced_our_log(logger: logging.Logger) -> bool:
-    """Whether a logger's records reach only logging handlers other than the daemon's.
-
-    That is the result of code that tests for handlers in order to remove them.
-    """
+    """Whether a logger reaches only handlers other than the daemon's, because code has replaced those."""
     handlers = set(log.handlers_of(logger.name))
     return bool(handlers) and handlers.isdisjoint(log.own_handlers())
 

@@ -15,10 +15,7 @@ from chronosd.handlers.loading.load import Registry
 
 
 def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """Yields the key path and a warning for each setting that applies to only one of a function's kinds.
-
-    A function has two kinds if chronos.yaml keeps its old name after a rename.
-    """
+    """Yields the key path and a warning for each setting that reaches only one kind of a renamed function."""
     for old, handler in registry.handlers.items():
         declaration = handler.declaration
         if declaration is None or (new := declaration.kind.name) == old:
