@@ -29,7 +29,7 @@ def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
     cache.
 
     Args:
-        source_folder: the folder of the source copy, if the frame belongs to another process.
+        source_folder: if the frame belongs to another process, the folder of that process's source copy.
     """
     source = _read_line(path, line, source_folder)[:_MAX_LINE]
     return clean(f'  File "{path}", line {line}, in {function}' + (f"\n    {source}" if source else ""))
@@ -41,9 +41,9 @@ def is_of_handlers(call: FrameType) -> bool:
 
 
 def clean(text: str) -> str:
-    """Makes a string safe to store and to show: masks passwords, and escapes unprintable characters.
+    """Makes a string safe to store and to show.
 
-    These are surrogates, and control characters other than tabs and line feeds.
+    Masks passwords, and escapes surrogates and all control characters except tabs and line feeds.
     """
     return _CONTROL.sub(lambda found: f"\\x{ord(found[0]):02x}", printable(mask(text)))
 

@@ -75,10 +75,10 @@ def serve(
 
 
 def finish_loading() -> None:
-    """Completes the release's source copy, once the application has loaded successfully.
+    """Records in the source copy that the application has loaded successfully.
 
-    Everything that this worker has imported belongs to the release, even files that were written after it
-    began. The modules that it has not found are recorded as missing.
+    Everything that this worker has imported then belongs to the release, even files that were written after
+    the release began. The submodules that it has not found are recorded as missing.
     """
     if _finder is not None:
         _finder.finish_loading()
@@ -219,10 +219,7 @@ class _Finder:
             return True
 
     def serves(self, loader: SourceFileLoader) -> bool:
-        """Whether a loader is importing one of the application's files for the first time.
-
-        Only such imports use the source copy.
-        """
+        """Whether a loader uses the source copy: it imports an application's file for the first time."""
         # Import hooks such as typeguard's and beartype's use their own subclass, and may bypass this finder.
         is_import = type(loader) is _Loader or (
             _is_plain_subclass(loader)
@@ -233,9 +230,10 @@ class _Finder:
         return is_import and (loader.name, loader.path) not in self._imported
 
     def get_code(self, loader: SourceFileLoader) -> CodeType:
-        """Returns a module's code from the source copy, and adds the module to the copy if it is new.
+        """Returns a module's code, from the source copy if it has the file, and otherwise from disk.
 
-        Uses the cached bytecode if the file on disk is unchanged, and otherwise compiles the copied source.
+        A file that belongs to the release is added to the copy. The cached bytecode is used if the file on
+        disk is unchanged.
         """
         name, path = loader.name, loader.path
         source_copy = source_of(path)
@@ -336,10 +334,7 @@ def _ancestor(path: str, levels: int) -> str:
 
 @cache
 def _has_libraries(folder: str) -> bool:
-    """Whether a folder is the standard library, or contains installed packages.
-
-    This includes the target of ``pip install --target``.
-    """
+    """Whether a folder is the standard library, or has installed packages, even from ``pip --target``."""
     if folder == os.path.dirname(os.__file__) or {"site-packages", "dist-packages"} & {*folder.split("/")}:
         return True
     try:

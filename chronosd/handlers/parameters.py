@@ -101,9 +101,9 @@ class Parameters:
         return True
 
     def _by_position(self) -> Callable[..., Any]:
-        """Returns a callable that accepts keyword arguments, and passes them to the function by position.
+        """Returns a callable that passes its keyword arguments to the function by position.
 
-        This is for a function with a wrapper such as ``(*args)`` or ``(key, *args, **kwargs)``.
+        Wrappers such as ``(*args)`` or ``(key, *args, **kwargs)`` need this.
         """
 
         @functools.wraps(self.func)

@@ -26,10 +26,7 @@ to the cost of a small task.
 """
 
 _EARLY_S = 0.002
-"""The most by which a timeout's timer may fire early, in seconds.
-
-The event loop counts whole milliseconds.
-"""
+"""How early a timeout's timer may fire, in seconds, because the event loop counts whole milliseconds."""
 
 
 class _CurrentSpan:

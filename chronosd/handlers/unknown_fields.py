@@ -28,10 +28,7 @@ if TYPE_CHECKING:
     from chronosd.values.written_form import WrittenForm
 
 MAX_WARNINGS = 20
-"""The maximum number of warnings about unknown fields for one kind.
-
-After that, the kind's tasks are no longer checked.
-"""
+"""The maximum number of warnings for one kind, after which its tasks are no longer checked."""
 LONG_BYTES = 16_384
 _LONG_SHARE = 0.03
 """The maximum fraction of time that is spent checking a kind's payloads longer than `LONG_BYTES`.
@@ -70,7 +67,6 @@ class _FieldCheck:
         self._next_long_at = 0.0
 
     def validate(self, payload: bytes) -> Any:
-        """Converts a payload to the handler's arguments, and warns of unknown fields in it."""
         args = self._validate(payload)
         if not self._is_checked(payload):
             self._check_if_affordable(payload)
