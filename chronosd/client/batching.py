@@ -38,7 +38,10 @@ class _Call:
 
 
 def _most_calls(unsent: Sequence[_Call]) -> int:
-    """Returns how many calls may share the next round trip. Ordered calls must fit into one batch."""
+    """Returns how many calls may share the next round trip.
+
+    If any call has a key or a debounce, the calls must fit into one batch, so that they keep their order.
+    """
     flows = [call.draft.new.flow for call in unsent[:_MAX_CALLS]] if len(unsent) > BATCH else ()
     return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MAX_CALLS
 
@@ -75,7 +78,8 @@ class Batcher:
 
         ``_senders`` has the same keys.
         """
-        self._open: deque[_Call] = deque()  # oldest first, so one timer serves all
+        # the calls that await a reply, oldest first, so that one timer serves all deadlines
+        self._open: deque[_Call] = deque()
         self._timer: asyncio.Handle | None = None
         self._answered_at = float("-inf")
         self._senders: dict[str, asyncio.Task[None]] = {}

@@ -118,7 +118,8 @@ def _retractions(
     tasks: Iterable[tuple[Draft, OutgoingTask]], has_raised: bool
 ) -> Iterator[tuple[_Hook, OutgoingTask, str]]:
     for draft, task in tasks:
-        is_accepted = isinstance(draft.reply, str) or (draft.receipt and not has_raised)  # or by an outbox
+        # A task is accepted if Redis has stored it, or if its outbox row was written.
+        is_accepted = isinstance(draft.reply, str) or (draft.receipt and not has_raised)
         if reason := _rejection(draft) or ("" if is_accepted else "error"):
             for hook in _hooks_of("not_enqueued"):
                 yield hook, task, reason

@@ -58,8 +58,8 @@ _MIN_RETENTION_S: Final = 3600
 class Children:
     """Enqueues, reads and cancels the subtasks of one attempt.
 
-    In its methods, ``wait`` is the stored state of the step, which has no ``child`` before the child is
-    enqueued.
+    In its methods, ``wait`` is the stored state of the step. It has no ``child`` until the child's id is
+    chosen, just before the child is enqueued.
     """
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
@@ -94,7 +94,7 @@ class Children:
     def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:
         """Returns when a child ended, by the server's clock; None if unknown.
 
-        Raises `Sleep` while it runs.
+        Enqueues the child first if necessary, and raises `Sleep` while the child runs.
         """
         _, reading = yield from self._ended(name, child, wait)
         if reading is None:

@@ -187,7 +187,7 @@ class Race:
     def _first_of(self, events: list[_Event], until: float) -> Calls[_Event | None]:
         """Returns the earliest event that was not after ``until``, where 0 is no limit.
 
-        Unknown times are last.
+        Events whose time is unknown count as the latest. Returns None if there is no such event.
         """
         for event in sorted(events, key=lambda event: math.inf if event.at is None else event.at):
             if not until or not (yield from is_late(self._core, event.at, until)):

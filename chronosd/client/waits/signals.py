@@ -62,18 +62,21 @@ class Signals:
         signal = wait.signal or name
         while True:
             is_over = time_left(wait) <= 0
-            if is_over and not wait.signal:  # first, so that no value is accepted after the last poll
+            # Record the timeout first, so that no value is accepted after the last poll.
+            if is_over and not wait.signal:
                 yield from request(self._core, self._waits.read_signal(self._task, name, is_last=True))
             try:
                 value = yield from self.peek(name, wait, read)
             except Sleep as sleep:
                 if is_over:
                     return NO_VALUE
-                if is_new and wait.until:  # the attempt may fail in another branch
+                # Store the deadline now, because the attempt may fail in another branch.
+                if is_new and wait.until:
                     yield from self._steps.store_wait(name, sleep.wait)
                 raise
             assert value.raw is not None
-            is_plain = not wait.signal and value.position == 1  # its sender has checked the deadline
+            # The script that stored a first value has already checked the deadline.
+            is_plain = not wait.signal and value.position == 1
             may_be_late = is_over and not (is_new or is_plain)
             if may_be_late and (yield from is_late(self._core, value.arrived_at, wait.until)):
                 return NO_VALUE

@@ -39,7 +39,7 @@ class Waiter:
         """Enqueues a child once, and waits for its result: see `chronosd.Task.run`."""
         if not (
             isinstance(child, Call) and self._steps.ledger.has_result(name)
-        ):  # a replay needs only its type
+        ):  # a replay needs only the call's result type
             child = as_workflow(name, child)
         wanted = declared_result(child) if type_ is None else type_
 

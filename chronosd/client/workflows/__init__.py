@@ -241,7 +241,7 @@ class Group(Child):
     """
 
     callback: WorkflowTask | None = None
-    """The task that runs after all members have ended, if any."""
+    """The task that runs when all members have succeeded (see `allows_failures`); None if there is none."""
     allows_failures = False
     """Whether the callback also runs if members fail."""
 
@@ -377,7 +377,7 @@ def queues_of(workflow: Chain | Group) -> tuple[str, ...]:
 
 
 def _check_call(where: str, method: str, kind: Any, more: Sequence[Any]) -> None:
-    """Rejects a nested workflow or positional arguments, as Celery accepts them, and says what to write."""
+    """Rejects a nested workflow or positional arguments, which Celery accepts, and says what to write."""
     if isinstance(kind, Chain | Group):
         given = "Chain" if isinstance(kind, Chain) else "Group"
         raise InvalidTask(

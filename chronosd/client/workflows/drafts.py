@@ -264,7 +264,10 @@ def _defaults(given: Chain | Group) -> str:
 
 
 def _check_tasks(drafter: Drafter, given: Chain | Group) -> None:
-    """Checks a workflow's tasks against the client's names and limits, which `then` and `add` cannot know."""
+    """Checks a workflow's tasks against the client's configured kinds, queues and ``max_payload``.
+
+    The client was not known when the tasks were added.
+    """
     for task in tasks_of(given):
         if drafter.on_names is not None:
             drafter.on_names(task.message.kind, task.message.queue)

@@ -61,7 +61,7 @@ class DerivedStatus:
     def why_no_result(self, hint: str = "") -> ChronosError:
         """Returns the error that ``result`` raises when it stops waiting.
 
-        ``hint`` is appended to a timeout.
+        ``hint`` is appended to the message if the workflow still runs, or has not reached the task yet.
         """
         name = f"{'workflow' if self.id == self.reading.record.id else 'task'} {self.id!r}"
         if self.state is State.PENDING:
