@@ -206,7 +206,8 @@ class _Send:
     def __enter__(self) -> _Send:
         self._span: Any = None
         self._trace: str | None = None
-        self.is_open = True  # an asyncio task that is created during the call inherits the variable
+        # An asyncio task that is created during the call inherits `_sending`, and may outlive the call.
+        self.is_open = True
         self._token = _sending.set(self)
         return self
 
