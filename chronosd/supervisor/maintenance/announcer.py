@@ -74,9 +74,9 @@ class Announcer:
     ) -> None:
         """Sets the ``on_dead_letter`` and the renamed kinds that later passes publish for clients.
 
-        If there are neither, the previous publication is withdrawn once. An in-process worker passes the
-        configuration keys that its user has set as ``chosen``. It withdraws nothing else, because a daemon
-        may have published it.
+        If there are neither, the previous publication is withdrawn once. For an in-process worker, ``chosen``
+        is the configuration keys that its user has set. Such a worker withdraws only an ``on_dead_letter``
+        that is among them, because a daemon may have published the rest.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
@@ -154,7 +154,7 @@ class ConsoleData:
         self.describe: Callable[[float], Daemon] = lambda at: Daemon(at=at)
         """A callback that returns the daemon's state, given the server's time in Unix seconds."""
         self.is_wanted = False
-        """Whether any daemon had a console when this daemon last announced itself."""
+        """Whether a console had existed within the hour before this daemon's last announcement."""
         self._ahead_s = time.time() - time.monotonic()
         """The server's clock minus the monotonic clock."""
         self._names: set[str] = set()

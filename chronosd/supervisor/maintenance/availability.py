@@ -24,7 +24,10 @@ from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _ASLEEP_PER_PASS = 4
-"""The maximum number of sleeping queues that one pass probes. They hold no leases, so they can take turns."""
+"""The maximum number of sleeping, available queues that one pass probes.
+
+Sleeping queues hold no leases, so they can take turns.
+"""
 _BRIEF_SHARE = 0.1
 """The longest outage of a queue that starts no grace period, as a fraction of ``recover_min_idle``.
 

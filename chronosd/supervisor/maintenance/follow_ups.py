@@ -34,7 +34,10 @@ from chronosd.supervisor.maintenance.sleep import Sleeps, never
 _IDLE_S = 0.5
 """The minimum interval between passes while no queue has a follow-up record."""
 _OTHERS_PER_S = 200
-"""How many of the queues that this daemon does not serve are polled for follow-ups per second."""
+"""How many of the queues that this daemon does not serve may be polled for follow-ups per second.
+
+The rate is exceeded only to poll all of them within ``others_every_s``.
+"""
 _NAMES_KEPT_S = 5.0
 """How long the names of all queues are cached while all of this daemon's queues are asleep."""
 
@@ -213,7 +216,7 @@ class FollowUps:
 
     @staticmethod
     def _delete(records: Sequence[FollowUp]) -> Operation[None]:
-        """Deletes delivered follow-up records, and then lets their delivery marks expire soon.
+        """Deletes delivered follow-up records, and then shortens the TTL of their delivery marks.
 
         A record whose deletion fails is handled again in a later pass.
         """

@@ -39,8 +39,8 @@ class Janitor:
     sleeping queue needs no check, because it wakes when it has a full batch. An empty queue is not trimmed
     either.
 
-    A pass ends after a few hundred round trips, and the next pass continues at once. Only a pass that has
-    ended counts as progress, and without progress the watchdog ends the daemon.
+    A pass ends after `_ROUND_TRIPS` batches or `_PASS_S`, and the next pass continues at once. Only a pass
+    that has ended counts as progress, and without progress the watchdog ends the daemon.
     """
 
     name = "janitor"
@@ -142,7 +142,8 @@ class Janitor:
                 self._totals.add(TRIMMED, queue.name, state.label, n=over)
                 key = (queue.name, state.label)
                 self._unlogged[key] = self._unlogged.get(key, 0) + over
-            # Group members that were only removed from the set count too, because more tasks may follow them.
+            # Group members are counted even if they were only removed from the set, because more tasks may
+            # follow them.
             found = reply.aged + reply.over + len(reply.aged_members) + len(reply.over_members)
             if found >= limit or reply.is_partial:
                 unfinished.append(task_set)

@@ -76,7 +76,7 @@ class MaintenanceLoop:
         self.returned_at = now
         """When the loop last ended a pass, either successfully or with an error from Redis."""
         self.errors: dict[str, str] = {}
-        """The error messages of the last pass, keyed by queue."""
+        """The error messages of the last pass, keyed by queue. A missing group sets `lost_group` instead."""
         self.lost_group = False
         """Whether the last pass found a queue without its consumer group."""
         self.has_sent = False

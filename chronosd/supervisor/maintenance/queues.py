@@ -207,8 +207,7 @@ class QueueSetup:
             *(consume.create_group(self._namespace.queue(name)) for name in names),
         ]
         if self.is_connection_new:
-            # Scripts are loaded beforehand, so that the first settlement of a dead worker need not wait for
-            # it.
+            # Scripts are loaded beforehand, so that the first settlement of a dead worker is not delayed.
             commands += [server.info(), *(server.load(name) for name in _SCRIPTS)]
         sent_at = self._clock()
         server_time, registered, *replies = yield commands

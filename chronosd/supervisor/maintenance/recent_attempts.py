@@ -51,7 +51,7 @@ class RecentAttempts:
         return self._totals.total()
 
     def clear(self) -> None:
-        """Forgets the attempts and the discarded tasks in the sliding window."""
+        """Forgets the attempts in the sliding window, and all counts of discarded tasks."""
         self._increments.clear()
         self._recent.clear()
         self._discarded.clear()

@@ -22,7 +22,7 @@ from chronosd.supervisor.backoff import Backoff
 log = get_logger("chronosd.supervisor")
 
 _CALL_LIMIT_S = 10.0
-"""The time limit of each call to Redis.
+"""The time limit of each call to Redis from a supervisor in a thread.
 
 It is long, because a thread may have to wait for the interpreter lock several times in one call.
 """
@@ -50,11 +50,11 @@ class RedisConnection:
         self.runner: SyncRunner | None = None
         """The runner that executes commands on the current connection; None while Redis is unreachable."""
         self.away_since: float | None = time.monotonic()
-        """The monotonic time since which Redis has been unavailable; None once a connection has worked."""
+        """The monotonic time since which Redis has been unavailable; None from `proved` until `lost`."""
         self.is_new = False
         """Whether the connection is new. The supervisor's loop resets this flag when it has reacted."""
         self.error = ""
-        """Why Redis is unavailable, in one line; empty once a connection has worked."""
+        """Why Redis is unavailable, in one line; empty before the first failure, and after `proved`."""
         self._logged_errors: deque[str] = deque(maxlen=16)
         """The error messages that have been logged during the current outage.
 

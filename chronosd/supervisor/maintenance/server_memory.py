@@ -53,7 +53,7 @@ _STEP_SHARE = 0.05
 It is small because another daemon may be deleting too.
 """
 _SAMPLES, _MIN_SAMPLES = 200, 3
-"""How many dead letters are sampled to estimate their memory: per node, and at least per queue."""
+"""How many dead letters are sampled to estimate their memory: the total per node, the minimum per queue."""
 
 
 @dataclass(slots=True)
