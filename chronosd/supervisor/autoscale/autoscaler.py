@@ -110,7 +110,7 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """Returns how many tasks under a limit share a CPU core in this pool, and could move to new workers.
+        """Returns how many limited tasks of this pool lack a CPU core, and could move to new workers.
 
         A limit's slot moves to another worker only with its next task. A full limit holds that task back, so
         `_count_startable` does not count it.
@@ -152,7 +152,8 @@ class Autoscaler:
 
         The pool's first place always stays. Workers with several slots share even a light load, so none may
         ever be idle. One busy worker at a time is then chosen to stop fetching, unless it has a long task,
-        which would keep it alive beyond the pool's next growth.
+        which would keep it alive beyond the pool's next growth. With ``overlap_workers: false``, only idle
+        workers are chosen.
         """
         places = sorted(places, key=lambda place: -place.position)
         ages_s = {place: _ages_s(place, now) for place in places if place.worker and place.position}
@@ -183,7 +184,10 @@ def _utilization(place: WorkerPlace, now: float) -> float:
 
 
 def _crowded(place: WorkerPlace) -> int:
-    """Returns how many more workers are needed for this place's tasks under a limit that lack a CPU core."""
+    """Returns how many limited tasks of a place's worker lack a CPU core; see `Cell.CROWDED`.
+
+    Each such task would fill another worker.
+    """
     return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 
 
